@@ -1,48 +1,54 @@
 """Overriding a former owner's late writes to a key, and replaying them elsewhere; see replica/fences.pyx."""
 
-from libc.stdint cimport uint8_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.bindings.groups cimport run_batch
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, REGISTER_TOMBSTONE, Change, Part, change_check, change_parse,
-    is_part, part_next, put_register,
+    is_part, part_next, put_expiry, put_register,
 )
-from everwrite.crdt.clock cimport Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load
+from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load
+from everwrite.crdt.field_expiry cimport field_deadline as stored_field_deadline
 from everwrite.crdt.state cimport (
-    SPACE_USER, Element, Head, Row, element_decode, element_encode, head_clear, head_context_dict, head_count,
-    head_decode, head_encode, head_row,
+    SPACE_USER, Element, Head, Kind, Row, element_decode, element_encode, head_clear, head_context_dict, head_count,
+    head_deadline, head_decode, head_encode, head_row,
 )
+from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.delete_wins cimport stamps_writes
-from everwrite.keys.deltas cimport delta_begin, delta_begin_delete, delta_end, put_tombstone
+from everwrite.keys.deltas cimport delta_begin, delta_begin_delete, delta_end, put_element, put_tombstone
+from everwrite.keys.elements cimport put_next_written
+from everwrite.keys.field_ttls cimport put_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_read_content
 from everwrite.replica.store cimport Store
+from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Reader, Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, reader_of, slice_of,
+    Reader, Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, reader_of, slice_of,
 )
 from everwrite.util.status cimport check
 
 from everwrite.crdt.clock import merge
-from everwrite.errors import ClockDriftError, ProtocolError, TooLargeError, shown_key
+from everwrite.errors import ClockDriftError, ProtocolError
 
-OVERRIDDEN_ELEMENTS_MAX = 1_000_000
-"""The store is locked while a key is rewritten, and a longer pause would depose a leader again and again."""
+# The content of any other kind is small, or depends on the dots of several elements.
+_PAGED_KINDS = Kind.KIND_SET, Kind.KIND_MAP, Kind.KIND_SORTED_SET, Kind.KIND_SEQUENCE, Kind.KIND_STREAM
 
 
 def key_positions(Store store not None, bytes key not None):
-    """Two version vectors of a key: its causal context, and how much of it overrides cover. Raises StorageError."""
+    """A key's causal context, the part of it that overrides cover, and its element count. Raises StorageError."""
     cdef Keyspace keys = store.keyspace
     cdef Row row
     with nogil:
         store.lock()
     try:
-        store._check(keys.load(SPACE_USER, bytes_slice(key)))
-        seen = {}
+        kind = store._check(keys.begin(bytes_slice(key)))
+        floors = {}
         for row in keys.head.rows[: keys.head.size]:
-            seen[row.origin] = min(row.seen, row.context)
-        return merge(head_context_dict(&keys.head), vector_dict(keys.background())), seen
+            floors[row.origin] = row.floor
+        context = merge(head_context_dict(&keys.head), vector_dict(keys.background()))
+        return context, floors, head_count(&keys.head, kind)
     finally:
         store.unlock()
 
@@ -56,23 +62,99 @@ def override(Store store not None, bytes key not None, dict positions not None, 
     run_batch(store, [_override_locked], [(store, key, positions, source)])
 
 
+def override_page(Store store not None, bytes key not None, dict positions not None, cursor, size_t page_bytes):
+    """As `override` with the store's own content, in atomic steps between which clients may write the key.
+
+    Each step rewrites about `page_bytes` of elements. `cursor` is None at first, and then the result of the step
+    before. The last step returns None.
+    """
+    results = []
+    run_batch(store, [lambda: results.append(_override_page(store, key, positions, cursor, page_bytes))], [()])
+    return results[0]
+
+
+cdef object _override_page(Store store, bytes key, dict positions, cursor, size_t page_bytes):
+    cdef Keyspace keys = store.keyspace
+    cdef Slice name = bytes_slice(key)
+    cdef Content page
+    cdef Dot newest = _observe_late(keys, positions)
+    cdef int kind = store._check(keys.begin(name))
+    if kind not in _PAGED_KINDS:
+        return _override_locked(store, key, positions, store)
+    # A late delete can defeat every origin but the one that rewrites the key, so another writer forces a new start.
+    writers = head_context_dict(&keys.head) | {keys.own_origin: 0} if stamps_writes(keys) else {}
+    after = cursor[0] if cursor is not None and cursor[1] == writers else None
+    content_init(&page)
+    page.kind, page.expiry_ms = kind, head_deadline(&keys.head)
+    try:
+        names, is_last = _read_elements(keys, after, page_bytes, &page)
+        if is_last and after is None:
+            return _override_locked(store, key, positions, store)
+        if writers:
+            _row_in(&keys.head, keys.own_origin).basis = keys.clock.last
+        store._check(delta_begin(keys) or put_expiry(&keys.delta, page.expiry_ms))
+        for each in names:
+            store._check(keys.load_element(kind, bytes_slice(each)))
+            store._check(put_element(keys, kind, bytes_slice(each), 0, empty_slice(), 0, True))
+            store._check(put_field_ttl(keys, bytes_slice(each), 0) if kind == Kind.KIND_MAP else 0)
+        store._check(delta_end(keys))
+        store._check(op_add_content(store, name, &page))
+    finally:
+        content_free(&page)
+    if not is_last:
+        return names[len(names) - 1], writers
+    # Every element has a new dot by now, so this removes only the late ones.
+    _write_empty_state(keys, name, positions, newest if writers else Dot(0, 0))
+
+
+cdef tuple _read_elements(Keyspace keys, bytes after, size_t limit, Content* page):
+    """Read the loaded key's next elements. Returns their names, with expired fields, and whether they are the last."""
+    cdef Walk walk
+    cdef Slice name
+    cdef size_t start, size = 0
+    cdef int64_t expiry_ms
+    names = []
+    try:
+        check(keys.walk_elements(page.kind, &walk))
+        walk.now_ms, walk.beyond_edge = live_elements_view(page.kind), after is not None
+        check(put_bytes(&walk.edge, <const uint8_t*>after, len(after)) if after else 0)
+        while size <= limit:
+            start = page.elements.size
+            if not keys.errors.check(put_next_written(keys, page.kind, &walk, &name, &page.elements)):
+                return names, True
+            names.append(slice_bytes(name))
+            size += page.elements.size - start + sizeof(Dot)
+            if page.kind == Kind.KIND_MAP and keys.head.field_deadline and page.elements.size > start:
+                expiry_ms = stored_field_deadline(keys.lsm, keys.loaded_key(), name, &keys.their_element)
+                keys.errors.check(<int>min(expiry_ms, 0))
+                if 0 < expiry_ms <= keys.field_time():
+                    page.elements.size = start
+                else:
+                    check(put_u64(&page.field_expiries, <uint64_t>expiry_ms))
+        return names, False
+    finally:
+        walk_free(&walk, keys.lsm)
+
+
+cdef Dot _observe_late(Keyspace keys, dict positions) except *:
+    """Move the clock past the newest of these updates, and return it."""
+    timestamp, origin = max([(timestamp, origin) for origin, timestamp in positions.items()])
+    if keys.clock.observe(timestamp) < 0:
+        raise ClockDriftError("a late write has a timestamp too far ahead of this node's clock")
+    return Dot(origin, timestamp)
+
+
 def _override_locked(Store store, bytes key, dict positions, Store source):
     cdef Keyspace keys = store.keyspace
     cdef Slice name = bytes_slice(key)
     cdef Content content
-    cdef int kind = source._check(source.keyspace.begin(name))
-    if head_count(&source.keyspace.head, kind) > OVERRIDDEN_ELEMENTS_MAX:
-        raise TooLargeError(f"key {shown_key(key)} has more than {OVERRIDDEN_ELEMENTS_MAX} elements")
-    if keys.clock.observe(max(positions.values())) < 0:
-        raise ClockDriftError("a late write has a timestamp too far ahead of this node's clock")
+    _observe_late(keys, positions)
     content_init(&content)
     try:
         kind = source._check(op_read_content(source, name, True, &content))
         # The delete comes first, so that its guard does not name the late updates.
         store._check(min(keys.begin(name), 0) or put_tombstone(keys))
-        store._check(min(keys.begin(name), 0) or delta_begin(keys))
-        _put_empty_state(keys, positions)
-        store._check(delta_end(keys))
+        _write_empty_state(keys, name, positions, Dot(0, 0))
         # A newer tombstone cancels the expiry repairs that the delete has queued where late writes survived it.
         # Where deletes or evictions win, it must win too, or a late one would defeat the content.
         store._check(keys.begin(name))
@@ -84,20 +166,33 @@ def _override_locked(Store store, bytes key, dict positions, Store source):
         content_free(&content)
 
 
-cdef int _put_empty_state(Keyspace keys, dict positions) except -1:
+cdef Row* _row_in(Head* head, uint64_t origin) except NULL:
+    cdef Row* row = head_row(head, origin)
+    if row == NULL:
+        raise MemoryError("out of memory for a key's context")
+    return row
+
+
+cdef int _write_empty_state(Keyspace keys, Slice name, dict positions, Dot deleted) except -1:
     cdef Change begun
+    cdef Row held
     cdef Row* row
+    keys.errors.check(min(keys.begin(name), 0) or delta_begin(keys))
     head_clear(&keys.theirs)
+    keys.theirs.deleted = deleted
+    # An earlier override may itself be a late write, which some replicas have skipped.
+    for held in keys.head.rows[: keys.head.size]:
+        if held.floor and not (held.counter or held.floor_total):
+            positions = merge(positions, {held.origin: held.floor})
     for origin, timestamp in positions.items():
-        row = head_row(&keys.theirs, origin)
-        if row == NULL:
-            raise MemoryError("out of memory for a key's context")
-        row.context = row.seen = timestamp
+        row = _row_in(&keys.theirs, origin)
+        row.context = row.floor = timestamp
     # A state has no stamp after its key.
     change_parse(buffer_slice(&keys.delta), &begun)
     keys.delta.size = begun.key.data + begun.key.size - keys.delta.data
     keys.delta.data[0] = CHANGE_FULL_STATE
-    return _put_head(keys)
+    _put_head(keys)
+    return keys.errors.check(delta_end(keys))
 
 
 cdef int _put_head(Keyspace keys) except -1:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import NamedTuple, Protocol
+from collections.abc import Mapping
+from typing import NamedTuple
 
-__all__ = ["Dependency", "Held", "LateWrite", "Need", "Prerequisite"]
+__all__ = ["Dependency", "Guard", "LateWrite", "Need", "Prerequisite"]
 
 
 class Need(NamedTuple):
@@ -33,23 +33,29 @@ class Dependency(NamedTuple):
 
 
 class LateWrite(NamedTuple):
-    """An update of a stored `key` beyond a fence. `body` is the change, or a state that includes it."""
+    """An update of a stored `key` beyond a fence. `body` is the change, or a state that includes it.
+
+    `applied`: the keys outside of the fence that its transaction wrote too.
+    """
 
     key: bytes
     origin: int
     timestamp: int
     body: bytes
     is_state: bool
+    applied: tuple[bytes, ...] = ()
 
 
-class _Fences(Protocol):
-    @property
-    def pending(self) -> Collection[LateWrite]: ...
-    def decide(self, writes: Collection[LateWrite], *, overridden: bool) -> object: ...
+class Guard(NamedTuple):
+    """The part of a `fence`, named by prefix and epoch, that concerns one store.
 
+    Its writes are late from the `cut` to the timestamp of the system register `end_entry`, or without that to `end`.
+    They are refused once the fence `is_adopted`.
+    """
 
-class Held(NamedTuple):
-    """A batch has late `writes`, which wait for their verdict in `fences`."""
-
-    fences: _Fences
-    writes: list[LateWrite]
+    fence: tuple[bytes, int]
+    store_id: int
+    cut: Mapping[int, int]
+    end_entry: bytes
+    end: int
+    is_adopted: bool

@@ -121,25 +121,26 @@ cdef class Receiver:
                     note_gap(self.keys, skipped)
                 blanked = _blank_void(self.keys, envelope)
                 ready = envelope.content if blanked is None else bytes_slice(blanked)
-                fences, held = FENCED.get(self.keys), None
-                if fences is not None and fences.concerns(envelope.spans):
-                    blanked, held = fences.screen(slice_bytes(ready))
+                if (fences := FENCED.get(self.keys)) is not None and fences.concerns(envelope.spans):
+                    blanked = fences.screen(slice_bytes(ready))
                     ready = bytes_slice(blanked)
                 dependency = None if waived is None else cut_at_dependency(self.keys, &ready, waived)
                 need = self._apply_groups(ready.data, ready.size)
                 if need is not None:
                     self.pulls += 1
                     return need
-                if dependency is not None or held is not None:
-                    return dependency or held
+                if dependency is not None:
+                    return dependency
                 if not complete and (skipped := self._beyond(envelope)):
                     log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, skipped)
                 # Unless it has caused writes of this store, such as expiry repairs.
                 if envelope.span_count == 1 and self.keys.last_timestamp() == own:
                     self._note_foreign(start, envelope.bounds[0].origin >> 16)
             else:
-                self.join_states(data, size, whole)
+                status = self.join_states(data, size, whole)
                 self.staging.resync.setdefault(envelope.resync, set()).add(envelope.index)
+                if status:
+                    self.staging.resync[envelope.resync].add(-status)
                 while len(self.staging.resync) > RESYNCS_OPEN:
                     del self.staging.resync[next(iter(self.staging.resync))]
             for span in envelope.bounds[: envelope.span_count]:
@@ -195,7 +196,7 @@ cdef class Receiver:
                 )
             if span.after > held:
                 raise GapError(span.origin, held, span.after)
-        if _claims(envelope) and _lacks_states(self.staging, envelope.resync, envelope.count):
+        if _claims(envelope) and _lacks_states(self.staging, envelope):
             for span in envelope.bounds[: envelope.span_count]:
                 held = vector_get(&self.keys.applied, span.origin)
                 if span.upto > held:
@@ -227,8 +228,6 @@ cdef class Receiver:
             self._admit(envelope, 0)
             if not self._beyond(envelope):
                 return False
-            if self.keys in FENCED and FENCED[self.keys].holds_back(self._beyond(envelope)):
-                return True
             horizon, scope = _settled_by(envelope)
             return bool(self.settler.settle_portion(envelope.resync, horizon, scope))
         finally:
@@ -398,6 +397,11 @@ cdef class Receiver:
                 needs = self._group_needs(body, set(), used)
             if needs:
                 return needs[0]
+            for key in used if (fences := FENCED.get(self.keys)) is not None else ():
+                if fences.refusal(states[key][0], origin := origins[key]):
+                    # The link starts again, and pulls the key once its sender is repaired.
+                    self.staging.drop_kept(key, list(self.staging.kept[key]))
+                    raise GapError(origin, vector_get(&self.keys.applied, origin), states[key][2])
             kept = [states[key][0] for key in states if key in used]
             size = sum(map(len, kept)) + body.size
             if size > STATE_BYTES_MAX:
@@ -511,13 +515,15 @@ cdef class Receiver:
         return self.settler.expiry_conflicts.after_frame(self.keys.log.batch_end())
 
     cdef int join_states(self, const uint8_t* data, size_t size, list whole) except -1:
-        """Join the states of a body, and those that its parts have completed. Needs the lock."""
+        """Join the states of a body, and those that its parts have completed. Needs the lock.
+
+        Returns their highest `Fences.refusal`.
+        """
         cdef Slice state
-        cdef int status
+        cdef int status, refusal = 0
         if (fences := FENCED.get(self.keys)) is not None:
-            admitted = fences.screen_states(data[:size] if size else b"")
+            admitted, whole, refusal = fences.screen_states(data[:size] if size else b"", whole)
             data, size = <bytes>admitted, len(admitted)
-            whole = [(key, each) for key, each in whole if fences.admits(each)]
         with nogil:
             status = self._apply_states(data, size)
         self.keys.errors.check(status)
@@ -529,7 +535,7 @@ cdef class Receiver:
             with nogil:
                 status = self.settler.join_state(state)
             self.keys.errors.check(status)
-        return 0
+        return refusal
 
     cdef int _apply_states(self, const uint8_t* data, size_t size) noexcept nogil:
         cdef Reader r = reader_of(slice_of(data, size))
@@ -665,9 +671,13 @@ cdef inline bint _claims(Batch envelope) noexcept:
     return envelope.kind == BATCH_CLAIM or envelope.kind == BATCH_SELECTED_CLAIM
 
 
-def _lacks_states(Staging staging, resync, count):
-    """Whether any of the first `count` state batches of a resync has not been joined."""
+def _lacks_states(Staging staging, Batch claim):
+    """Whether a claim rests on states that have not been joined."""
+    resync, count = claim.resync, claim.count
     received = staging.resync.get(resync, ())
+    # Negative entries are refusals of a fence. Under a horizon, a key without its state would count as deleted.
+    if -2 in received or (-1 in received and _settled_by(claim)[0]):
+        return True
     return staging.parts.waits(resync) or count > len(received) or not all(index in received for index in range(count))
 
 

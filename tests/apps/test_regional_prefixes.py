@@ -23,8 +23,7 @@ RECORDS = "runs", "produced", "workers"
 # By the suffix of their records.
 QUEUES = {"": "rq", "celery": "celery", "jobs": "bullmq", "{jobs}": "bullmq"}
 MOVES = 20
-# The nodes and 24 programs share one machine.
-OPTIONS = "--redis-cluster=true", "--request-timeout-ms=10000"
+OPTIONS = ("--redis-cluster=true",)
 
 
 def order(node, action, **body):

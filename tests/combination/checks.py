@@ -1,5 +1,6 @@
 """The guarantees of the manual that are checked between the steps and after the last one."""
 
+import base64
 import re
 import time
 from functools import cache, partial
@@ -91,7 +92,8 @@ def _lost_writes(run, place, values):
     @cache
     def unreplicated(of_buckets):
         subjects = {(place.database, *filter(None, [place.region])), *[(0,)] * of_buckets}
-        return "".join(run.cluster.tool("database", "unreplicated", *each, at=FIRST_REGION)[1] for each in subjects)
+        text = "".join(run.cluster.tool("database", "unreplicated", *each, at=FIRST_REGION)[1] for each in subjects)
+        return re.sub(r"(?m)^base64:(\S+)", lambda key: copies.printable_start(base64.b64decode(key[1])), text)
 
     for key, expectation, lane in run.ledger.violations(place, values):
         text = f"{key!r}: {shown(values.get(key))}, not {expectation}"

@@ -105,6 +105,7 @@ class Node:
             self.store.applied = merge(self.store.applied, source.store.applied)
             self.table.learn(source.table.known())
         for move in self.table.served():
+            self.table.end_fences(move, move.fences)
             for fence in move.fences:
                 self.table.mark(move, fence, "adopted", {})
         self.table.refresh()

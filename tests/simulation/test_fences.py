@@ -7,23 +7,26 @@ from __future__ import annotations
 
 import random
 from contextlib import closing, suppress
-from itertools import permutations
+from itertools import permutations, product
 
 import msgspec
 import pytest
+import trio
 
 from everwrite.bindings.contents import read_content
 from everwrite.bindings.late_writes import written_after
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import LATE_MARK
-from everwrite.crdt.need import Held, Need
-from everwrite.errors import NotAnIntegerError, Unavailable, WrongTypeError
+from everwrite.crdt.need import Need
+from everwrite.errors import GapError, NotAnIntegerError, Unavailable, WrongTypeError
 from everwrite.replica.fences import Fences, refuse_late_states
 from everwrite.replica.updated_keys import logged_keys
 from everwrite.server.commands.handlers import overriding
 from everwrite.server.commands.handlers.overriding import Override, late_values, override_key, scratch_store
+from everwrite.server.control.database_moves.late_writes import LateWrites
 from everwrite.server.replication.protocol.reports import OriginEntry
 from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.moves import complete
 from tests.support.kinds import SAMPLES
 from tests.support.sampling import seeds
 from tests.support.stores import join_state, open_store, replayed
@@ -38,7 +41,11 @@ class Region:
         self.name, self.store = name, open_store(number)
         self.store.system_set(b"origin/%016x" % self.store.origin, msgspec.msgpack.encode(OriginEntry(name, name)))
         self.table = HomeTable(self.store, name, {PREFIX: "a"})
-        self.fences = Fences(self.store, lambda: None)
+        self.fences = Fences(self.store)
+
+    def refresh(self):
+        self.table.refresh()
+        self.fences.configure(self.table.guards)
 
     def content(self):
         return {key: read_content(self.store, key, siblings=True) for key in KEYS}
@@ -49,9 +56,11 @@ class Region:
         with closing(sender.store.open_stream(self.store.applied, {sender.store.store_id})) as stream:
             if (batch := stream.next_batch(changes)) is None:
                 return False
-        while isinstance(need := self.store.apply_batch(batch), Need):
-            self.store.supply_state(need, sender.store.key_state(need.namespace_key))
-        assert need is None or isinstance(need, Held)
+        try:
+            while isinstance(need := self.store.apply_batch(batch), Need):
+                self.store.supply_state(need, sender.store.key_state(need.namespace_key))
+        except GapError:
+            return False
         return True
 
 
@@ -60,41 +69,76 @@ class World:
 
     def __init__(self):
         self.regions = [Region(name, number) for number, name in enumerate("abcd", 1)]
-        self.owner = self.regions[0]
+        self.owner, self.cursors = self.regions[0], {}
+        self.move = self.owner.table.newest(PREFIX)
         self.settle()
 
     def fail_over(self, successor, voters):
         former, self.owner = self.owner, successor
         begun = successor.table.begin(PREFIX, successor.name, 0, fenced=True)
-        self.move = successor.table.complete(begun, merge(*(each.store.applied for each in (successor, *voters))))
+        self.move = complete(begun, merge(*(each.store.applied for each in (successor, *voters))))
         for region in self.regions:
             region.table.take(self.move)
-            region.fences.configure(*region.table.guards)
+            region.refresh()
+        successor.fences = Fences(successor.store, lambda _key, _origin: self.merges)
+        successor.refresh()
+        self.merges = True
         while any(at > successor.store.applied.get(origin, 0) for origin, at in self.move.cut.items()):
             for sender in self.regions:
                 if sender is not successor:
                     successor.receive(sender, 1)
-        for witness in {successor, *voters} - {former}:
+        self.merges, fence = False, self.move.fences[-1]
+        for witness in [each for each in (successor, *voters) if each is not former]:
             for key in logged_keys(witness.store, dict.fromkeys(witness.store.applied, 0) | self.move.cut, 0):
-                if late := witness.fences.late_in(witness.store.key_state(b"\2" + key)):
+                if late := witness.fences.late_in(witness.store.key_state(b"\2" + key), (PREFIX, fence.epoch)):
                     override_key(successor.store, key, Override(late, self.move.cut, RECORDS + key, adopts=True))
+        for region in self.regions:
+            region.table.mark(self.move, fence, "adopted", {})
+            region.refresh()
 
-    def judge(self, region):
-        ends = {each.store.origin: each.store.last_timestamp for each in self.regions}
-        for key in sorted({write.key for write in region.fences.pending}):
-            writes = [write for write in region.fences.pending if write.key == key]
-            overridden = override_key(self.owner.store, key, Override(writes, self.move.cut, RECORDS + key, ends))
-            region.store.join_states(region.fences.decide(writes, overridden=overridden))
+    def override(self, key, writes, positions):
+        """Take one step. Returns whether it was the last."""
+        cursor = self.cursors.pop(name := (self.owner, key, str(positions)), b"")
+        asked = Override(writes, self.move.cut, RECORDS + key, positions, cursor=cursor)
+        if isinstance(reply := override_key(self.owner.store, key, asked), bytes):
+            self.cursors[name] = reply
+        return name not in self.cursors
+
+    def advance_repairs(self, region):
+        for key in filter(region.fences.is_tainted, KEYS):
+            self.override(key, region.fences.late_in(region.store.key_state(b"\2" + key)), region.fences.taint_of(key))
+
+    def repair(self, region, fence):
+        async def send(late):
+            for key, positions in late.positions.items():
+                while not self.override(key, [each for each in late.writes if each.key == key], positions):
+                    pass
+            return []
+
+        late = LateWrites(region.store, region.fences, (PREFIX, fence.epoch), send)
+        trio.run(late.repair, [], fence.cut, region.table.stores_of(fence.region))
+
+    def replicate(self):
+        while sum(receiver.receive(sender) for receiver, sender in permutations(self.regions, 2)):
+            pass
 
     def settle(self):
-        while sum(receiver.receive(sender) for receiver, sender in permutations(self.regions, 2)):
-            for region in self.regions:
-                self.judge(region)
+        for region, fence in product(self.regions, self.move.fences):
+            if region.fences.is_passed(region.store.applied):
+                self.repair(region, fence)
+        self.replicate()
+        for _ in range(200):
+            if tainted := [region for region in self.regions if any(map(region.fences.is_tainted, KEYS))]:
+                self.advance_repairs(tainted[0])
+                self.replicate()
+            else:
+                return
+        raise AssertionError("late writes remain")
 
-    def late(self, key):
+    def late(self, key, part=1):
         with scratch_store(self.owner.store) as scratch:
             fields = dict(read_content(self.owner.store, RECORDS + key).elements)
-            return late_values(key, fields, self.move.cut, scratch)[1]
+            return late_values(key, fields, self.move.cut, scratch)[part]
 
 
 @pytest.fixture
@@ -102,7 +146,7 @@ def world():
     world = World()
     yield world
     for region in world.regions:
-        region.fences.configure({}, ())
+        region.fences.configure({})
 
 
 def write(rng, store, keys):
@@ -137,13 +181,13 @@ def storm(world, seed):
             receiver, sender = rng.sample(world.regions, 2)
             visits += write(rng, rng.choice(writers).store, keys)
             shown = world.owner.content()
-            match rng.choice(["log"] * 4 + ["state", "judge", "judge"]):
+            match rng.choice(["log"] * 4 + ["state", "repair", "repair"]):
                 case "log":
                     receiver.receive(sender, rng.randint(1, 8))
                 case "state":
                     join_state(sender.store, receiver.store, rng.choice(keys))
-                case "judge":
-                    world.judge(receiver)
+                case "repair":
+                    world.advance_repairs(receiver)
             assert world.owner.content() == shown, "a late write has changed the owner's keys"
         if successor:
             world.fail_over(successor, [each for each in world.regions if each is not world.owner])
@@ -155,7 +199,7 @@ def storm(world, seed):
         assert not any(map(region.fences.is_tainted, keys))
     # The former owners count on from the repaired totals.
     for region in world.regions:
-        region.fences.configure({}, ())
+        region.fences.configure({})
     for region in world.regions:
         for _ in range(8):
             write(rng, region.store, keys)
@@ -165,12 +209,14 @@ def storm(world, seed):
 
 
 @pytest.mark.parametrize("seed", seeds(400, 6))
-def test_late_writes_never_reach_the_owner_and_leave_no_trace(world, seed):
+def test_late_writes_never_reach_the_owner_and_leave_no_trace(world, seed, monkeypatch):
+    if seed % 2:
+        monkeypatch.setattr(overriding, "PAGE_BYTES", 0)
     storm(world, seed)
 
 
 def test_the_storm_finds_an_owner_that_does_not_override(world, monkeypatch):
-    monkeypatch.setattr(overriding, "override", lambda *_: None)
+    monkeypatch.setattr(overriding, "override_page", lambda *_: None)
     with pytest.raises(AssertionError, match="late write"):
         storm(world, 0)
 
@@ -212,11 +258,84 @@ def test_the_repair_does_not_grow_with_the_data_or_with_the_batches(world, monke
     for number in range(500):
         a.store[PREFIX + b"%d" % number] = b"replicated"
     world.settle()
-    rewritten, override = [], overriding.override
-    monkeypatch.setattr(overriding, "override", lambda *args: (rewritten.append(args[1]), override(*args)))
+    rewritten, override = [], overriding.override_page
+    monkeypatch.setattr(overriding, "override_page", lambda *args: rewritten.append(args[1]) or override(*args))
     world.fail_over(b, [c])
-    for number in range(20):
+    for number in range(600):
         a.store.sequence(PREFIX + b"queue").append(b"%d" % number)
-    while b.receive(a, 1):
-        world.judge(b)
-    assert (rewritten, len(world.late(PREFIX + b"queue"))) == ([PREFIX + b"queue"] * 2, 20)
+    world.settle()
+    assert (rewritten, len(world.late(PREFIX + b"queue"))) == ([PREFIX + b"queue"], 600)
+
+
+def test_the_rest_of_the_log_waits_for_no_repair_and_a_torn_transaction_is_reported(world):
+    a, b, c, d = world.regions
+    a.store[stock := PREFIX + b"string"] = b"1"
+    world.settle()
+    world.fail_over(b, [c])
+    with a.store.batch() as batch:
+        batch.delete(stock)
+        batch[b"order"] = b"placed"
+    a.store[b"login"] = b"later"
+    world.replicate()
+    for each in (b, c, d):
+        assert [each.store[key] for key in (stock, b"order", b"login")] == [b"1", b"placed", b"later"]
+    world.settle()
+    assert (a.store[stock], world.late(stock), world.late(stock, 2)) == (b"1", (), [b"order"])
+
+
+@pytest.mark.parametrize("arrival", ["pull", "resync", "fill"])
+def test_a_replica_that_lacks_the_cut_takes_no_late_state_in_its_place(world, arrival):
+    a, b, c, d = world.regions
+    b.store.set(key := PREFIX + b"set").add(b"removed", b"kept")
+    a.receive(b)
+    a.store.set(key).remove(b"removed")
+    b.receive(a)
+    world.fail_over(b, [c])
+    a.store.set(key).add(b"late")
+    if arrival == "pull":
+        assert not d.receive(a)
+    elif arrival == "resync":
+        with pytest.raises(GapError):
+            [*map(d.store.apply_batch, a.store.resync_batches(d.store.applied))]
+    else:
+        d.store.mark_unfilled(b"\1", 0)
+        join_state(a.store, d.store, key)
+    assert key not in d.store
+    world.settle()
+    assert [{*each.store.set(key)} for each in world.regions] == [{b"kept"}] * 4
+
+
+@pytest.mark.parametrize("arrival", ["log", "resync"])
+def test_a_replica_that_has_missed_the_move_back_skips_only_the_late_writes(world, arrival):
+    a, b, c, d = world.regions
+    world.fail_over(b, [c])
+    a.store[PREFIX + b"late"] = b"1"
+    a.table.end_fences(world.move, world.move.fences)
+    a.store[PREFIX + b"valid"] = b"2"
+    if arrival == "log":
+        d.receive(a)
+    else:
+        [*map(d.store.apply_batch, a.store.resync_batches(d.store.applied))]
+    assert [*d.store] == [PREFIX + b"valid"]
+
+
+@pytest.mark.parametrize("policy", ["lww", "delete-wins"])
+def test_a_large_key_is_repaired_in_steps_while_clients_write_it(world, monkeypatch, policy):
+    a, b, c, _ = world.regions
+    for each in world.regions:
+        each.store.set_policies({PREFIX: policy})
+    expected = {b"%03d" % number: b"old" for number in range(100)}
+    a.store.map(key := PREFIX + b"map").update(expected)
+    world.settle()
+    world.fail_over(b, [c])
+    a.store.delete(key)
+    a.store.map(key)[b"late"] = b"1"
+    monkeypatch.setattr(overriding, "PAGE_BYTES", 200)
+    for number in range(5):
+        world.advance_repairs(a)
+        b.store.map(key)[b"%03d" % (number * 20)] = expected[b"%03d" % (number * 20)] = b"new"
+        world.replicate()
+        assert (a.fences.is_tainted(key), dict(c.store.map(key))) == (True, expected)
+    world.settle()
+    join_state(a.store, b.store, key)
+    assert [dict(each.store.map(key)) for each in world.regions] == [expected] * 4

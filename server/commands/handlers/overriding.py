@@ -1,12 +1,13 @@
 """EW.OVERRIDE: the new owner of a key cancels the late writes of a former one, and keeps them in a *late record*.
 
-The record is a hidden hash in the key's partition. Its fields are the late changes and states, named by their dots, and
-the owner's state and context from before the first override.
+The record is a hidden hash in the key's partition. Its fields are the late changes and states, named by their dots,
+the owner's state and context from before the first override, and the keys to which late transactions were applied.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -14,12 +15,12 @@ import msgspec
 from everwrite.api.database import Database, open_database
 from everwrite.bindings import contents
 from everwrite.bindings.late_writes import written_after
-from everwrite.bindings.overrides import key_positions, override, replay
+from everwrite.bindings.overrides import key_positions, override, override_page, replay
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.content import KeyContent
 from everwrite.crdt.database_keys import LATE_MARK
 from everwrite.crdt.need import LateWrite
-from everwrite.errors import ClockDriftError, ReadOnlyError
+from everwrite.errors import ClockDriftError, ReadOnlyError, TooLargeError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
 
@@ -30,26 +31,32 @@ if TYPE_CHECKING:
 __all__ = ["Override", "late_values", "override_key", "run_override", "scratch_store"]
 
 KEPT_BYTES_MAX: Final = 32 << 20
+KEPT_ELEMENTS_MAX: Final = 100_000
+PAGE_BYTES: Final = 256 << 10
+_APPLIED: Final = b"applied/"
 _BASE: Final = b"base"
 _CONTEXT: Final = b"context"
 _USER_SPACE: Final = b"\2"
+_CURSOR: Final = msgspec.msgpack.Decoder(tuple[bytes, dict[int, int]])
 
 
 class Override(msgspec.Struct, array_like=True, frozen=True):
     """Late `writes` of one key, beyond the fence's `cut`. Without the name of a `record`, they are not kept.
 
-    `ends`: how far the logs of their origins are known to reach. `adopts`: they are states, and take effect.
+    `positions` cover the key's other late writes, so that it is rewritten only once. `adopts`: they are states, and
+    take effect. `cursor`: the reply to the previous step.
     """
 
     writes: list[LateWrite]
     cut: dict[int, int]
     record: bytes = b""
-    ends: dict[int, int] = {}
+    positions: dict[int, int] = {}
     adopts: bool = False
+    cursor: bytes = b""
 
 
 def run_override(call: StoreCall) -> object:
-    """EW.OVERRIDE key payload [ADOPT]. The reply is 1, or 0 if this store has merged the writes before."""
+    """EW.OVERRIDE key payload [ADOPT]. The reply is that of `override_key`."""
     try:
         asked = msgspec.msgpack.decode(call.args[2], type=Override)
     except msgspec.DecodeError as error:
@@ -59,52 +66,68 @@ def run_override(call: StoreCall) -> object:
     keys = {write.key for write in asked.writes}
     if len(keys) != 1 or not min(keys).endswith(call.args[1]) or not (asked.record or LATE_MARK).startswith(LATE_MARK):
         raise CommandError("ERR EW.OVERRIDE: the payload is about another key")
-    if not all(0 < each < 1 << 64 for write in asked.writes for each in (write.origin, write.timestamp)):
+    dots = [*asked.positions.items(), *((write.origin, write.timestamp) for write in asked.writes)]
+    if not all(0 < each < 1 << 64 for dot in dots for each in dot):
         raise CommandError("ERR EW.OVERRIDE: the payload has a write without a valid dot")
     if not covers(call.store.applied_dict(), asked.cut):
         raise CommandError("TRYAGAIN this node lacks writes from before the fence")
     try:
-        return int(override_key(call.store, min(keys), asked))
+        return override_key(call.store, min(keys), asked)
+    except msgspec.DecodeError:
+        raise CommandError("ERR EW.OVERRIDE: the cursor is malformed") from None
     except (ClockDriftError, ReadOnlyError) as error:
         call.abort()
         raise CommandError(f"TRYAGAIN {error}") from None
 
 
-def override_key(store: Store, key: bytes, asked: Override) -> bool:
-    """Carry out an `Override`. Idempotent. False: the key has merged the writes before."""
-    late = merge({}, *({write.origin: write.timestamp} for write in asked.writes))
-    context, seen = key_positions(store, key)
+def override_key(store: Store, key: bytes, asked: Override) -> int | bytes:
+    """Carry out an `Override`, or its next step. Idempotent.
+
+    Returns the cursor of the next step; after the last one 1, or 0 if late writes had taken effect in this store.
+    """
+    late = merge(asked.positions, *({write.origin: write.timestamp} for write in asked.writes))
+    context, floors, elements = key_positions(store, key)
     fields = {} if asked.adopts else {_field_of(write): write.body for write in asked.writes}
-    if not covers(seen, late):
-        if covers(context, late) and not asked.adopts:
-            return False
-        base = store.key_state(_USER_SPACE + key)
+    for write in asked.writes:
+        fields[_APPLIED + _field_of(write)] = msgspec.msgpack.encode(write.applied) if write.applied else b""
+    reply: int | bytes = 1
+    if not covers(floors, late):
+        base = b""
         if asked.adopts:
             with scratch_store(store) as scratch:
-                for state in (base, *(write.body for write in asked.writes)):
+                for state in (store.key_state(_USER_SPACE + key), *(write.body for write in asked.writes)):
                     replay(scratch, state)
                 override(store, key, late, scratch)
                 base, context = scratch.key_state(_USER_SPACE + key), merge(context, late)
         else:
-            # A key with late writes in many batches is rewritten twice, not once for each.
-            again = [origin for origin in late if seen.get(origin, 0) > asked.cut.get(origin, 0)]
-            override(store, key, merge(late, {origin: asked.ends.get(origin, 0) for origin in again}), store)
+            if elements <= KEPT_ELEMENTS_MAX and not asked.cursor:
+                with suppress(TooLargeError):
+                    base = store.key_state(_USER_SPACE + key)
+            cursor = _CURSOR.decode(asked.cursor) if asked.cursor else None
+            if cursor := override_page(store, key, late, cursor, PAGE_BYTES):
+                reply = msgspec.msgpack.encode(cursor)
+            elif not covers(merge(floors, asked.cut), {each: context[each] for each in late if each in context}):
+                reply = 0
         fields |= {_BASE: base, _CONTEXT: msgspec.msgpack.encode(context)}
     kept = tuple((name, value) for name, value in fields.items() if 0 < len(value) <= KEPT_BYTES_MAX)
     if asked.record and kept:
         contents.add_content(store, asked.record, KeyContent("map", kept))
-    return True
+    return reply
 
 
 def late_values(
     key: bytes, fields: dict[bytes, bytes], cut: Mapping[int, int], scratch: Store
-) -> tuple[str, tuple[tuple[bytes, bytes], ...]]:
-    """A key's kind and `written_after` in the former owner's history, from the `fields` of its record.
+) -> tuple[str, tuple[tuple[bytes, bytes], ...], list[bytes]]:
+    """A key's kind and `written_after` in the former owner's history, and the `LateWrite.applied` of these writes.
 
-    `scratch` must lack the key.
+    `fields` are those of its record. `scratch` must lack the key.
     """
     base, context = fields.pop(_BASE, None), fields.pop(_CONTEXT, None)
-    dots = {name: {int.from_bytes(name[8:16]): int.from_bytes(name[:8])} for name in sorted(fields)}
+    dots = {
+        name: {int.from_bytes(name[8:16]): int.from_bytes(name[:8])}
+        for name in sorted(fields)
+        if not name.startswith(_APPLIED)
+    }
     history = merge(cut, *dots.values())
     if base is not None:
         replay(scratch, base, history)
@@ -112,7 +135,9 @@ def late_values(
         if not covers(key_positions(scratch, key)[0], dot):
             replay(scratch, fields[name], history)
     owned = merge(cut, msgspec.msgpack.decode(context, type=dict[int, int]) if context else {})
-    return contents.read_content(scratch, key).kind, written_after(scratch, key, owned)
+    lists = [fields.get(_APPLIED + name) for name, dot in dots.items() if not covers(owned, dot)]
+    applied = {each for names in lists if names for each in msgspec.msgpack.decode(names, type=list[bytes])}
+    return contents.read_content(scratch, key).kind, written_after(scratch, key, owned), sorted(applied)
 
 
 def scratch_store(like: Store) -> Database:

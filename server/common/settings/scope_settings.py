@@ -8,9 +8,9 @@ from typing import NamedTuple
 from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES, database_prefix
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.common.settings.global_settings import Settings, regional_in, regional_prefixes
-from everwrite.server.common.settings.instance_settings import database_ids, instance_in
+from everwrite.server.common.settings.instance_settings import Instance, database_ids, instance_in, instances_in
 
-__all__ = ["PrefixChange", "key_map_of", "prefix_changes"]
+__all__ = ["PrefixChange", "instance_rows", "key_map_of", "prefix_changes"]
 
 
 def key_map_of(settings: Settings, region: str) -> KeyMap:
@@ -23,6 +23,15 @@ def key_map_of(settings: Settings, region: str) -> KeyMap:
     shared = [-1 if number in regional else each for number, each in enumerate(ids[ALL_REGIONS])]
     prefixes = {prefix: ids[keeper] for prefix, keeper in keepers.items()}
     return KeyMap(database_ids(settings, region), shared, ids[region], prefixes)
+
+
+def instance_rows(settings: Settings, region: str) -> dict[Instance, list[bytes]]:
+    """The instances in the ownership table of a region, with their stored prefixes."""
+    key_map, regional = key_map_of(settings, region), regional_in(settings)
+    regions = sorted({region, *regional_prefixes(settings).values()} - {""})
+    rows = [instance_in(settings, n, each) for n in range(DATABASES) if key_map.has_instances(n) for each in regions]
+    rows += [each for each in instances_in(settings) if not (each.is_global and each.number in regional)]
+    return {each: key_map.stored_prefixes(each.id) for each in rows}
 
 
 class PrefixChange(NamedTuple):

@@ -6,9 +6,8 @@ owner that only waited for log positions would leave out a write that must survi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -26,12 +25,12 @@ from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import Ahead, States
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
-from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody
+from everwrite.server.requests.quorum.rpc import Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.requests.homes.homes import Homes
-    from everwrite.server.requests.homes.moves import Move
+    from everwrite.server.requests.homes.moves import Fence, Move
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.rpc import Call
 
@@ -47,21 +46,10 @@ _STATES: Final = msgspec.msgpack.Decoder(States)
 
 
 class EarlyStates:
-    """`regions()` gives the other regions with their reachable nodes, and `data_nodes(region)` all that store keys."""
+    """Asks for the states beyond a fence, and answers."""
 
-    def __init__(
-        self,
-        store: Database,
-        coordination: Coordination,
-        homes: Homes,
-        call: Call,
-        *,
-        region: str,
-        regions: Callable[[], Mapping[str, Sequence[str]]],
-        data_nodes: Callable[[str], Collection[str]],
-    ) -> None:
+    def __init__(self, store: Database, coordination: Coordination, homes: Homes, call: Call) -> None:
         self._store, self._coordination, self._homes, self._call = store, coordination, homes, call
-        self._region, self._regions, self._data_nodes = region, regions, data_nodes
 
     async def fetch(self, move: Move) -> set[bytes]:
         """The states that the reachable regions have beyond the fences of a move.
@@ -69,26 +57,33 @@ class EarlyStates:
         Raises `Unavailable` if one does not answer, or if those that do are no majority of the move's voters.
         """
         deposed, states, heard = move.fences[-1].region, set[bytes](), 0
-        regions = {**self._regions(), self._region: [self._coordination.node]}
         needed = len(move.voters) // 2 + 1 if move.voters else 0
-        for region in sorted(regions, key=deposed.__eq__):
+        for region in sorted(self._homes.reachable(), key=deposed.__eq__):
             # The former owner can still look reachable, and a request to it would wait for the link's timeout.
-            if regions[region] and (region != deposed or heard < needed):
-                payload = msgspec.msgpack.encode(self._question(move, "" if region == deposed else region))
-                request = Request(self._call, INSTANCES, payload, _STATES.decode, ASK_SECONDS)
-                if (found := (await call_peers(request, InTurn(partial(list, regions[region])))).first) is None:
-                    raise refused(f"region {region} does not answer")
-                wanted = self._keys_of(move, [key for key, _ in found.states])
-                states.update(state for key, state in found.states if key in wanted)
-                heard += found.complete and region in move.voters
+            if region != deposed or heard < needed:
+                new = [each for each in move.fences if not self._homes.table.has_reached(move, each, "adopted")]
+                found, is_complete = await self.ask(move, region, new)
+                states |= found
+                heard += is_complete and region in move.voters
         if heard < needed:
             raise refused("no majority of the regions has told its writes at GLOBAL_QUORUM and SERIAL")
         return states
 
+    async def ask(self, move: Move, region: str, fences: Iterable[Fence]) -> tuple[set[bytes], bool]:
+        """A region's states beyond some fences, and `States.complete`. Raises `Unavailable`."""
+        payload = msgspec.msgpack.encode(self._question(move, fences))
+        found = _STATES.decode(await self._homes.ask_region(region, INSTANCES, payload, ASK_SECONDS))
+        wanted = self._keys_of(move, [key for key, _ in found.states])
+        return {state for key, state in found.states if key in wanted}, found.complete
+
+    async def keys_beyond(self, move: Move, fence: Fence) -> list[bytes]:
+        """A superset of this node's keys with writes beyond a fence."""
+        return await trio.to_thread.run_sync(self._updated, self._question(move, [fence]))
+
     async def merge(self, writes: Sequence[LateWrite]) -> None:
         """Join those states that this node stores, and offer them to their keys' leaders."""
         if own := [write for write in writes if self._coordination.stores(write.key)]:
-            # Replicas that enforce the fence refuse them, and get them when the former owner's log merges.
+            # Replicas that enforce the fence refuse them, and get them with the key's override.
             with suppress(WriteTimeout):
                 await self._homes.show([w.key for w in own], [w.body for w in own], Level.LOCAL_QUORUM, MERGE_SECONDS)
 
@@ -96,12 +91,12 @@ class EarlyStates:
         moves = self._homes.table.moves_of(map(recorded_key, keys))
         return {key for key, its in zip(keys, moves, strict=True) if its and its.prefix == move.prefix}
 
-    def _question(self, move: Move, witness: str) -> Ahead:
+    def _question(self, move: Move, fences: Iterable[Fence]) -> Ahead:
         table, names = self._homes.table, origin_names(self._store)
-        cuts = {fence.region: fence.cut or {} for fence in table.open_fences(move) if fence.region != witness}
+        cuts = {fence.region: fence.cut or {} for fence in fences}
         positions = {o: cuts[region].get(o, 0) if region in cuts else _UNLIMITED for o, (region, _) in names.items()}
         newest = {names[origin]: positions[origin] for origin in sorted(names, key=positions.__getitem__)}
-        since = min((newest.get((each, node), 0) for each in cuts for node in self._data_nodes(each)), default=0)
+        since = min((newest.get((each, node), 0) for each in cuts for node in self._homes.data_nodes(each)), default=0)
         current = (each.id for each in table.layout.instances if each.move_prefix == move.prefix)
         return Ahead(next(current, database_of(move.prefix)), positions, move=move, since=since)
 
@@ -111,7 +106,7 @@ class EarlyStates:
         request = Request(self._call, INSTANCES, payload, _STATES.decode, ASK_SECONDS / 2)
         neighbours = () if asked.passed_on else self._coordination.living_neighbours()
         own, replies = await self._own(asked), await call_peers(request, everybody(neighbours))
-        parts, members = [own, *replies.answers.values()], self._data_nodes(self._region)
+        parts, members = [own, *replies.answers.values()], self._homes.data_nodes(self._homes.region)
         transactions = merge({}, *(part.transactions for part in parts))
         complete = not replies.failures and 2 * len({self._coordination.node, *neighbours} & {*members}) > len(members)
         return States(sorted({each for part in parts for each in part.states}), dict(transactions), complete)
@@ -121,7 +116,7 @@ class EarlyStates:
             # From now on this node acknowledges no write of the former owner.
             self._homes.accept(asked.move)
         after, prefix = dict.fromkeys(self._store.applied, 0) | asked.positions, database_prefix(asked.database)
-        keys = await trio.to_thread.run_sync(self._updated, after, asked.since)
+        keys = await trio.to_thread.run_sync(self._updated, asked)
         wanted = (
             self._keys_of(asked.move, keys) if asked.move else {k for k in keys if recorded_key(k).startswith(prefix)}
         )
@@ -132,8 +127,9 @@ class EarlyStates:
         ]
         return States(found, self._store.transaction_positions([state for _, state in found]) if found else {})
 
-    def _updated(self, after: Mapping[int, int], since: int) -> list[bytes]:
-        keys = logged_keys(self._store, after, since)
+    def _updated(self, asked: Ahead) -> list[bytes]:
+        after = dict.fromkeys(self._store.applied, 0) | asked.positions
+        keys = logged_keys(self._store, after, asked.since)
         start, found = (b"", []) if keys is None else (None, keys)
         while start is not None:
             keys, start = updated_keys(self._store, after, b"\1", 0, start)

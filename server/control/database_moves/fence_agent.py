@@ -1,24 +1,25 @@
-"""The I/O shell of fences: it enforces them on every node, and at the owner adopts, overrides and closes."""
+"""The I/O shell of fences: every node enforces them and repairs its keys; the owner adopts, overrides and closes."""
 
 from __future__ import annotations
 
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from everwrite.crdt.database_keys import recorded_key
-from everwrite.errors import EverwriteError, shown_key
+from everwrite.errors import EverwriteError, Unavailable, shown_key
 from everwrite.replica.fences import Fences
-from everwrite.server.commands.handlers.overriding import KEPT_BYTES_MAX, Override
+from everwrite.server.commands.handlers.overriding import Override
 from everwrite.server.common.util.cadence import beat_after
 from everwrite.server.control.config_sync.config_agent import refused
+from everwrite.server.control.database_moves.late_writes import LateWrites
 from everwrite.server.control.database_moves.messages import Late
 from everwrite.server.control.database_moves.seals import Seal
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
@@ -26,93 +27,100 @@ from everwrite.server.requests.homes.moves import Fence, Move, name_of
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.crdt.need import LateWrite
     from everwrite.server.control.database_moves.early_states import EarlyStates
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
     from everwrite.server.control.database_moves.seals import Seals
     from everwrite.server.control.database_moves.transfers import Transfers
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.regional_databases import RegionalDatabases
+    from everwrite.server.requests.quorum.coordinator import Coordination
 
 __all__ = ["FenceAgent"]
 
 logger = logging.getLogger("everwrite.standby")
 
 POLL_SECONDS: Final = 0.05
-RETRY_SECONDS: Final = 0.25
 CLOSE_SECONDS: Final = 1.0
-ASK_SECONDS: Final = 10.0
-# Late writes hold up the former owner's whole log, so other regions wait only this long for the owner's verdict.
+RETRY_SECONDS: Final = 0.25
+RETRY_SECONDS_MAX: Final = 5.0
+ASK_SECONDS: Final = 60.0
+# A step that has failed for this long is a problem in the status.
 PATIENCE_SECONDS: Final = 20.0
-REQUEST_WRITES: Final = 500
-REQUEST_BYTES: Final = 4 << 20
 
 
 class FenceAgent:
-    """Enforces the fences of `homes` on `store`.
-
-    `neighbours()` gives the reachable data nodes of this region, and `log_ends(region)` how far the logs of a region
-    are known to reach.
-    """
+    """Enforces the fences of `homes` on `store`."""
 
     def __init__(
         self,
         store: Database,
+        coordination: Coordination,
         homes: Homes,
         databases: RegionalDatabases,
         transfers: Transfers,
         jobs: KeyJobs,
         early: EarlyStates,
         seals: Seals,
-        *,
-        place: tuple[str, str],
-        stores: Callable[[], bool],
-        neighbours: Callable[[], Collection[str]],
-        expelled: Callable[[], Collection[str]],
-        log_ends: Callable[[str], dict[int, int]],
     ) -> None:
         self._store, self._homes, self._table, self._databases = store, homes, homes.table, databases
         self._transfers, self._jobs, self._early, self._seals = transfers, jobs, early, seals
-        self._region, self._node = place
-        self._stores, self._neighbours, self._expelled, self._log_ends = stores, neighbours, expelled, log_ends
-        self._arrived = trio.Event()
-        token = trio.lowlevel.current_trio_token()
-        self._fences = Fences(store, partial(token.run_sync_soon, self._wake, idempotent=True))
+        self._coordination, self._region = coordination, homes.region
+        self._fences = Fences(store, self._must_join)
         self._guards: object = None
+        # Steps are named by their prefix, and the epoch of a fence or 0. Failures have their beginning and last cause.
         self._busy: set[tuple[bytes, int]] = set()
-        # By prefix, since when its owner has given no verdict.
-        self._silent_since: dict[bytes, float] = {}
-        self._causes: dict[bytes, str] = {}
+        self._failures: dict[tuple[bytes, int], tuple[float, str]] = {}
+        # The cuts behind which this node has looked for late writes. A later move can lower one.
+        self._repaired: dict[tuple[bytes, int], dict[int, int]] = {}
+        # The overrides of large keys that are under way, by key and positions. They outlast a request's deadline.
+        self._cursors: dict[tuple[bytes, str], bytes] = {}
+        self._overriding = trio.Lock()
         homes.followers.append(self._enforce)
         self._enforce()
 
     async def run(self) -> None:
         """Follow the table until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._request_verdicts)
             while True:
-                own = [move for move in self._table.known() if self._table.writer_of(move) == self._region]
-                due = [move for move in own if self._table.open_fences(move) or self._table.lacks_copy(move)]
-                for move in due:
-                    if self._coordinates(move) and move in self._table.served():
-                        nursery.start_soon(self._advance, move)
-                # The table shows neither a new coordinator nor, while a seal is missing, a lease or a cut.
+                due = [m for m in self._table.known() if self._table.open_fences(m) or self._table.lacks_copy(m)]
+                steps: dict[tuple[bytes, int], Callable[[], Awaitable[None]]] = {}
+                for move in due if self._coordination.node in self._homes.data_nodes(self._region) else ():
+                    if move in self._table.served():
+                        steps[move.prefix, 0] = partial(self._advance, move)
+                    for fence in self._table.open_fences(move):
+                        steps[move.prefix, fence.epoch] = partial(self._repair, move, fence)
+                self._failures = {name: each for name, each in self._failures.items() if name in steps}
+                for name in steps.keys() - self._busy:
+                    self._busy.add(name)
+                    nursery.start_soon(self._run_step, name, steps[name])
+                # The table shows neither a new coordinator nor, before the adoption, a lease or a cut.
                 pause = POLL_SECONDS if any(map(self._table.lacks_seal, due)) else CLOSE_SECONDS
                 with trio.move_on_at(beat_after(pause) if due else math.inf):
                     await self._homes.table_changed()
+                self._homes.refresh()
+
+    async def _run_step(self, name: tuple[bytes, int], step: Callable[[], Awaitable[None]]) -> None:
+        began = self._failures.get(name, (trio.current_time(),))[0]
+        try:
+            await step()
+            self._failures.pop(name, None)
+        except EverwriteError as error:
+            cause = str(error).partition(" (required")[0]
+            problem = f"the {'repair' if name[1] else 'move'} of {name_of(name[0])} waits: {cause}"
+            if self._failures.get(name) != (began, problem):
+                logger.warning("%s [event=home_seal_failed]", problem)
+            self._failures[name] = began, problem
+            await trio.sleep(min(RETRY_SECONDS + (trio.current_time() - began) / 10, RETRY_SECONDS_MAX))
+        finally:
+            self._busy.remove(name)
 
     def problems(self) -> list[str]:
-        """The late writes that have held up their log for long."""
-        return [
-            f"replication from a former owner of {name_of(prefix)} waits for a repair: {self._causes.get(prefix, '')}"
-            for prefix, since in self._silent_since.items()
-            if self._fences.pending and trio.current_time() > since + PATIENCE_SECONDS
-        ]
+        """The moves and repairs that this node has been unable to advance for long."""
+        return [text for began, text in self._failures.values() if trio.current_time() > began + PATIENCE_SECONDS]
 
-    async def await_older(self, prefix: bytes, region: str, *, force: bool) -> None:
-        """Wait for the repair of a region on release 0.3, which would copy its late writes. Raises `Unavailable`."""
-        if self._homes.older_nodes(region):
-            await self._homes.await_repair(prefix, region, force=force)
+    def holds_horizon(self) -> bool:
+        """Whether garbage collection has to wait, since a late write behind the horizon could not be told apart."""
+        return bool(self._guards) and self._fences.is_passed(self._store.applied)
 
     async def check_replica(self, key: bytes, seconds: float) -> None:
         """Raise `Unavailable` unless this node's state of a key is in the owner's history within half of `seconds`."""
@@ -128,126 +136,132 @@ class FenceAgent:
     def _enforce(self) -> None:
         if self._table.guards != self._guards:
             self._guards = self._table.guards
-            self._fences.configure(*self._table.guards)
-            self._silent_since.clear()
+            self._fences.configure(self._table.guards)
 
-    def _wake(self) -> None:
-        self._arrived.set()
+    def _must_join(self, key: bytes, origin: int) -> bool:
+        """Whether this node cannot wait for the repair of a state, because that or a quorum is waiting for it."""
+        (move,) = self._table.moves_of([recorded_key(key)])
+        if move is None or self._homes.older_nodes(owner := self._table.writer_of(move)):
+            must = True
+        elif owner == self._region:
+            leader = self._coordination.leadership.leader_of(self._coordination.partition_of(key))
+            must = leader == self._coordination.node or origin >> 16 in self._table.stores_of(owner)
+        else:
+            must = any(fence.region == self._region for fence in move.fences)
+        if must:
+            self._repaired.clear()
+        return must
 
-    async def _request_verdicts(self) -> None:
-        while True:
-            await self._arrived.wait()
-            self._arrived = trio.Event()
-            while self._fences.pending:
-                async with trio.open_nursery() as nursery:
-                    for move, fence, writes in self._by_fence([*islice(self._fences.pending, REQUEST_WRITES)]):
-                        nursery.start_soon(self._request_verdict, move, fence, writes)
-
-    def _by_fence(self, writes: Sequence[LateWrite]) -> list[tuple[Move, Fence | None, list[LateWrite]]]:
-        groups, regions = defaultdict(list), self._table.store_regions()
-        for write, move in zip(writes, self._table.moves_of(recorded_key(each.key) for each in writes), strict=True):
-            groups[move.prefix if move else b"", regions.get(write.origin >> 16)].append(write)
-        moves = [(self._table.newest(prefix), region, group) for (prefix, region), group in groups.items()]
-        return [(m, next((f for f in m.fences if f.region == region), None), group) for m, region, group in moves]
-
-    async def _request_verdict(self, move: Move, fence: Fence | None, writes: list[LateWrite]) -> None:
-        size = 0
-        writes = [each for at, each in enumerate(writes) if (size := size + len(each.body)) < REQUEST_BYTES or not at]
-        try:
-            overridden = set() if fence is None else await self._ask_owner(move, fence, writes)
-            self._fences.decide([each for each in writes if each.key in overridden], overridden=True)
-            if states := self._fences.decide([each for each in writes if each.key not in overridden], overridden=False):
-                self._store.join_states(states)
-        except EverwriteError as error:
-            logger.debug("late writes to %s wait: %s [event=late_writes_held]", name_of(move.prefix), error)
-            await trio.sleep(RETRY_SECONDS)
-
-    async def _ask_owner(self, move: Move, fence: Fence, writes: list[LateWrite]) -> set[bytes]:
-        """The keys whose late writes the owner has overridden. Raises `Unavailable` if they have to wait."""
-        owner, since = self._table.writer_of(move), self._silent_since.setdefault(move.prefix, trio.current_time())
-        sent = [each if len(each.body) <= KEPT_BYTES_MAX else each._replace(body=b"") for each in writes]
-        request = msgspec.msgpack.encode(Late(move.prefix, fence.epoch, sent, self._log_ends(fence.region)))
-        cause = f"{owner} has nodes of an older release"
-        try:
-            if not self._homes.older_nodes(owner):
-                reply = await self._homes.ask_region(owner, INSTANCES, request, ASK_SECONDS)
-                self._silent_since.pop(move.prefix, None)
-                return msgspec.msgpack.decode(reply, type=set[bytes])
-        except EverwriteError as error:
-            if owner == self._region or trio.current_time() < since + PATIENCE_SECONDS:
-                self._causes[move.prefix] = str(error)
+    async def _repair(self, move: Move, fence: Fence) -> None:
+        name = move.prefix, fence.epoch
+        if fence.cut is None or not self._table.has_reached(move, fence, "adopted"):
+            return
+        if self._repaired.get(name) != fence.cut:
+            self._repaired[name] = fence.cut
+            late = LateWrites(self._store, self._fences, name, self.override)
+            try:
+                keys = await self._early.keys_beyond(move, fence)
+                await late.repair(keys, fence.cut, self._table.stores_of(fence.region))
+                if self._table.end_fences(move, [fence]):
+                    self._commit()
+                    # Until then this node has gone on removing expired keys.
+                    await late.repair(await self._early.keys_beyond(move, fence), fence.cut, ())
+            except EverwriteError:
+                self._repaired.pop(name, None)
                 raise
-            cause = str(error)
-        logger.warning("late writes to %s are merged here: %s [event=late_writes_merged]", name_of(move.prefix), cause)
-        return set()
+        is_due = not self._table.has_reached(move, fence, "repaired", self._store.store_id)
+        if is_due and name in self._repaired and not self._homes.unmarked(move, fence, "ended", fence.region):
+            self._table.mark(move, fence, "repaired", {}, self._store.store_id)
+            self._commit()
 
-    # -- the owner --------------------------------------------------------------------------------
-
-    async def override(self, asked: Late) -> list[bytes]:
-        """Override and keep late writes. Returns their keys, but for those that merge. Raises `Unavailable`."""
+    async def override(self, asked: Late) -> list[str]:
+        """Have the owner override and keep late writes. Returns the errors of single keys. Raises `Unavailable`."""
         self._homes.refresh()
         move = self._table.newest(asked.prefix)
+        if (owner := self._table.writer_of(move)) != self._region:
+            return await self._pass_on(replace(asked, passed=(*asked.passed, self._region)), owner)
         fence = next((each for each in move.fences if each.epoch == asked.epoch), None)
         if fence is None or move not in self._table.served() or self._table.lacks_seal(move):
             raise refused(f"{self._region} does not serve {name_of(asked.prefix)} yet, or any more")
-        return await self._override(move, fence, asked.writes, asked.ends, adopts=False)
+        return [*(await self._override(move, fence, asked, adopts=False)).values()]
 
-    async def _override(
-        self, move: Move, fence: Fence, writes: list[LateWrite], ends: dict[int, int], *, adopts: bool
-    ) -> list[bytes]:
-        # The owner has kept all writes of a closed fence, and they may have been discarded since.
-        seal, keeps = Seal.of(move, fence), fence in self._table.open_fences(move)
-        by_key = defaultdict(list)
-        for write in writes:
-            by_key[write.key].append(write)
-        commands = []
-        for key, group in by_key.items():
-            record = self._jobs.record_name(seal, key) if keeps else b""
-            asked = Override(group, seal.positions, record, ends, adopts)
-            commands.append((b"EW.OVERRIDE", key, msgspec.msgpack.encode(asked), *[b"ADOPT"] * adopts))
-        if keeps:
-            self._seals.add(seal)
-        replies = dict(zip(by_key, await self._jobs.run_commands(commands), strict=True))
-        for key, reply in replies.items():
-            if reply != 1:
-                cause = reply or "its leader has them already"
-                logger.warning("late writes to %s are merged: %s [event=late_writes_merged]", shown_key(key), cause)
-        return [key for key, reply in replies.items() if reply == 1]
+    async def _pass_on(self, asked: Late, owner: str) -> list[str]:
+        """Send late writes to the owner; without a link to it, by way of the other regions."""
+        linked = [region for region in self._homes.reachable() if region not in asked.passed]
+        failure = refused(f"its owner {owner} is unreachable")
+        for region in [owner] if owner in linked else linked:
+            payload = msgspec.msgpack.encode(replace(asked, passed=(*asked.passed, *linked)))
+            try:
+                reply = await self._homes.ask_region(region, INSTANCES, payload, ASK_SECONDS)
+                return msgspec.msgpack.decode(reply, type=list[str])
+            except Unavailable as error:
+                failure = error
+        raise failure
 
-    def _coordinates(self, move: Move) -> bool:
-        """Whether this is the first data node that can advance a move. A second one would do no harm."""
-        unable = () if self._table.lacks_copy(move) else self._homes.older_nodes(self._region)
-        return self._stores() and all(self._node < other or other in unable for other in self._neighbours())
+    # -- the owner --------------------------------------------------------------------------------
+
+    async def _override(self, move: Move, fence: Fence, late: Late, *, adopts: bool) -> dict[bytes, str]:
+        """Run EW.OVERRIDE for each key until it is done. Returns the errors by key."""
+        seal, by_key, errors = Seal.of(move, fence), defaultdict(list), {}
+        keeps = self._seals.add(seal)
+        for write in late.writes:
+            by_key[write.key, str(late.positions.get(write.key))].append(write)
+
+        def command(key: bytes, positions: str) -> tuple[bytes, ...]:
+            record, cursor = self._jobs.record_name(seal, key) * keeps, self._cursors.get((key, positions), b"")
+            asked = Override(
+                by_key[key, positions], seal.positions, record, late.positions.get(key, {}), adopts, cursor
+            )
+            return b"EW.OVERRIDE", key, msgspec.msgpack.encode(asked), *[b"ADOPT"] * adopts
+
+        while names := [*by_key]:
+            async with self._overriding:
+                replies = await self._jobs.run_commands([command(*name) for name in names])
+                for name, reply in zip(names, replies, strict=True):
+                    if isinstance(reply, bytes):
+                        self._cursors[name] = reply
+                        by_key[name] = [each._replace(body=b"") for each in by_key[name]]
+                        continue
+                    del by_key[name]
+                    self._cursors.pop(name, None)
+                    if isinstance(reply, Exception):
+                        errors[name[0]] = f"key {shown_key(name[0])}: {reply}"
+                    elif reply == 0 and not adopts:
+                        logger.warning(
+                            "the leader had late writes to %s [event=late_writes_merged]", shown_key(name[0])
+                        )
+        return errors
 
     async def _advance(self, move: Move) -> None:
-        if (task := (move.prefix, move.epoch)) in self._busy:
+        if self._table.end_fences(move, self._table.open_fences(move)):
+            self._commit()
+        # The first data node that is able coordinates. A second one would do no harm.
+        unable = () if self._table.lacks_copy(move) else self._homes.older_nodes(self._region)
+        if min(self._homes.reachable()[self._region].difference(unable)) != self._coordination.node:
             return
-        self._busy.add(task)
-        try:
-            if self._table.lacks_copy(move):
-                await self._transfers.waive_copy(move)
-            elif self._table.lacks_seal(move):
-                await self._adopt(move)
-            else:
-                for fence in self._table.open_fences(move):
-                    await self._close(move, fence)
-        except EverwriteError as error:
-            logger.warning("the move of %s waits: %s [event=home_seal_failed]", name_of(move.prefix), error)
-            await trio.sleep(RETRY_SECONDS)
-        finally:
-            self._busy.remove(task)
+        if self._table.lacks_copy(move):
+            await self._transfers.waive_copy(move)
+        elif self._table.lacks_seal(move):
+            await self._adopt(move)
+        else:
+            for fence in self._table.open_fences(move):
+                await self._repair_older(move, fence)
+                await self._close(move, fence)
+
+    def _late_in(self, states: set[bytes], move: Move, fence: Fence) -> Late:
+        name = move.prefix, fence.epoch
+        return Late(*name, [write for state in states for write in self._fences.late_in(state, name)])
 
     async def _adopt(self, move: Move) -> None:
-        late = [write for state in await self._early.fetch(move) for write in self._fences.late_in(state)]
+        states, fences = await self._early.fetch(move), self._table.open_fences(move)
         if self._table.newest(move.prefix) != move or not self._table.lacks_seal(move):
             return
-        for _, fence, writes in self._by_fence(late):
-            if fence is not None:
-                adopted = set(await self._override(move, fence, writes, {}, adopts=True))
-                self._fences.decide(left := [each for each in writes if each.key not in adopted], overridden=False)
-                await self._early.merge(left)
-        for fence in self._table.open_fences(move):
-            self._seals.add(Seal.of(move, fence))
+        for fence in fences:
+            if self._table.has_reached(move, fence, "adopted"):
+                states -= {write.body for write in self._late_in(states, move, fence).writes}
+        for fence in fences:
+            left = await self._override(move, fence, late := self._late_in(states, move, fence), adopts=True)
+            await self._early.merge([each for each in late.writes if each.key in left])
         for fence in move.fences:
             self._table.mark(move, fence, "adopted", {})
         self._commit()
@@ -256,23 +270,31 @@ class FenceAgent:
             name_of(move.prefix), self._region, move.fences[-1].region,
         )  # fmt: skip
 
-    async def _close(self, move: Move, fence: Fence) -> None:
-        """End a fence once all nodes of its region have stopped writing, and this region has screened their logs."""
-        ends = {} if fence.region in self._expelled() else await self._homes.stop_region(move, fence.region)
-        if ends is None:
+    async def _repair_older(self, move: Move, fence: Fence) -> None:
+        """Fetch the late writes of nodes on release 0.3, which do not send them, and end their part of the fence."""
+        older = {*self._homes.older_nodes(fence.region)} & self._homes.unmarked(move, fence, "ended", fence.region)
+        if not older or not await self._homes.stop_region(move, fence.region):
             return
-        found = await self._databases.survey_logs([self._region], ends := self._logs_of(fence.region, ends))
-        if found.behind or self._region not in found.holding:
-            return
-        # The first survey asks some nodes before the others have caught up.
-        found = await self._databases.survey_logs([self._region], {})
-        self._table.mark(move, fence, "closed", ends | self._logs_of(self._region, found.applied))
-        self._commit()
-        await self._transfers.discard_if_empty(Seal.of(move, fence), self._logs_of(self._region, found.applied))
+        states, is_complete = await self._early.ask(move, fence.region, [fence])
+        if (late := self._late_in(states, move, fence)).writes:
+            await self._override(move, fence, late, adopts=False)
+        elif is_complete:
+            for store_id, node in self._table.stores_of(fence.region).items():
+                if node in older:
+                    self._table.mark(move, fence, "ended", {}, store_id)
+            self._commit()
 
-    def _logs_of(self, region: str, applied: Mapping[int, int]) -> dict[int, int]:
-        regions = self._table.store_regions()
-        return {origin: at for origin, at in applied.items() if regions.get(origin >> 16, region) == region}
+    async def _close(self, move: Move, fence: Fence) -> None:
+        """End a fence once no node has late writes, or can make any."""
+        for region in (self._region, *self._homes.regions()):
+            if self._homes.unmarked(move, fence, "repaired", region) - {*self._homes.older_nodes(region)}:
+                return
+        found, own = await self._databases.survey_logs([self._region], {}), self._table.stores_of(self._region)
+        if self._region in found.holding:
+            overrides = {origin: at for origin, at in found.applied.items() if origin >> 16 in own}
+            self._table.mark(move, fence, "closed", overrides)
+            self._commit()
+            await self._transfers.discard_if_empty(Seal.of(move, fence), overrides)
 
     def _commit(self) -> None:
         self._store.commit()

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import hiredis
 import msgspec
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.remote import Remote
 
-__all__ = ["KeyJobs"]
+__all__ = ["KeyJobs", "batches"]
 
 JOB_SECONDS: Final = 3600.0
 # For writes that another node has to replicate to this one.
@@ -49,6 +49,7 @@ SCRATCH_BYTES: Final = 32 << 20
 KEY_BYTES_MAX: Final = 65536
 UNFILLED: Final = "it does not have all keys of its partitions"
 
+T = TypeVar("T")
 _DONE: Final = msgspec.msgpack.Decoder(Done)
 
 
@@ -123,8 +124,8 @@ class KeyJobs:
 
         Raises `Unavailable` if another error persists.
         """
-        batches, replies = _batches(commands), []
-        while batch := await trio.to_thread.run_sync(next, batches, None):
+        portions, replies = batches(commands, lambda words: sum(map(len, words))), []
+        while batch := await trio.to_thread.run_sync(next, portions, None):
             replies += await self._run_batch(batch)
         return replies
 
@@ -165,15 +166,16 @@ class KeyJobs:
                     return Done(late=late, start=key)
                 if self._coordination.partition_of(key) not in job.partitions:
                     continue
+                applied: list[bytes] = []
                 if job.records:
                     fields = dict(read_content(self._store, key).elements)
                     replayed += sum(map(len, fields.values()))
-                    kind, elements = late_values(recorded_key(key), fields, job.positions, scratch)
+                    kind, elements, applied = late_values(recorded_key(key), fields, job.positions, scratch)
                 else:
                     kind, elements = stored_kind, written_after(self._store, key, job.positions)
-                if elements:
-                    late.append(LateKey(key, kind, elements))
-                    size += len(key) + sum(len(name) + len(value) for name, value in elements)
+                if elements or applied:
+                    late.append(LateKey(key, kind, elements, applied))
+                    size += sum(map(len, (key, *applied))) + sum(len(name) + len(value) for name, value in elements)
         return Done(late=late)
 
 
@@ -188,12 +190,13 @@ def _keys(store: Database, prefix: bytes, start: bytes) -> Iterator[tuple[bytes,
         start = page[-1][0] + b"\0"
 
 
-def _batches(commands: Iterable[Words]) -> Iterator[list[Words]]:
-    batch: list[Words] = []
+def batches(items: Iterable[T], bytes_of: Callable[[T], int]) -> Iterator[list[T]]:
+    """Divide items into batches that are small enough for one request."""
+    batch: list[T] = []
     size = 0
-    for words in commands:
-        batch.append(words)
-        size += sum(map(len, words))
+    for item in items:
+        batch.append(item)
+        size += bytes_of(item)
         if len(batch) == BATCH_KEYS or size >= BATCH_BYTES:
             yield batch
             batch, size = [], 0

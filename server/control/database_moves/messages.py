@@ -87,12 +87,16 @@ class Copy(_Request, frozen=True, tag=6):
 
 
 class Late(_Request, frozen=True, tag=10):
-    """To the owner of `prefix`: `writes` beyond its fence `epoch`. Answered with the keys that it has overridden."""
+    """To the owner of `prefix`: `writes` beyond its fence `epoch`. Answered with the errors of single keys.
+
+    `positions`: by key, the last late writes that the sender has. `passed`: the regions that need not relay it.
+    """
 
     prefix: bytes
     epoch: int
     writes: list[LateWrite]
-    ends: dict[int, int]
+    positions: dict[bytes, dict[int, int]] = {}
+    passed: tuple[str, ...] = ()
 
 
 # -- jobs on some of a node's partitions, answered with `Done`: on the late `records` with a prefix, or else on the keys
@@ -128,11 +132,12 @@ class Measure(_Request, frozen=True, tag=12):
 
 
 class LateKey(msgspec.Struct, array_like=True, frozen=True):
-    """A stored key, and its elements that were written beyond a seal."""
+    """A stored key, its elements that were written beyond a seal, and the `LateWrite.applied` of these writes."""
 
     key: bytes
     kind: str
     elements: tuple[tuple[bytes, bytes], ...]
+    applied: list[bytes] = []
 
 
 class Done(msgspec.Struct, array_like=True, frozen=True):

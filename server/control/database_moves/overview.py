@@ -41,7 +41,7 @@ class Overview:
     async def rows(self, settings: Settings, regions: Sequence[str], keys_max: int) -> list[dict[str, Any]]:
         """The rows as /v1/ownership shows them. Each count stops at about `keys_max`. Raises `Unavailable`."""
         policies = {b"": "lww"} | {each["prefix"].encode(): each["policy"] for each in self.policies()}
-        rows = list(self._rows(settings, regions, policies))
+        rows = list(self._rows(settings, regions, policies, await self.prefix_instances(settings, regions)))
         shares = await self._jobs.run_everywhere(Measure([row.stored for row in rows], keys_max))
         late, (shared, limits) = await self._late_keys(settings, regions, keys_max), limits_in(settings)
         moves = self._table.moves_of(row.stored[0] for row in rows)
@@ -72,14 +72,27 @@ class Overview:
             })  # fmt: skip
         return found
 
-    def _rows(self, settings: Settings, regions: Sequence[str], policies: Mapping[bytes, str]) -> Iterator[_Row]:
+    async def prefix_instances(self, settings: Settings, regions: Sequence[str]) -> list[Instance]:
+        """The instances of global databases that have keys with a regional prefix. Raises `Unavailable`."""
+        if not regional_prefixes(settings):
+            return []
+        key_map, numbers = key_map_of(settings, regions[0]), sorted({*range(DATABASES)} - {*regional_in(settings)})
+        instances = [instance_in(settings, number, region) for number in numbers for region in regions]
+        shares = await self._jobs.run_everywhere(
+            Measure([(*key_map.stored_prefixes(each.id),) for each in instances], 1)
+        )
+        return [each for at, each in enumerate(instances) if any(share.sizes[at][0] for share in shares)]
+
+    def _rows(
+        self, settings: Settings, regions: Sequence[str], policies: Mapping[bytes, str], used: Sequence[Instance]
+    ) -> Iterator[_Row]:
         regional, maps = regional_in(settings), {region: key_map_of(settings, region) for region in regions}
         for number in range(DATABASES):
             for region in regions if number in regional else [ALL_REGIONS]:
                 instance = instance_in(settings, number, region)
                 yield _Row(instance, b"", (database_prefix(instance.id),))
             for region in regions if number and number not in regional else ():
-                if (instance := instance_in(settings, number, region)).holder:
+                if (instance := instance_in(settings, number, region)).holder or instance in used:
                     yield _Row(instance, b"", tuple(maps[region].stored_prefixes(instance.id)))
         paths = (path.removeprefix("buckets.") for path in settings if path.startswith("buckets."))
         buckets = {*policies, *(path.rpartition(".")[0].encode() for path in paths)}

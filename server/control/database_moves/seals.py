@@ -84,10 +84,11 @@ class Seals:
         entries = [*self._store.system_items(_GENERATIONS), *self._store.system_items(_FENCES)]
         return [msgspec.msgpack.decode(entry, type=Seal) for _, entry in entries if entry]
 
-    def add(self, seal: Seal) -> None:
-        """Record a seal durably, unless it is known."""
-        if not self._store.system_get(_name_of(seal)):
+    def add(self, seal: Seal) -> bool:
+        """Record a seal durably, unless it is known. False: it was discarded."""
+        if (entry := self._store.system_get(_name_of(seal))) is None:
             self._set(seal, msgspec.msgpack.encode(seal))
+        return entry != b""
 
     def remove(self, seal: Seal) -> None:
         """Forget a seal whose keys were deleted."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
     from everwrite.server.control.database_moves.seals import Seals
     from everwrite.server.control.database_moves.transfers import Transfers
-    from everwrite.server.requests.homes.home_table import HomeTable
+    from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.quorum.remote import Remote
 
 __all__ = ["Standby"]
@@ -78,11 +78,7 @@ class _Task:
 
 
 class Standby:
-    """Serves the requests of the kind INSTANCES.
-
-    `regions()` gives the other regions with their reachable nodes, without the `expelled()` ones. `neighbours()` gives
-    the reachable data nodes of this region, and `stores()` whether this node is one.
-    """
+    """Serves the requests of the kind INSTANCES. `neighbours()` gives the reachable data nodes of this region."""
 
     def __init__(
         self,
@@ -93,19 +89,21 @@ class Standby:
         seals: Seals,
         early: EarlyStates,
         fences: FenceAgent,
-        table: HomeTable,
-        *,
-        region: str,
-        regions: Callable[[], Mapping[str, Sequence[str]]],
-        expelled: Callable[[], Collection[str]],
+        homes: Homes,
         neighbours: Callable[[], Sequence[str]],
         stores: Callable[[], bool],
     ) -> None:
-        self.region, self._early, self._fences, self._table = region, early, fences, table
-        self._configuration, self._remote = configuration, remote
+        self.region, self._early, self._fences, self._homes, self._table = (
+            homes.region,
+            early,
+            fences,
+            homes,
+            homes.table,
+        )
+        self._configuration, self._remote, self._neighbours, self._stores = configuration, remote, neighbours, stores
         self._transfers, self._jobs, self._seals = transfers, jobs, seals
-        self._regions, self._expelled, self._neighbours, self._stores = regions, expelled, neighbours, stores
-        self.overview = Overview(table, transfers, jobs, seals)
+        self._regions, self._expelled = transfers.regions, transfers.expelled
+        self.overview = Overview(homes.table, transfers, jobs, seals)
         # See `LeaseAgent.problems`.
         self.home_problems: Callable[[], list[str]] = list
         self._tasks: dict[Order, _Task] = {}
@@ -162,8 +160,9 @@ class Standby:
         if not self._stores():
             return await self._relay(order, self.region, self._neighbours())
         if isinstance(order, Transfer) and order.to in self._regions():
-            prefix = self._instance(order.number, order.region).move_prefix
-            await self._fences.await_older(prefix, order.to, force=order.force)
+            if self._homes.older_nodes(order.to):
+                # Release 0.3 would copy its late writes.
+                await self._homes.await_repair(self._instance(order.number, order.region).move_prefix, order.to)
             return await self._relay(order, order.to, self._regions()[order.to])
         if (task := self._tasks.get(order)) is None:
             task = self._tasks[order] = _Task()
@@ -200,23 +199,25 @@ class Standby:
         if isinstance(order, Show):
             listed = {(number, region) for number in regional_in(settings) for region in known}
             listed |= {(0, region) for region in known if regional_prefixes(settings)}
+            listed |= {each[:2] for each in await self.overview.prefix_instances(settings, known)}
             listed |= {each[:2] for each in instances_in(settings) if each.is_global or each.holder or each.moving}
             listed |= {each[:2] for each in self._sealed_databases()}
             return [self._shown(*each) for each in sorted(listed)]
         self._check(order, known)
         if isinstance(order, ShowLate):
             return await self._late_page(order)
+        merged = False
         if isinstance(order, Discard):
             keys: int | None = await self._transfers.discard(order)
         elif order.to not in (self.region, order.region):
             raise ConfigError(f"{order.to} was expelled")
         else:
-            await self._transfers.transfer(order)
+            merged = await self._transfers.transfer(order)
             stored = key_map_of(settings, self.region).stored_prefixes(self._instance(order.number, order.region).id)
             keys = None
             with suppress(EverwriteError):  # the move has succeeded
                 keys = sum(each.sizes[0][0] for each in await self._jobs.run_everywhere(Measure([(*stored,)], 1 << 62)))
-        return {**self._shown(order.number, order.region), "keys": keys}
+        return {**self._shown(order.number, order.region), "keys": keys} | ({"merged": True} if merged else {})
 
     def _check(self, order: Transfer | Discard | ShowLate, known: Sequence[str]) -> None:
         is_regional = order.number in regional_in(self._configuration.document.settings)
@@ -264,10 +265,10 @@ class Standby:
                 "generation": seal.generation,
                 "written_by": seal.writer,
                 "at_ms": seal.at_ms,
-                "database": database_number(database_of(recorded_key(each.key))),
-                "key": shown_bytes(client_key(recorded_key(each.key)), whole=True),
+                **_shown_key(recorded_key(each.key)),
                 "type": _TYPES.get(each.kind, each.kind),
                 "elements": [_shown_element(each.kind, *element) for element in each.elements],
+                "applied_keys": [*map(_shown_key, each.applied)],
             }
             for each in late
         ]
@@ -275,6 +276,10 @@ class Standby:
 
 
 _TYPES: Final = {"sequence": "list", "map": "hash", "sorted set": "zset"}
+
+
+def _shown_key(stored: bytes) -> dict[str, object]:
+    return {"database": database_number(database_of(stored)), "key": shown_bytes(client_key(stored), whole=True)}
 
 
 def _shown_element(kind: str, name: bytes, value: bytes) -> dict[str, object]:

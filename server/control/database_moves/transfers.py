@@ -22,7 +22,7 @@ from everwrite.server.control.config_sync.config_agent import Wish, refused
 from everwrite.server.control.database_moves.messages import Clear, Current, Discard, LateKey, ListLate, News, Transfer
 from everwrite.server.control.database_moves.seals import Seal
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
-from everwrite.server.requests.homes.moves import Fence, Move
+from everwrite.server.requests.homes.moves import Fence, Move, complete
 
 if TYPE_CHECKING:
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
@@ -64,11 +64,11 @@ class Transfers:
         now_ms: Callable[[], int],
     ) -> None:
         self._configuration, self._databases, self._jobs, self._seals = configuration, databases, jobs, seals
-        self._region, self._regions, self._expelled = region, regions, expelled
+        self._region, self.regions, self.expelled = region, regions, expelled
         self._homes, self._table, self._drained, self._now_ms = homes, homes.table, homes.drained, now_ms
 
-    async def transfer(self, order: Transfer) -> None:
-        """Move an instance as ordered."""
+    async def transfer(self, order: Transfer) -> bool:
+        """Move an instance as ordered. Returns whether late writes of its new owner may take effect."""
         # The decisions below need the current configuration.
         await self._change(Wish())
         before = self._instance(order.number, order.region)
@@ -79,11 +79,11 @@ class Transfers:
         if not (is_known or order.force):
             raise refused(f"the last move of {before} has not replicated here yet: try again, or add --force")
         if before == after and is_known:
-            return
+            return False
         if before._replace(moving=False) != after:
             await self._check(before, order)
-        await self._homes.await_repair(before.move_prefix, order.to, force=order.force)
-        if order.to in self._expelled() and not before.moving:
+        merged = await self._homes.await_repair(before.move_prefix, order.to, force=order.force)
+        if order.to in self.expelled() and not before.moving:
             await self._clear_unused(before)
         # A higher epoch makes the compare and set of an earlier coordinator fail, and voids its move.
         began_ms = max(self._now_ms(), max(before.epoch, self._table.newest(before.move_prefix).epoch) // 65536 + 1)
@@ -95,41 +95,57 @@ class Transfers:
             with suppress(EverwriteError):
                 await self._replace(moving, before)
             raise
-        await self._homes.announce(move)
-        if not await self._homes.await_table(lambda: not self._table.lacks_seal(move), CATCH_UP_SECONDS):
-            raise refused(f"{before} waits for the writes that other regions hold: repeat the command")
-        await self._replace(moving, after._replace(sealed_ms=began_ms, previous=before.generation))
+        self._homes.accept(move)
+        async with trio.open_nursery() as nursery:
+            # Writes need the move and the setting, in any order.
+            nursery.start_soon(self._homes.spread, move)
+            failure = await self._finish(move, moving, after._replace(sealed_ms=began_ms, previous=before.generation))
+        if failure is not None:
+            raise failure
         await self._databases.survey()
         logger.warning("%s is served by %s now [event=instance_moved]", after, after.writer)
         await self._clear_copy(before)
+        return merged
+
+    async def _finish(self, move: Move, paused: Instance, after: Instance) -> EverwriteError | None:
+        if not await self._homes.await_table(lambda: not self._table.lacks_seal(move), CATCH_UP_SECONDS):
+            return refused(f"{paused} waits for the writes that other regions hold: repeat the command")
+        try:
+            await self._replace(paused, after)
+        except EverwriteError as error:
+            return error
+        return None
 
     async def _catch_up(self, paused: Instance, order: Transfer) -> Move:
         """The complete move of a paused instance, once this region has applied its cut."""
-        stopped = await self._databases.survey()
         self._homes.refresh()
         former = self._table.newest(paused.move_prefix).region or paused.writer
-        fenced = self._unheard(former, stopped) and order.to not in self._expelled()
+        # Other regions can have more of the instance's writes only if a writer does not answer.
+        writers = {self._region, former, paused.writer, *self._drained().values()}
+        if (stopped := await self._databases.survey(only=writers)).silent or former in self.expelled():
+            stopped = await self._databases.survey()
+        fenced = self._unheard(former, stopped) and order.to not in self.expelled()
 
-        def complete(applied: Mapping[int, int], *, fenced: bool) -> Move:
+        def cut_at(applied: Mapping[int, int], *, fenced: bool) -> Move:
             begun = self._table.begin(paused.move_prefix, order.to, paused.epoch, fenced=fenced)
             if begun.epoch != paused.epoch:
                 raise refused(f"{paused} was moved concurrently: see `everwrite database list`")
-            return self._table.complete(begun, applied)
+            return complete(begun, applied)
 
-        move = complete(stopped.applied, fenced=fenced)
+        move = cut_at(stopped.applied, fenced=fenced)
         deadline = trio.current_time() + CATCH_UP_SECONDS
         while not (found := await self._databases.survey_logs([self._region], move.cut or {})).holding:
             if trio.current_time() < deadline:
                 await trio.sleep(RETRY_SECONDS)
             elif order.force:
-                return complete(found.applied, fenced=True)
+                return cut_at(found.applied, fenced=True)
             else:
                 raise refused("writes that other nodes hold have not replicated here yet: try again, or add --force")
         return move
 
     async def learn_copies(self, region: str) -> None:
         """Fetch a region's configuration during an upgrade: the takeovers of release 0.3 are only there."""
-        if any(map(self._homes.older_nodes, (self._region, *self._regions()))):
+        if any(map(self._homes.older_nodes, (self._region, *self.regions()))):
             asked = msgspec.msgpack.encode(Current(self._configuration.document.version))
             with suppress(Unavailable):
                 reply = await self._homes.ask_region(region, INSTANCES, asked, ASK_SECONDS)
@@ -138,6 +154,12 @@ class Transfers:
 
     async def waive_copy(self, move: Move) -> None:
         """Let a move of release 0.3 take effect behind a fence, instead of in a new generation."""
+        uniform = [each for each in move.voters if each != move.former and self._is_uniform(each)]
+        if uniform and self._homes.older_nodes(self._region) and self._table.lacks_copy(move):
+            # A leader on 0.3 would merge the late writes. A region on one release fences them, or makes the copy.
+            if move.region == self._region and move.cut is not None:
+                await self._homes.announce(msgspec.structs.replace(move, epoch=move.epoch + 1, region=uniform[0]))
+            return
         # The former home can still look reachable, and a request to it would wait for the link's timeout.
         await self._change(Wish(), suspect=move.former)
         before = self._instance(database_of(move.prefix), ALL_REGIONS)
@@ -147,6 +169,12 @@ class Transfers:
                 await self._homes.announce(msgspec.structs.replace(move, epoch=move.epoch + 1, fences=fences))
             await self._replace(before, before._replace(sealed_ms=move.seal_ms, moving=False, opened=0))
             await self._clear_copy(before)
+
+    def _is_uniform(self, region: str) -> bool:
+        """Whether another region could be the home now, and runs one release."""
+        older = len(self._homes.older_nodes(region))
+        is_able = bool(self.regions().get(region)) and region not in self._drained()
+        return is_able and older in (0, len(self._homes.data_nodes(region)))
 
     async def _clear_copy(self, interrupted: Instance) -> None:
         """Delete the partial copy that release 0.3 was making."""
@@ -188,12 +216,12 @@ class Transfers:
                 "add --force"
             )
         for seal in seals:
-            if not order.force and seal.writer not in self._expelled() and self._unheard(seal.writer, findings):
+            if not order.force and seal.writer not in self.expelled() and self._unheard(seal.writer, findings):
                 raise ConfigError(
                     f"{seal.writer} is not fully reachable, so more of its writes may arrive: wait, or add --force"
                 )
             if seal.epoch and not order.force:
-                await self._homes.await_repair(seal.prefix, seal.writer, force=False)
+                await self._homes.await_repair(seal.prefix, seal.writer, every_node=True)
         return sum([await self._delete(seal, findings.applied, force=order.force) for seal in seals])
 
     def _instance(self, number: int, region: str) -> Instance:
@@ -203,7 +231,7 @@ class Transfers:
         """Whether a node that executes a region's writes has not answered."""
         regions = {writer, self._drained().get(writer, writer)}
         silent = {name.partition("/")[0] for name in findings.silent}
-        return not regions.isdisjoint({*silent, *self._expelled()})
+        return not regions.isdisjoint({*silent, *self.expelled()})
 
     async def _check(self, before: Instance, order: Transfer) -> None:
         settings, takes_over = self._configuration.document.settings, order.to != order.region
@@ -233,7 +261,7 @@ class Transfers:
             raise ConfigError(
                 f"clients of {users[0]} still use {before} as database {before.alias}: stop them, or add --force"
             )
-        unreachable = before.writer in findings.silent or before.writer in self._expelled()
+        unreachable = before.writer in findings.silent or before.writer in self.expelled()
         if takes_over and not before.holder and not unreachable:
             raise ConfigError(f"{before.region} is reachable and serves its own database: add --force to take it over")
         if not takes_over and before.holder in findings.silent:
@@ -241,7 +269,7 @@ class Transfers:
                 f"{before.holder}, which serves {before}, is unreachable: wait for it, or add --force to continue "
                 "from the standby copy"
             )
-        if not takes_over and order.region in self._expelled() and nodes(findings.stored, before.id, self._region):
+        if not takes_over and order.region in self.expelled() and nodes(findings.stored, before.id, self._region):
             raise ConfigError(f"{before.region} was expelled, so this deletes {before}: flush it, or add --force")
 
     async def _delete(self, seal: Seal, positions: dict[int, int], *, force: bool) -> int:
@@ -266,7 +294,7 @@ class Transfers:
     async def _change(self, wish: Wish, suspect: str = "") -> None:
         """Change the configuration. This region takes the leadership from an unreachable or `suspect` leader."""
         leader = self._configuration.document.leader
-        if leader not in ("", self._region) and (leader == suspect or not self._regions().get(leader)):
+        if leader not in ("", self._region) and (leader == suspect or not self.regions().get(leader)):
             try:
                 await self._configuration.change(Wish(leader=self._region))
             except Unavailable as error:

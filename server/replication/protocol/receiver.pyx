@@ -15,7 +15,7 @@ from everwrite.server.replication.protocol.session cimport Session
 
 from collections import deque
 
-from everwrite.crdt.need import Dependency, Held, Prerequisite
+from everwrite.crdt.need import Dependency, Prerequisite
 from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, TooLargeError, shown_key
 from everwrite.server.common.placement.ring import includes
 from everwrite.server.replication.protocol import messages
@@ -354,7 +354,7 @@ cdef class Receiver:
             self._count(batch)
             frames = self.reroute(Route.RELAYED) if self.relayed and relayed else []
             return frames + self._wait([]) if self._asked else frames
-        if type(self._need) in (Dependency, Held):
+        if type(self._need) is Dependency:
             self.dependency, self._paused, self._need = self._need, None, None
             self._held.appendleft(batch)
             self._held_bytes += len(batch.data)

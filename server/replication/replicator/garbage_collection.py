@@ -71,7 +71,7 @@ class Collection:
         """Of each region the ring that this node goes by; empty when its applied vector doesn't tell what it holds."""
         membership = self._membership
         rings = membership.rings()
-        if not membership.vouches or not {peer.region for peer in self._peers} <= rings.keys():
+        if not membership.vouches or membership.awaits_repair() or {peer.region for peer in self._peers} - rings.keys():
             return {}
         if self._epochs_of[0] is not rings:
             self._epochs_of = rings, {region: ring.epoch for region, ring in rings.items()}

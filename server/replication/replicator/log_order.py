@@ -2,7 +2,6 @@
 
 That update may be part of a transaction, whose other keys would still show their old values. It usually arrives within
 milliseconds. Otherwise the link's sender is asked for a backfill. If it refuses, the stream goes on without the update.
-A stream also waits here while a former owner's late writes await their verdict (everwrite.replica.fences).
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from everwrite.crdt.need import Held
 from everwrite.server.replication.protocol.effects import Effect, Resume
 from everwrite.server.replication.protocol.messages import Backfilling
 from everwrite.server.replication.protocol.receiver import Receiver
@@ -28,7 +26,6 @@ REMOTE_WAIT_SECONDS: Final = 0.5
 STALLED_SECONDS: Final = 2.0
 # A waiver is renewed for as long as the missing log stands still.
 WAIVER_SECONDS: Final = 5.0
-VERDICT_POLL_SECONDS: Final = 0.02
 
 
 class _Waiver(NamedTuple):
@@ -108,9 +105,7 @@ class LogOrder:
         self._due_at = math.inf
         for connection, stream in list(self._active.items()):
             self._expire_waivers(now, stream)
-            if (cause := stream.link.dependency) is not None and not (
-                self._is_held(now, stream, cause) if isinstance(cause, Held) else self._must_wait(now, stream, *cause)
-            ):
+            if stream.link.dependency is not None and not self._must_wait(now, stream, *stream.link.dependency):
                 stream.link.unblock()
                 self._emit(Resume(connection))
             stream.update_waivers()
@@ -128,15 +123,6 @@ class LogOrder:
         self.waits += 1
         self._active[link.session.connection] = self._streams[link.session.connection]
         self._on_blocked()
-
-    def _is_held(self, now: float, stream: _Stream, held: Held) -> bool:
-        if stream.is_local:
-            # The neighbour has screened them, and the commit of an override may need this link.
-            held.fences.decide(held.writes, overridden=False)
-        if held.writes[-1] not in held.fences.pending:
-            return False
-        self._due_at = min(self._due_at, now + VERDICT_POLL_SECONDS)
-        return True
 
     def _must_wait(self, now: float, stream: _Stream, origin: int, timestamp: int) -> bool:
         link, store, position = stream.link, origin >> 16, self._store.applied.get(origin, 0)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -24,6 +24,7 @@ from everwrite.crdt.database_keys import (
     instances_prefix,
     is_regional_id,
 )
+from everwrite.crdt.need import Guard
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.common.settings.instance_settings import Instance
@@ -34,7 +35,6 @@ from everwrite.server.requests.homes.moves import (
     Move,
     Order,
     begin,
-    complete,
     database_with,
     is_of_instance,
     name_of,
@@ -49,7 +49,9 @@ HERE: Final = 1
 ARRIVING: Final = 2
 
 T = TypeVar("T")
-Stage = Literal["adopted", "closed"]
+# A fence is adopted and closed as a whole. In between each fenced store ends it, and each store is repaired.
+Stage = Literal["adopted", "ended", "repaired", "closed"]
+_NEVER: Final = (1 << 64) - 1
 
 
 class Layout(NamedTuple):
@@ -93,8 +95,10 @@ class HomeTable:
         self.forced: set[bytes] = set()
         # By prefix the number of its home; above HERE it isn't for this region to write such keys now.
         self.numbers: dict[bytes, int] = {}
-        # The open fences, as the arguments of `Fences.configure`.
-        self.guards: tuple[dict[bytes, dict[int, dict[int, int]]], list[int]] = {}, []
+        # The open fences by stored prefix.
+        self.guards: dict[bytes, list[Guard]] = {}
+        # By store id, the region and name of peers whose logs have yet to tell them.
+        self.greeted: dict[int, tuple[str, str]] = {}
         self.lay_out(Layout())
         self.refresh()
 
@@ -167,20 +171,18 @@ class HomeTable:
     def begin(self, prefix: bytes, region: str | None, timestamp: int, *, fenced: bool) -> Move:
         """The next move of a prefix, unfinished. `fenced`: keep the current owner's late writes apart."""
         before = self.newest(prefix)
-        fences, writer = self.open_fences(before), self.writer_of(before)
+        fences = [msgspec.structs.replace(each, ends=self._ends_of(before, each)) for each in self.open_fences(before)]
+        writer = self.writer_of(before)
         move = begin(before, region, timestamp, self._store.store_id, fences, writer, fenced=fenced)
         if fenced and before.region and before.region != writer:
             # A region that was drained by force may be writing beside its stand-in. Fences are named by their epochs.
             return msgspec.structs.replace(move, fences=(*move.fences, Fence(before.region, move.epoch + 1)))
         return move
 
-    def complete(self, move: Move, applied: Mapping[int, int]) -> Move:
-        """The move with a cut, from what the answering nodes have `applied`."""
-        return complete(move, applied, self.store_regions())
-
-    def store_regions(self) -> dict[int, str]:
-        """The region of each store id."""
-        return {origin >> 16: region for origin, (region, _) in origin_names(self._store).items()}
+    def stores_of(self, region: str) -> dict[int, str]:
+        """The node of each store id of a region."""
+        places = self.greeted | {origin >> 16: place for origin, place in origin_names(self._store).items()}
+        return {store_id: node for store_id, (its, node) in places.items() if its == region}
 
     def moves(self) -> list[tuple[Move, bool]]:
         """The newest move of each bucket and database, and whether this region may write such keys now."""
@@ -215,36 +217,55 @@ class HomeTable:
 
     # -- fences -----------------------------------------------------------------------------------
 
-    def mark(self, move: Move, fence: Fence, stage: Stage, positions: Mapping[int, int]) -> None:
-        """Record that a fence reaches a stage wherever `positions` are applied; durably with the next commit."""
-        self._store.system_set(_mark_name(move, fence, stage), msgspec.msgpack.encode(positions))
+    def mark(self, move: Move, fence: Fence, stage: Stage, positions: Mapping[int, int], store_id: int = 0) -> None:
+        """Record that a fence or a store reaches a stage wherever `positions` are applied; durably after a commit."""
+        self._store.system_set(_mark_name(move, fence, stage, store_id), msgspec.msgpack.encode(positions))
+
+    def end_fences(self, move: Move, fences: Iterable[Fence]) -> bool:
+        """Record that this store's writes are no longer late for these fences. Returns whether they were."""
+        own = self._own_fences(move, fences)
+        for fence in own:
+            logs = {origin: at for origin, at in self._store.applied.items() if origin >> 16 == self._store.store_id}
+            self.mark(move, fence, "ended", logs, self._store.store_id)
+        return bool(own)
+
+    def _own_fences(self, move: Move, fences: Iterable[Fence]) -> list[Fence]:
+        own = [each for each in fences if each.region == self._region and self.needs_leases]
+        return [each for each in own if not self.has_reached(move, each, "ended", self._store.store_id)]
 
     def open_fences(self, move: Move) -> list[Fence]:
         """The fences of a move from which late writes can still arrive here."""
-        return [fence for fence in move.fences if not self._has_reached(move, fence, "closed")]
+        return [fence for fence in move.fences if not self.has_reached(move, fence, "closed")]
 
     def lacks_seal(self, move: Move) -> bool:
         """Whether the owner has yet to adopt what the surviving regions hold beyond a fence."""
-        return self.lacks_copy(move) or not all(self._has_reached(move, each, "adopted") for each in move.fences)
+        return self.lacks_copy(move) or not all(self.has_reached(move, each, "adopted") for each in move.fences)
 
     def lacks_copy(self, move: Move) -> bool:
         """Whether a move of release 0.3 waits for its new generation."""
         return move.seal_ms > (self._instances[move.prefix].sealed_ms if move.prefix in self._instances else 0)
 
-    def _has_reached(self, move: Move, fence: Fence, stage: Stage) -> bool:
-        stored = self._store.system_get(_mark_name(move, fence, stage))
+    def has_reached(self, move: Move, fence: Fence, stage: Stage, store_id: int = 0) -> bool:
+        """Whether a `mark` applies here."""
+        stored = self._store.system_get(_mark_name(move, fence, stage, store_id))
         return stored is not None and not lack_of(self._store.applied, msgspec.msgpack.decode(stored))
 
-    def _guards_of(self, rows: Mapping[bytes, Move]) -> tuple[dict[bytes, dict[int, dict[int, int]]], list[int]]:
-        cuts = {
-            prefix: {each.region: each.cut for each in self.open_fences(move) if each.cut is not None}
-            for prefix, move in rows.items()
-        }
-        if not any(cuts.values()):
-            return {}, []
-        stores = self.store_regions().items()
-        by_store = {prefix: {at: cut[region] for at, region in stores if region in cut} for prefix, cut in cuts.items()}
-        return self._by_stored_prefix(by_store, {}), [at for at, region in stores if region == self._region]
+    def _marked_at(self, move: Move, fence: Fence, stage: Stage, store_id: int) -> int:
+        written = self._store.system_write(_mark_name(move, fence, stage, store_id))
+        return written[1] if written else 0
+
+    def _ends_of(self, move: Move, fence: Fence) -> dict[int, int]:
+        ends = {each: self._marked_at(move, fence, "ended", each) for each in self.stores_of(fence.region)}
+        return fence.ends | {each: end for each, end in ends.items() if end}
+
+    def _guards_of(self, move: Move) -> Iterator[Guard]:
+        for fence in self.open_fences(move):
+            ends, is_adopted = self._ends_of(move, fence), self.has_reached(move, fence, "adopted")
+            for each in self.stores_of(fence.region) if fence.cut is not None else ():
+                # A store that joins after the fence has closed marks no end, and this node may not know of that yet.
+                end = ends.get(each) or self._marked_at(move, fence, "repaired", self._store.store_id) or _NEVER
+                entry = _mark_name(move, fence, "ended", each)
+                yield Guard((move.prefix, fence.epoch), each, fence.cut or {}, entry, end, is_adopted)
 
     # -- drains -----------------------------------------------------------------------------------
 
@@ -309,7 +330,8 @@ class HomeTable:
         self._automatic = [move for move in self._moves.values() if move.voters]
         self._leased = [m.prefix for m in self._automatic if self.numbers[m.prefix] == HERE and self.needs_leases]
         self.expires_at = min((self.leases[prefix][1] for prefix in self._leased), default=math.inf)
-        self._routes, self.guards = self._routes_of(self.numbers), self._guards_of(rows)
+        self._routes, guards = self._routes_of(self.numbers), {p: [*self._guards_of(m)] for p, m in rows.items()}
+        self.guards = self._by_stored_prefix(guards, []) if any(guards.values()) else {}
         if before == (self.numbers, self._routes, self._automatic, self.expires_at, self.guards):
             return False
         self._buckets, self._lapsed = Buckets(self._routes), Buckets(self.lapsed_routes())
@@ -353,7 +375,8 @@ class HomeTable:
         region = self.writer_of(move) or stand_in
         if region and region != self._region:
             return self._names.index(region, ARRIVING + 1)
-        return HERE if self._has_taken_over(move) and not self.lacks_seal(move) else ARRIVING
+        waits = self.lacks_seal(move) or self._own_fences(move, self.open_fences(move))
+        return HERE if self._has_taken_over(move) and not waits else ARRIVING
 
     def _is_moving(self, move: Move) -> bool:
         if move.prefix not in self._defaults:
@@ -378,8 +401,8 @@ class HomeTable:
         return not (self.buckets_resumed and database_with(move.prefix) is None)
 
 
-def _mark_name(move: Move, fence: Fence, stage: Stage) -> bytes:
-    return b"fence/%s/%016x/" % (stage.encode(), fence.epoch) + move.prefix
+def _mark_name(move: Move, fence: Fence, stage: Stage, store_id: int) -> bytes:
+    return b"fence/%s/%016x/%012x/" % (stage.encode(), fence.epoch, store_id) + move.prefix
 
 
 def _rank(move: Move) -> tuple[Order, int]:

@@ -13,11 +13,9 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -31,13 +29,15 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.cadence import beat_after
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import HOME, MOVE_HOME, POSITIONS
-from everwrite.server.requests.homes.home_table import HomeTable
-from everwrite.server.requests.homes.moves import Move, database_with, name_of
+from everwrite.server.requests.connections.connection import get_monotonic_ns
+from everwrite.server.requests.homes.home_table import HomeTable, Stage
+from everwrite.server.requests.homes.moves import Fence, Move, complete, database_with, name_of
 from everwrite.server.requests.quorum.region_calls import any_generation
-from everwrite.server.requests.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody
+from everwrite.server.requests.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.replication.protocol.messages import Hello
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.remote import Remote
@@ -51,6 +51,8 @@ THERE_PART: Final = 0.9
 # How often is looked for what others have written down of moves, and while writes wait for one.
 LOOK_SECONDS: Final = 1.0
 LOOK_SOON_SECONDS: Final = 0.05
+# How long a forwarded write waits here for a move, before its sender tries another node.
+ARRIVAL_SECONDS: Final = 0.25
 # For all nodes of a region to hear of a move.
 MOVE_SECONDS: Final = 10.0
 
@@ -106,8 +108,8 @@ class Homes:
         self._arrivals = arrivals
         self._coordination = coordination
         self._remote = remote
-        self._region = region
-        self._regions = regions
+        self.region = region
+        self.regions = regions
         self._neighbours = neighbours
         self._changed = changed
         self._joined = joined
@@ -116,12 +118,13 @@ class Homes:
         self.carriers: dict[int, Server] = {}
         # Gives the voters of an automatic home; see `LeaseAgent.electorate`.
         self.electorate: Callable[[], Awaitable[tuple[str, ...]]] | None = None
-        # Gets `HomeTable.lapsed_routes`, and the `time.monotonic_ns` from which they apply; 0: never.
+        # Gets `HomeTable.lapsed_routes`, and the `get_monotonic_ns` from which they apply; 0: never.
         self.leases_changed: Callable[[Mapping[bytes, int], int], object] = lambda _routes, _until_ns: None
         # See `FenceAgent.check_replica`.
         self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
         self.is_regional: Callable[[bytes], bool] = lambda _prefix: False
-        # The data nodes of a region that cannot enforce fences.
+        # The data nodes of a region, unless it was expelled, and those that cannot enforce fences.
+        self.data_nodes: Callable[[str], Sequence[str]] = lambda _region: ()
         self.older_nodes: Callable[[str], Sequence[str]] = lambda _region: ()
         # Called after each change of the table, before any request is answered.
         self.followers: list[Callable[[], object]] = []
@@ -140,6 +143,7 @@ class Homes:
         """Follow moves, until cancelled."""
         while True:
             self.refresh()
+            # A change of the table ends the pause, since it may bring another cut.
             with trio.move_on_at(beat_after(LOOK_SOON_SECONDS if self._waiting else LOOK_SECONDS)) as self._pause:
                 await self._arrivals.reach(*self.table.awaited())
 
@@ -162,7 +166,8 @@ class Homes:
         """Whether a condition on the table comes to hold in time."""
         with trio.move_on_after(seconds):
             while not holds():
-                await trio.sleep(LOOK_SOON_SECONDS)
+                with trio.move_on_after(LOOK_SOON_SECONDS):  # marks arrive unannounced
+                    await self._moved.wait()
                 self.refresh()
         return holds()
 
@@ -173,8 +178,9 @@ class Homes:
         until_ns = 0
         if self.table.expires_at < math.inf:
             # In this order a pause between the two readings shortens the lease.
-            until_ns = max(1, time.monotonic_ns() + int((self.table.expires_at - trio.current_time()) * 1e9))
+            until_ns = max(1, get_monotonic_ns() + int((self.table.expires_at - trio.current_time()) * 1e9))
         self.leases_changed(self.table.lapsed_routes(), until_ns)
+        self._pause.cancel()
         self._moved.set()
         self._moved = trio.Event()
 
@@ -191,32 +197,30 @@ class Homes:
 
     def is_drained(self) -> bool:
         """Whether this region forwards all writes, including those of keys that it has written itself."""
-        return self.table.drain_of(self._region) is not None
+        return self.table.drain_of(self.region) is not None
 
     def is_home(self, key: bytes) -> bool:
         """Whether this region is the home of a key's bucket or database, so that no other one writes it."""
         homes = [
             (len(move.prefix), move.region, here) for move, here in self.table.moves() if key.startswith(move.prefix)
         ]
-        return bool(homes) and max(homes)[1:] == (self._region, True)
+        return bool(homes) and max(homes)[1:] == (self.region, True)
 
     async def log_positions(self, nodes: Collection[str], seconds: float) -> dict[int, int]:
         """Positions that cover the clients' writes at these nodes of this region. Raises `Unavailable`."""
-        own, drain = self._coordination.node, self.table.drain_of(self._region)
+        own, drain = self._coordination.node, self.table.drain_of(self.region)
         # A drained node's log grows only by housekeeping: this one's from now on, all others' after `MOVE_SECONDS`.
         stopped = drain.epoch + (int(MOVE_SECONDS * 1000) << 16) if drain is not None else 1 << 64
         if drain is None or self._stopped[0] != stopped:
             self._stopped = stopped, {own: {self._store.origin: self._store.last_timestamp}}
         known = self._stopped[1] if self._store.wall_ms() << 16 > stopped else dict(self._stopped[1])
         if others := sorted({*nodes} - known.keys()):
-            request = Request(self._remote.ask, POSITIONS, self._region.encode(), _POSITIONS.decode, seconds)
+            request = Request(self._remote.ask, POSITIONS, self.region.encode(), _POSITIONS.decode, seconds)
             replies, names = await call_peers(request, everybody(others)), origin_names(self._store)
             if replies.failures:
                 raise _refused(f"{min(replies.failures)} does not answer")
             for node, applied in replies.answers.items():
-                known[node] = {
-                    origin: at for origin, at in applied.items() if names.get(origin) == (self._region, node)
-                }
+                known[node] = {origin: at for origin, at in applied.items() if names.get(origin) == (self.region, node)}
         return {origin: min(at, stopped) for node in nodes for origin, at in known[node].items()}
 
     def question(self, keys: Sequence[bytes]) -> bytes:
@@ -266,7 +270,7 @@ class Homes:
             home, left = self.home_of_all(keys), max(0.0, deadline - trio.current_time())
             if home is None:
                 return await self.carriers[kind](request, left)
-            if home != self._region:
+            if home != self.region:
                 try:
                     return await self._write_there(home, keys, kind, request, left)
                 except Unavailable:
@@ -291,7 +295,7 @@ class Homes:
         def nodes() -> Sequence[str]:
             if self.home_of_all(keys) != home:
                 return ()
-            return self._remote.choice.in_order(trio.current_time(), self._regions().get(home, ()), keys[0])
+            return self._remote.choice.in_order(trio.current_time(), self.regions().get(home, ()), keys[0])
 
         try:
             return await call_one(
@@ -309,16 +313,21 @@ class Homes:
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
         """Carry out what a node of another region was asked for. Raises `Unavailable`: nothing was done."""
         asked = msgspec.msgpack.decode(payload, type=_Asked)
-        if self.home_of_all(asked.keys) is not None:
+        deadline = trio.current_time() + seconds * THERE_PART
+        if self.home_of_all(asked.keys) not in (None, self.region):
             self.refresh()
-        if (home := self.home_of_all(asked.keys)) == self._region:
+        if self.home_of_all(asked.keys) == self.region:
+            with trio.move_on_after(min(ARRIVAL_SECONDS, seconds / 2)):
+                while self.home_of_all(asked.keys) == self.region:
+                    await self._wait_for_move()
+        if (home := self.home_of_all(asked.keys)) == self.region:
             raise _refused(self.table.obstacle(asked.keys))
-        if asked.home != self._region or home is not None:
+        if asked.home != self.region or home is not None:
             raise Unavailable(
-                f"{self._region} isn't the home of the key, or not yet: all nodes need the same buckets",
+                f"{self.region} isn't the home of the key, or not yet: all nodes need the same buckets",
                 required=1, alive=0,
             )  # fmt: skip
-        return await self.carriers[asked.kind](asked.request, seconds * THERE_PART)
+        return await self.carriers[asked.kind](asked.request, seconds_until(deadline))
 
     # -- moves ------------------------------------------------------------------------------------
 
@@ -351,87 +360,123 @@ class Homes:
 
     async def move(
         self, prefix: bytes, region: str, *, force: bool = False, automatic: bool | None = None, seal: bool = False
-    ) -> None:
+    ) -> bool:
         """Make a region the home of the keys that begin with `prefix`; an empty one: all are.
 
         Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
         then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
         `automatic`: whether the home fails over by itself; None: as before. `seal`: keep the old home's late writes
         apart, instead of merging them. Raises `ConfigError` if either is impossible, and for regional keys.
+        Returns the result of `await_repair`.
         """
         if region and self.is_regional(prefix):
             raise ConfigError(
                 f"{name_of(prefix)} is regional, so it cannot have a home: each region writes its own keys"
             )
-        known = sorted({self._region, *self._regions()})
+        known = sorted({self.region, *self.regions()})
         self.refresh()
         if region:
             self._check_region(region)
         # Undoing a move renews the old home, so a node that may have missed a forced move must not begin one.
-        if not force and (away := [name for name in known if not self._regions().get(name, [name])]):
+        if not force and (away := [name for name in known if not self.regions().get(name, [name])]):
             raise _refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
         voters = await self._voters(prefix, region, force=force, automatic=automatic)
         if seal and not (force and region and self.table.newest(prefix).region):
             raise ConfigError("only a forced move from one home to another can be sealed")
-        if seal:
+        if seal or any(each.region != region for each in self.table.open_fences(self.table.newest(prefix))):
             self.check_fences(region)
-        await self.await_repair(prefix, region, force=force)
+        # A new row takes its keys out of the fences of the row around it.
+        if (outer := self.table.moves_of([prefix])[0]) is not None and outer.prefix != prefix:
+            await self.await_repair(outer.prefix, "", every_node=True)
+        merged = await self.await_repair(
+            prefix, region, every_node=not (force and region), force=force and bool(region)
+        )
         before = self.table.newest(prefix)
         if not region and self.table.lacks_copy(before):
             raise _refused(f"{name_of(prefix)} is being copied after its last move: try again")
         # In a database without a home, the homes of buckets apply again.
         owner = region or (None if database_with(prefix) else "")
         move = self.table.begin(prefix, owner, take_timestamp(self._store), fenced=seal)
-        cut: dict[int, int] = {}
         try:
-            await self._tell_all(move, known, cut, force=force)
+            cut = await self._tell_all(move, known, force=force)
         except EverwriteError:
             # Who can't be reached has heard of nothing, and goes on as it was. So may the others: no region but the
             # old home has written these keys. That isn't known when somebody else's move wasn't finished.
             if before.cut is not None:
                 undone = replace(before, epoch=move.epoch, by=move.by, acknowledged=False)
                 with trio.CancelScope(shield=True):
-                    await self._tell_all(undone, known, {}, force=True)
+                    await self._tell_all(undone, known, force=True)
             raise
         # Only this step has voters: no election may begin while a node can still write under a manual move.
-        await self.announce(replace(self.table.complete(move, cut), voters=voters, acknowledged=not force))
+        await self.announce(replace(complete(move, cut), voters=voters, acknowledged=not force))
+        return merged
+
+    async def spread(self, move: Move) -> None:
+        """Tell a complete move to the reachable nodes."""
+        await self._tell_all(move, {self.region, *self.regions()}, force=True)
 
     async def announce(self, move: Move) -> None:
-        """Tell a complete move to the reachable nodes. Raises `Unavailable` if there is a newer one."""
-        async with trio.open_nursery() as nursery:
-            for region in sorted({self._region, *self._regions()}):
-                nursery.start_soon(partial(self._tell_all, move, [region], {}, force=True))
+        """As `spread`. Raises `Unavailable` if there is a newer move."""
+        await self.spread(move)
         if self.table.newest(move.prefix).order[:2] != move.order[:2]:
             raise _refused("the same home was moved concurrently")
 
-    async def stop_region(self, move: Move, region: str) -> dict[int, int] | None:
-        """What the nodes of a region have applied once they all know a move. None if one of them does not answer."""
-        applied: dict[int, int] = {}
+    async def stop_region(self, move: Move, region: str) -> bool:
+        """Tell a move to a region. Returns whether all its nodes have answered."""
         with suppress(Unavailable):
-            await self._tell_all(move, [region], applied, force=False)
-            return applied
-        return None
+            await self._tell_all(move, [region], force=False)
+            return True
+        return False
 
-    async def await_repair(self, prefix: bytes, region: str, *, force: bool) -> None:
-        """Wait until no late writes of a region are outstanding; with an empty one, of any. Raises `Unavailable`.
+    def reachable(self) -> dict[str, set[str]]:
+        """The regions that this node reaches, with its own, and the names of their nodes to which it has links."""
+        linked = {
+            region: {each.rpartition("/")[2] for each in nodes} for region, nodes in self.regions().items() if nodes
+        }
+        return linked | {self.region: {self._coordination.node, *self._coordination.living_neighbours()}}
 
-        They would take effect if that region wrote the keys again. With `force` they may.
+    def unmarked(self, move: Move, fence: Fence, stage: Stage, region: str) -> set[str]:
+        """The data nodes of a region that are not known to have reached a stage of a fence."""
+        stores = self.table.stores_of(region).items()
+        return {*self.data_nodes(region)} - {
+            node for at, node in stores if self.table.has_reached(move, fence, stage, at)
+        }
+
+    async def await_repair(self, prefix: bytes, region: str, *, every_node: bool = False, force: bool = False) -> bool:
+        """Wait until the nodes of a region have no late writes; with an empty one, of any. Raises `Unavailable`.
+
+        Unless `every_node` counts, a minority may be down: it stays fenced. With `force` the region may stay unrepaired
+        if it has the only reachable copy of the keys; the result is True then.
         """
 
-        def fenced() -> list[str]:
-            move = self.table.newest(prefix)
-            fences = self.table.open_fences(move) if move.cut is not None else []
-            return [fence.region for fence in fences if region in ("", fence.region)]
+        def fenced() -> dict[str, set[str]]:
+            move, found = self.table.newest(prefix), {}
+            for fence in self.table.open_fences(move):
+                left = self.unmarked(move, fence, "ended", name := fence.region)
+                if not every_node and 2 * len(left) < len(self.data_nodes(name)):
+                    left &= {*self.reachable().get(name, ()), *self.older_nodes(name)}
+                if left and fence.cut is not None and region in ("", name):
+                    found[name] = left
+            return found
 
-        needed = [self.table.writer_of(self.table.newest(prefix)), *fenced()]
-        seconds = MOVE_SECONDS * all(self._regions().get(name, [name]) for name in needed)
-        if not await self.await_table(lambda: not fenced(), seconds) and not force:
-            raise _refused(
-                f"late writes of {fenced()[0]} may still arrive: wait until its nodes are up and have replicated, or "
-                "add --force"
-            )
-        for name in fenced():
-            logger.warning("late writes of %s to %s may merge [event=late_writes_merged]", name, name_of(prefix))
+        owner = self.table.writer_of(self.table.newest(prefix))
+        if await self.await_table(lambda: not fenced(), MOVE_SECONDS * (fenced().keys() <= self.reachable().keys())):
+            return False
+        name, nodes = min(fenced().items())
+        others = sorted(self.reachable().keys() - {name, *self.table.drained()})
+        if force and not (others or self.older_nodes(name)):
+            logger.warning("late writes of %s to %s take effect [event=late_writes_merged]", name, name_of(prefix))
+            return True
+        remedy = "wait until it is up and repaired"
+        if owner not in self.reachable():
+            remedy = f"wait for {owner}, or " + (f"move the keys to {others[0]} first" if others else "add --force")
+        raise _refused(f"{name}/{min(nodes)} may still have late writes to {name_of(prefix)}: {remedy}")
+
+    def peer_greeted(self, hello: Hello) -> None:
+        """Fence a peer's store before its log arrives."""
+        self.table.greeted[hello.origin >> 16] = hello.region, hello.node
+        if self.table.guards:
+            self.refresh()
 
     def check_fences(self, region: str) -> None:
         """Raise `Unavailable` unless a region can keep a former owner's late writes apart."""
@@ -463,14 +508,14 @@ class Homes:
         before = self.table.drained().get(region)
         move = Move(b"", take_timestamp(self._store), self._store.store_id, to, {}, region)
         try:
-            await self._tell_all(move, [region], {}, force=force)
+            await self._tell_all(move, [region], force=force)
             self.refresh()
             if to is not None and to in self.table.drained():
                 raise _refused(f"{to} was drained concurrently")
         except EverwriteError:
             with trio.CancelScope(shield=True):
                 undone = replace(move, epoch=take_timestamp(self._store), region=before)
-                await self._tell_all(undone, [region], {}, force=True)
+                await self._tell_all(undone, [region], force=True)
             raise
         # Whoever has asked for it sees it from now on, though the log has yet to bring it.
         with suppress(Unavailable):  # there is a newer one
@@ -482,14 +527,14 @@ class Homes:
     def check_drain(self, region: str, to: str | None) -> None:
         """Raise `Unavailable` when `drain` would refuse that, whoever can be reached."""
         self.refresh()
-        if region not in (known := {self._region, *self._regions()}):
+        if region not in (known := {self.region, *self.regions()}):
             raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
         if to is not None:
             self._check_region(to)
             here = sorted(name for name, home in self.by_name().items() if home == region)
             if to == region or region in self.table.drained().values():
                 raise _refused(f"{region} can't be drained to {to}: it takes the writes of another region")
-            if self._region in (region, to) and (self._tunnelled(region) or self._tunnelled(to)):
+            if self.region in (region, to) and (self._tunnelled(region) or self._tunnelled(to)):
                 raise _refused(f"a drain needs a direct link, but {region} reaches {to} through Kafka")
             if any(each.holder == region for each in self.table.layout.instances):
                 raise _refused(f"{region} serves a database of another region: see `everwrite database list`")
@@ -513,26 +558,31 @@ class Homes:
 
     def _check_region(self, region: str) -> None:
         """Raise `Unavailable` when a region can't write for others."""
-        if region not in (known := {self._region, *self._regions()}):
+        if region not in (known := {self.region, *self.regions()}):
             raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
         if region in self.table.drained():
             raise _refused(f"region {region} is drained: it writes nothing until `everwrite region restore {region}`")
 
-    async def _tell_all(self, move: Move, regions: Sequence[str], cut: dict[int, int], *, force: bool) -> None:
-        """Have all nodes of these regions go by a move; `cut` gets how far they have come."""
-        payload = msgspec.msgpack.encode(_Moving(move, force))
-        for region in regions:
+    async def _tell_all(self, move: Move, regions: Collection[str], *, force: bool) -> dict[int, int]:
+        """Have all nodes of these regions go by a move. Returns what they have applied."""
+        payload, applied, errors = msgspec.msgpack.encode(_Moving(move, force)), [], {}
+
+        async def tell(region: str) -> None:
             try:
-                heard = await self.ask_region(region, MOVE_HOME, payload, MOVE_SECONDS)
+                applied.append(_POSITIONS.decode(await self.ask_region(region, MOVE_HOME, payload, MOVE_SECONDS)))
             except Unavailable as error:
-                if not force:
-                    raise _refused(f"all nodes must acknowledge the move, but {error}") from None
-            else:
-                cut |= merge(cut, _POSITIONS.decode(heard))
+                errors[region] = error
+
+        async with trio.open_nursery() as nursery:
+            for region in sorted(regions):
+                nursery.start_soon(tell, region)
+        if errors and not force:
+            raise _refused(f"all nodes must acknowledge the move, but {errors[min(errors)]}")
+        return merge({}, *applied)
 
     async def ask_region(self, region: str, kind: int, payload: bytes, seconds: float) -> bytes:
         """What the first node of a region answers that does, each within so many seconds. Raises `Unavailable`."""
-        nodes = [self._coordination.node] if region == self._region else self._regions().get(region, ())
+        nodes = [self._coordination.node] if region == self.region else self.regions().get(region, ())
         replies = await call_peers(Request(self._remote.ask, kind, payload, bytes, seconds), InTurn(lambda: nodes))
         if replies.first is not None:
             return replies.first

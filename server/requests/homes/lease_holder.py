@@ -21,7 +21,7 @@ from everwrite.crdt.tokens import lack_of
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS, HomeGrantor, LeaseRequest, Vote
-from everwrite.server.requests.homes.moves import Move
+from everwrite.server.requests.homes.moves import Move, complete
 
 __all__ = ["ROUND_SECONDS", "TICK_SECONDS", "HomeHolder", "Round", "Standing", "with_next_voters"]
 
@@ -136,8 +136,8 @@ class HomeHolder:
                 claim = self._table.begin(move.prefix, self._region, self._timestamp(), fenced=True)
                 self._grantor.adopt(replace(claim, voters=move.voters))
         elif move.cut is None:
-            self._grantor.adopt(complete := self._table.complete(move, sent.applied))
-            self._elected(complete)
+            self._grantor.adopt(completed := complete(move, sent.applied))
+            self._elected(completed)
         else:
             lease = move.order, sent.sent_at + HELD_SECONDS
             self._table.leases[move.prefix] = max(lease, self._table.leases.get(move.prefix, lease))
@@ -157,7 +157,9 @@ class HomeHolder:
         return now < self._lacks[move.prefix][1] + STALL_SECONDS
 
     def _may_stand(self, move: Move, standing: Standing) -> bool:
-        return standing.eligible and self._region in move.voters
+        # A node of release 0.3 would write without ending its region's fence.
+        is_stuck = standing.upgrading and any(each.region == self._region for each in self._table.open_fences(move))
+        return standing.eligible and self._region in move.voters and not is_stuck
 
     def _delay(self, move: Move, standing: Standing) -> float:
         # A fenced region's keys may mix two histories, so it stands only if no other region does.

@@ -5,8 +5,7 @@ stopped writing, and `complete` it. They differ in who has to answer.
 
 Invariants:
 - Nobody writes under a move without a cut, and the new owner only once it has applied the cut.
-- A fence is inherited until it is closed, or until its region is the owner again.
-- A cut never includes a write beyond a fence.
+- A fence is inherited until it is closed, also by a move to its own region.
 """
 
 from __future__ import annotations
@@ -32,11 +31,15 @@ Order = tuple[int, int, bool]
 
 
 class Fence(msgspec.Struct, array_like=True, frozen=True):
-    """The move `epoch` has deposed `region` without its help, so its writes beyond `cut` are late."""
+    """The move `epoch` has deposed `region` without its help, so its writes beyond `cut` are late.
+
+    `ends`: by store id, the timestamps up to which they are, as far as a later move has known them.
+    """
 
     region: str
     epoch: int
     cut: dict[int, int] | None = None
+    ends: dict[int, int] = {}
 
 
 class Move(msgspec.Struct, array_like=True, frozen=True):
@@ -84,17 +87,17 @@ def begin(
     `writer`: the region that writes under `before`. `fenced`: keep the late writes of the last writer apart.
     """
     epoch, last = max(timestamp, before.epoch + 1), writer if before.cut is not None else before.last_writer
-    if fenced and last and all(fence.region != last for fence in fences):
+    if fenced and last and all(fence.region != last or fence.cut is not None for fence in fences):
         fences = [*fences, Fence(last, epoch)]
     move = Move(before.prefix, epoch, by, region, fences=tuple(fences), last_writer=last)
     return replace(move, seal_ms=before.seal_ms, former=before.former)
 
 
-def complete(move: Move, applied: Mapping[int, int], regions: Mapping[int, str]) -> Move:
-    """The move with a cut, from what the answering nodes have `applied`. `regions`: the region of each store id."""
-    kept = [fence for fence in move.fences if move.region and fence.region != move.region]
-    limits = {fence.region: fence.cut for fence in kept if fence.cut is not None}
-    cut = _within(applied, {o: limits.get(regions.get(o >> 16, ""), applied).get(o, 0) for o in applied})
+def complete(move: Move, applied: Mapping[int, int]) -> Move:
+    """The move with a cut, from what the answering nodes have `applied`."""
+    cut = dict(applied)
+    # An owner that succeeds itself needs no new fence.
+    kept = [fence for fence in move.fences if move.region and (fence.cut is not None or fence.region != move.region)]
     # An earlier owner may never have reached its own cut.
     fences = tuple(replace(each, cut=cut if each.cut is None else _within(each.cut, cut)) for each in kept)
     return replace(move, cut=cut, fences=fences)

@@ -24,7 +24,6 @@ from everwrite.bindings import access
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import (
     ALL_REGIONS,
-    DATABASES,
     client_key,
     database_number,
     database_of,
@@ -35,10 +34,10 @@ from everwrite.crdt.database_keys import (
     without_generation,
 )
 from everwrite.crdt.tokens import lack_of
-from everwrite.errors import ConfigError, PeerError, Unavailable
+from everwrite.errors import ConfigError, PeerError, Unavailable, WriteTimeout
 from everwrite.server.common.settings.global_settings import Settings, changed, regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
-from everwrite.server.common.settings.scope_settings import PrefixChange, key_map_of, prefix_changes
+from everwrite.server.common.settings.scope_settings import PrefixChange, instance_rows, key_map_of, prefix_changes
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE, answers
 from everwrite.server.requests.homes.home_table import Layout
@@ -59,6 +58,8 @@ SURVEY_SECONDS: Final = 3.0
 RELAYED_PART: Final = 0.8
 # Longer than a survey and a change of the configuration together.
 FENCE_SECONDS: Final = 15.0
+# Longer than a write waits by default.
+KEPT_FENCE_SECONDS: Final = 3.0
 RETRY_SECONDS: Final = 0.05
 
 
@@ -188,9 +189,7 @@ class RegionalDatabases:
         self._current = {without_generation(each.id): each for each in instances_in(settings)}
         if (key_map := key_map_of(usable, self._region)) != self._frontend.key_map:
             self._frontend.key_map = key_map
-        regions = sorted({self._region, *regional_prefixes(settings).values()} - {""})
-        rows = [instance_in(usable, n, each) for n in range(DATABASES) if key_map.has_instances(n) for each in regions]
-        rows += [each for each in instances_in(usable) if not (each.is_global and self.is_regional(each.number))]
+        rows = instance_rows(usable, self._region)
         # Writes that have waited for a copy must not land in the generation that it has sealed.
         sealed = {each.id for each in self._instances if instance_in(usable, *each[:2]).id != each.id}
         self._fences |= {database_prefix(each): trio.current_time() + FENCE_SECONDS for each in sealed}
@@ -198,11 +197,17 @@ class RegionalDatabases:
             # The node cannot have missed a takeover of an instance that is new since its start.
             known = {each.id for each in self._instances}
             self._homes.table.forced |= {each.move_prefix for each in rows if not (each.is_global or each.id in known)}
-        self._instances = {each: key_map.stored_prefixes(each.id) for each in rows}
+        self._instances = rows
         # The fence of the former keys stays for its time, so that writes that are waiting at it fail.
-        for prefix in self._abandoned_prefixes(_survey_of(settings, before)):
+        undone = _survey_of(settings, before)
+        for prefix in (*self._abandoned_prefixes(undone), *self._kept_elsewhere(undone)):
             for fence in [each for each in self._fences if each.startswith(prefix) or prefix.startswith(each)]:
                 del self._fences[fence]
+        # A keeper's keys are not abandoned: this region may come to write them.
+        for prefix in self._fences.keys() & self._kept_elsewhere(_survey_of(before, settings)):
+            self._fences[prefix] = trio.current_time() + KEPT_FENCE_SECONDS
+        for prefix in (prefix for each, stored in self._instances.items() if each.moving for prefix in stored[1:]):
+            self._fences.pop(prefix, None)
         self._assign_homes()
 
     def _follow_generations(self, settings: Settings) -> Settings:
@@ -290,9 +295,21 @@ class RegionalDatabases:
             )  # fmt: skip
 
     async def confirm(self, before: Settings, after: Settings) -> None:
-        """Wait a bounded time until all nodes have applied a change of scope, so that clients can start at once."""
-        if _survey_of(before, after).paths:
-            await self.survey()
+        """Wait a bounded time until all nodes have applied a change of scope, so that clients can start at once.
+
+        Raises `WriteTimeout` if a node may go on writing the keys that another region keeps.
+        """
+        survey = _survey_of(before, after)
+        if not (survey.paths and (await self.survey()).silent):
+            return
+        keepers = {each.keeper for each in survey.prefixes if each.regional and each.keeper}
+        for name in (await self.survey()).silent if keepers else ():
+            if keepers != {name.partition("/")[0]}:
+                raise WriteTimeout(
+                    f"{survey.paths} was changed, but {name} has not confirmed it: stop its clients, which use the "
+                    "keeper's keys until it is reachable (received 0, required 1)",
+                    received=0, required=1,
+                )  # fmt: skip
 
     def _obstacles(self, survey: _Survey) -> Iterator[str]:
         for each in instances_in(self._settings):
@@ -351,14 +368,19 @@ class RegionalDatabases:
             for each in survey.changed
         ] + [prefix for change in survey.prefixes for prefix in self._abandoned_by(change)]
 
+    def _kept_elsewhere(self, survey: _Survey) -> list[bytes]:
+        """The stored prefixes that the change leaves to another region."""
+        kept = [each for each in survey.prefixes if each.regional and each.keeper not in ("", self._region)]
+        return [prefix for each in kept for prefix in self._abandoned_by(each._replace(keeper=""))]
+
     def _has_keys(self, prefix: bytes) -> bool:
         return any(key.startswith(prefix) for key, _ in access.keys(self._store, prefix, 1))
 
     # -- surveys ----------------------------------------------------------------------------------
 
-    async def survey(self, *watched: int) -> Findings:
-        """Ask every node, once it has applied this node's configuration, how it uses these database ids."""
-        return await self._ask_all(_Survey(version=self._version(), watched=[*watched]))
+    async def survey(self, *watched: int, only: Collection[str] | None = None) -> Findings:
+        """Ask the nodes of all or `only` some regions how they use these ids, once they have this configuration."""
+        return await self._ask_all(_Survey(version=self._version(), watched=[*watched]), only)
 
     async def survey_logs(self, regions: Collection[str], positions: Mapping[int, int]) -> Findings:
         """Ask the nodes of some regions how far they have applied the logs. They wait briefly for `positions`."""
@@ -401,14 +423,15 @@ class RegionalDatabases:
         name = f"{self._region}/{self._node}"
         if self._version() < survey.version:
             return Findings(silent=[name])
+        paused = [*self._abandoned_prefixes(survey), *self._kept_elsewhere(survey)]
         if survey.refused:
-            self._lift(self._abandoned_prefixes(survey))
+            self._lift(paused)
             return Findings()
         if objections := list(self._objections(survey)):
             return Findings(objections)
         if survey.paths:
             # A key that was written from now on would be hidden by the change.
-            self._fences |= dict.fromkeys(self._abandoned_prefixes(survey), trio.current_time() + FENCE_SECONDS)
+            self._fences |= dict.fromkeys(paused, trio.current_time() + FENCE_SECONDS)
             self._assign_homes()
         selected = {client.database for client in self._frontend.clients()} if survey.watched else set()
         selected |= {each._replace(generation=each.previous).id for each in self._awaited}

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import ALL_REGIONS, client_key, database_of
 from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.control.config_sync.preset_agent import PresetAgent
@@ -177,33 +176,34 @@ class Regions:
         )
 
         def data_nodes(name: str) -> Sequence[str]:
-            return () if (ring := membership.ring_of(name)) is None else ring.data_nodes()
+            ring = None if name in membership.left_out else membership.ring_of(name)
+            return () if ring is None else ring.data_nodes()
 
-        def log_ends(name: str) -> dict[int, int]:
-            links = (peer.receiver for peer in core.replicator.peers if peer.region == name)
-            return merge(*(link.session.hello.applied for link in links if link and link.session.hello))
-
+        self.homes.data_nodes = data_nodes
         self.homes.older_nodes = lambda name: core.replicator.features.lacking(Feature.FENCES, name, data_nodes(name))
-        early = EarlyStates(
-            store, routing.coordination, self.homes, remote.ask, region=region, regions=regions, data_nodes=data_nodes
-        )
+        early = EarlyStates(store, routing.coordination, self.homes, remote.ask)
         transfers = Transfers(
             configuration, self.homes, databases, jobs, seals, region=region, regions=regions,
             expelled=lambda: membership.left_out, now_ms=store.now_ms,
         )  # fmt: skip
         self.move_sync.learn_copies = transfers.learn_copies
-        fences = FenceAgent(
-            store, self.homes, databases, transfers, jobs, early, seals, place=(region, core.config.node),
-            stores=lambda: membership.stores, neighbours=neighbours, expelled=lambda: membership.left_out,
-            log_ends=log_ends,
-        )  # fmt: skip
+        fences = FenceAgent(store, routing.coordination, self.homes, databases, transfers, jobs, early, seals)
+        core.replicator.hello_checks.append(self.homes.peer_greeted)
+        membership.awaits_repair = fences.holds_horizon
         assert routing.coordination.across is not None
         for reader in (self.homes, routing.coordination.across, routing.serial.rounds):
             reader.check_generation = fences.check_replica
         standby = Standby(
-            configuration, remote, transfers, jobs, seals, early, fences, self.homes.table, region=region,
-            regions=regions, expelled=lambda: membership.left_out, neighbours=neighbours,
-            stores=lambda: membership.stores,
-        )  # fmt: skip
+            configuration,
+            remote,
+            transfers,
+            jobs,
+            seals,
+            early,
+            fences,
+            self.homes,
+            neighbours,
+            lambda: membership.stores,
+        )
         standby.home_problems = self.home_leases.problems
         return databases, standby

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
@@ -27,12 +27,14 @@ from everwrite.fs.files import PosixFiles
 from everwrite.integrity.backup import assemble_store
 from everwrite.integrity.inspection import check_table, table_name
 from everwrite.integrity.log_archive import Replay
+from everwrite.replica.fences import Fences
 from everwrite.replica.identity import decode_identity
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.common.settings.global_settings import regional_in
 from everwrite.server.common.settings.instance_settings import instance_in
-from everwrite.server.common.settings.scope_settings import key_map_of
+from everwrite.server.common.settings.scope_settings import instance_rows, key_map_of
 from everwrite.server.control.config_sync.config_agent import newest_in
+from everwrite.server.requests.homes.home_table import HomeTable, Layout
 from everwrite.server.services.backup.capture import Progress
 from everwrite.server.services.backup.repository import Entry, Repository, Source, covering
 
@@ -65,6 +67,21 @@ class Image:
         if region not in self._key_maps:
             self._key_maps[region] = key_map_of(self._settings, region)
         return self._key_maps[region]
+
+    def unrepaired(self, keys: Iterable[tuple[Database, bytes, str]]) -> list[bytes]:
+        """Those of some `keys` that have late writes of a former owner."""
+        with ExitStack() as stack:
+            fences = {}
+            for store in self.stores:
+                table = HomeTable(store, self.backup.region, {})
+                table.lay_out(Layout(instance_rows(self._settings, self.backup.region)))
+                table.refresh()
+                if table.guards:
+                    fences[id(store)] = its = Fences(store)
+                    its.configure(table.guards)
+                    stack.callback(its.configure, {})
+            fenced = ((fences.get(id(store)), key) for store, key, _ in (keys if fences else ()))
+            return [key for each, key in fenced if each and each.is_tainted(key)]
 
     def database_id(self, number: int, region: str) -> int:
         """The id of the database `number` of `region`, also if another region had taken it over."""

@@ -49,8 +49,8 @@ class Scope:
     databases: Sequence[int]
     prefix: bytes = b""
     region: str = ""
-    # Prefixes that are left out.
-    spared: tuple[bytes, ...] = ()
+    # Whether a key of a database is left out.
+    spares: Callable[[int, bytes], bool] | None = None
 
 
 @dataclass
@@ -80,8 +80,11 @@ class KeyWriter:
 
     def has_live_keys(self, image: Image) -> bool:
         """Whether the image has a key within the scope that has not expired by now."""
-        keys = (each for database in self._scope.databases for each in self._keys(image, database))
-        return any(_is_live(store, key) for store, key, _ in keys)
+        return any(_is_live(store, key) for store, key, _ in self.keys(image))
+
+    def keys(self, image: Image) -> Iterator[tuple[Database, bytes, str]]:
+        """The `Image.keys` within the scope."""
+        return (each for database in self._scope.databases for each in self._keys(image, database))
 
     def preview(self, image: Image, existing: Existing) -> None:
         """Set `counts` as `write` would, without writing."""
@@ -101,7 +104,7 @@ class KeyWriter:
     def write(self, image: Image, existing: Existing) -> None:
         """Write the image's keys. With "replace", then delete the other keys of the scope."""
         scope = self._scope
-        self._total = sum(1 for database in scope.databases for _ in self._keys(image, database))
+        self._total = sum(1 for _ in self.keys(image))
         for database in scope.databases:
             self._write_database(image, database, keep=existing == "keep")
         if existing == "replace":
@@ -109,12 +112,12 @@ class KeyWriter:
                 self._delete_others(image, database)
 
     def _keys(self, image: Image, database: int) -> Iterator[tuple[Database, bytes, str]]:
-        keys, spared = image.keys_of(database, self._scope.region, self._scope.prefix), self._scope.spared
-        return (each for each in keys if not client_key(each[1]).startswith(spared)) if spared else keys
+        keys, spares = image.keys_of(database, self._scope.region, self._scope.prefix), self._scope.spares
+        return (each for each in keys if not spares(database, client_key(each[1]))) if spares else keys
 
     def _existing(self, database: int) -> Iterator[bytes]:
-        keys = self._client_of(database).keys(self._scope.prefix)
-        return (key for key in keys if not key.startswith(self._scope.spared))
+        keys, spares = self._client_of(database).keys(self._scope.prefix), self._scope.spares
+        return (key for key in keys if not (spares and spares(database, key)))
 
     def _had(self, image: Image, database: int) -> Callable[[bytes], bool]:
         """A test for whether the image has a client's key, unexpired."""

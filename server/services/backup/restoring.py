@@ -10,7 +10,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from everwrite.crdt.database_keys import DATABASES, database_number, instance_id, is_regional_id, without_generation
+from everwrite.crdt.database_keys import (
+    DATABASES,
+    client_key,
+    database_number,
+    instance_id,
+    is_regional_id,
+    without_generation,
+)
 from everwrite.errors import BackupError, EverwriteError, shown_key
 from everwrite.server.commands.handlers.flush_history import Flush
 from everwrite.server.common.settings.instance_settings import instances_in
@@ -39,6 +46,7 @@ __all__ = [
     "is_source",
     "iso_time",
     "last_time_before",
+    "spared_by",
 ]
 
 
@@ -108,6 +116,26 @@ def flushed_instances(flush: Flush, regions: Sequence[str]) -> list[tuple[int, s
     ]
 
 
+def spared_by(
+    flush: Flush, region: str, regional: Collection[int], prefixes: tuple[bytes, ...]
+) -> Callable[[int, bytes], bool]:
+    """A test for the keys of a region's databases that a flush has left, given the regional databases and prefixes.
+
+    A flush empties the global keys and its own region's. In a database that is taken over it empties no global ones.
+    """
+    ids, tag = {*_first_ids(flush)}, instance_id(0, region)
+
+    def spares(number: int, key: bytes) -> bool:
+        is_own = not ids.isdisjoint((number, flush.region + number))
+        if number in regional or not (is_own or tag + number in ids):
+            return False
+        if key.startswith(prefixes):
+            return flush.region != tag and tag + number not in ids
+        return not is_own
+
+    return spares
+
+
 def _first_ids(flush: Flush) -> list[int]:
     return [without_generation(each) for each in (flush.databases if flush.database is None else [flush.database])]
 
@@ -155,6 +183,7 @@ class Result:
     """What a restore has written. `users_kept`: the cluster has other users of these names.
 
     `other_regions`: by database, the regions whose regional keys the backup also has. `lagging`: see `catch_up`.
+    `unrepaired`: the keys in which the backup mixes the histories of two owners.
     """
 
     keys: Counts
@@ -165,6 +194,7 @@ class Result:
     users_kept: list[bytes] = field(default_factory=list)
     other_regions: dict[int, list[str]] = field(default_factory=dict)
     lagging: list[str] = field(default_factory=list)
+    unrepaired: list[bytes] = field(default_factory=list)
 
 
 @dataclass
@@ -224,6 +254,7 @@ class Restore:
                     "another time from `everwrite backups list`, or add --allow-empty"
                 )
             result.other_regions = self._other_regions(image)
+            result.unrepaired = [*map(client_key, image.unrepaired(writer.keys(image)))]
             self._check_scopes(image, nodes, adds_settings=config)
             if self.dry_run:
                 writer.preview(image, self.existing)

@@ -24,7 +24,7 @@ class HomesHost(Protocol):
         """Every bucket that has a home, see docs/reference/http.md."""
         ...
 
-    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, seal: bool) -> None:
+    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, seal: bool) -> bool:
         """Move a home; see `homes.Homes.move`."""
         ...
 
@@ -61,7 +61,9 @@ def home_routes(host: HomesHost) -> list[Route]:
         """Move the home region of a bucket or database."""
         body = await json_body(request, HomeMove, '{"prefix": "orders:", "region": "apac"}')
         automatic = None if body.failover is None else body.failover == "automatic"
-        await host.move(body.stored_prefix, body.region or "", force=body.force, automatic=automatic, seal=body.seal)
-        return json_response(host.shown())
+        prefix = body.stored_prefix
+        merged = await host.move(prefix, body.region or "", force=body.force, automatic=automatic, seal=body.seal)
+        note, name = {"merged": True} if merged else {}, prefix.decode(errors="backslashreplace")
+        return json_response([each | note if each["prefix"] == name else each for each in host.shown()])
 
     return [Route("/v1/homes", show), Route("/v1/homes", move, methods=["POST"])]

@@ -21,7 +21,7 @@ import click
 from click.core import ParameterSource
 
 from everwrite.crdt.database_keys import database_number, instance_id
-from everwrite.errors import BackupError, CorruptionError, EverwriteError
+from everwrite.errors import BackupError, CorruptionError, EverwriteError, shown_key
 from everwrite.server.common.util.addresses import normalize_address
 from everwrite.server.tools.cmdline.login import login_options
 from everwrite.server.tools.cmdline.node_api import NodeAddress, node_session, redis_client, tls_prefix
@@ -356,7 +356,14 @@ def restore(
     from everwrite.server.services.backup.config_writer import settings_of
     from everwrite.server.services.backup.key_writer import Scope
     from everwrite.server.services.backup.nodes import Nodes
-    from everwrite.server.services.backup.restoring import Restore, choose, flushes_of, flushes_within, is_source
+    from everwrite.server.services.backup.restoring import (
+        Restore,
+        choose,
+        flushes_of,
+        flushes_within,
+        is_source,
+        spared_by,
+    )
 
     if before_flush and (at_ms is not None or backup_id is not None):
         raise click.UsageError("--before-flush excludes --at and --backup")
@@ -385,11 +392,13 @@ def restore(
                 _warn_of_instances(
                     [*flushes][-1], spared if databases else [], scope.region, target.regions, at_ms, reporter
                 )
-            unflushed: tuple[bytes, ...] = ()
-            if in_place and (tag := [*flushes][-1].region) not in (0, instance_id(0, scope.region)):
-                unflushed = tuple(regional_prefixes(settings_of(nodes)))
-                _warn_of_prefixes(unflushed, tag, target.regions, at_ms, reporter)
-            scope = Scope(sorted({*databases}) or scope.databases, scope.prefix, scope.region, unflushed)
+            spares, numbers = None, sorted({*databases}) or scope.databases
+            if in_place and (last := [*flushes][-1]).region not in (0, instance_id(0, scope.region)):
+                prefixes = tuple(regional_prefixes(settings_of(nodes)))
+                spares = spared_by(last, scope.region, regional, prefixes)
+                unflushed = tuple(each for each in prefixes if any(spares(number, each) for number in numbers))
+                _warn_of_prefixes(unflushed, last.region, target.regions, at_ms, reporter)
+            scope = Scope(numbers, scope.prefix, scope.region, spares)
         elif at_ms is None and backup_id is None:
             at_ms = _latest_time(catalog, flushes, existing, reporter)
         entry, at_ms = choose(catalog, backup_id, at_ms)
@@ -410,7 +419,8 @@ def restore(
         except (KeyboardInterrupt, EverwriteError):
             if job.started:
                 mode = "keep" if existing == "refuse" else existing
-                options = f"--at {at_ms}{_database_options(databases)} --existing {mode}"
+                options = "--before-flush" if scope.spares else f"--at {at_ms}"
+                options += f"{_database_options(databases)} --existing {mode}"
                 options += f" --from-region {from_region}" if from_region else ""
                 reporter.warning(f"the restore is incomplete; to finish, repeat it with {options}")
             raise
@@ -418,6 +428,11 @@ def restore(
         reporter.warning(
             f"database {number} has regional keys, and the backup also has the keys of {', '.join(regions)}: restore "
             f"them with --database {number} at a node of each region, or choose one with --from-region"
+        )
+    if mixed := result.unrepaired:
+        reporter.warning(
+            f"the backup mixes a former owner's late writes into {plural(len(mixed), 'key')}, such as "
+            f"{shown_key(mixed[0])}: choose a time after their repair, or a backup of another region"
         )
     if result.lagging:
         regions_text = ", ".join(result.lagging)
@@ -543,7 +558,7 @@ def _tell_restored(reporter: _Reporter, entry: Entry, at_ms: int, result: Result
     lines += [f"scripts and function libraries: {result.scripts}"] * bool(result.scripts)
     content = {"backup": entry.backup.id, "at": iso_time(at_ms), "at_ms": at_ms, **asdict(keys)}
     content |= {"settings": result.settings, "homes": result.homes, "scripts": result.scripts}
-    content |= {"users": users, "users_kept": kept, "dry_run": dry_run}
+    content |= {"users": users, "users_kept": kept, "dry_run": dry_run, "unrepaired": len(result.unrepaired)}
     reporter.result(content, *lines, *[DRY_RUN_NOTE] * dry_run)
 
 

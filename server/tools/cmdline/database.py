@@ -97,8 +97,10 @@ def unreplicated(number: int, region: str | None, address: str, output: str) -> 
                 click.echo(json.dumps(each))
             else:
                 elements = ("=".join(map(_text, element.values())) for element in each["elements"])
-                where = f" in database {each['database']}" if each.get("database", number) != number else ""
-                echo_line(f"{_text(each['key'])} ({each['type']}{where}): {' '.join(elements)}")
+                values = " ".join(elements) or "only removals"
+                echo_line(f"{_text(each['key'])} ({each['type']}{_where(each, number)}): {values}")
+                if applied := [_text(key["key"]) + _where(key, number) for key in each.get("applied_keys", ())]:
+                    echo_line(f"  its transactions did take effect on {', '.join(applied)}")
     away = f"; more may arrive from {', '.join(page['unreachable'])}" if page["unreachable"] else ""
     echo_line(f"{plural(count, 'key')} with unreplicated writes{away}", err=True)
 
@@ -132,6 +134,8 @@ def _tell_served(found: Any, output: str) -> None:
         return
     number, region = found["database"], found["region"]
     echo_line(f"{found['served_by']} serves database {number} of {region} as database {found['served_as']}")
+    if found.get("merged"):
+        echo_line(f"no other copy was reachable, so late writes of {found['served_by']} may take effect", err=True)
     if found["sealed"]:
         echo_line(f"writes that had not replicated are kept: `everwrite database unreplicated {number} {region}`")
 
@@ -142,6 +146,10 @@ def _row(instance: Any) -> tuple[str, ...]:
     served += ", moving: writes wait" if instance["moving"] else ""
     sealed = ", ".join(shown_time(each["at_ms"]) for each in instance["sealed"])
     return str(instance["database"]), instance["region"] or "all", served, sealed or "-"
+
+
+def _where(key: Any, number: int) -> str:
+    return f" in database {key['database']}" if key.get("database", number) != number else ""
 
 
 def _text(shown: Any) -> str:

@@ -101,6 +101,7 @@ def _tell(homes: Any, output: str) -> None:
         since = "configured" if each["moved_ms"] is None else shown_time(each["moved_ms"])
         since = "not finished: move it again" if each["moving"] else since
         since += ", being sealed: writes wait" if each.get("sealing") else ""
+        since += ", without another copy: its late writes may take effect" if each.get("merged") else ""
         name = f"database {each['database']}" if each.get("database") else each["prefix"]
         rows.append((name, each["region"] or "any region", since, each.get("failover", "manual")))
     click.echo(columns(rows))

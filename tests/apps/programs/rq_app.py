@@ -9,7 +9,7 @@ from rq import Queue, Retry, Worker
 from scenario import HANG_SECONDS, URLS, square_until_stopped, wait_for
 
 REDIS_URL = URLS[0]
-client = redis.Redis.from_url(REDIS_URL, socket_timeout=2 * HANG_SECONDS)
+client = redis.Redis.from_url(REDIS_URL)
 
 
 def square(number):

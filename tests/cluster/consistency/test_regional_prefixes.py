@@ -75,6 +75,15 @@ def test_queues_stay_apart_and_logins_merge_through_a_partition(lab, clients):
         assert (each.get("jobs:1"), each.llen("jobs:wait"), each.scard("logins")) == (region.encode(), 1, 3)
 
 
+def test_every_database_with_regional_keys_is_listed(lab, clients):
+    with client(lab.port("apac"), db=4) as other:
+        other.set("jobs:id", 1)
+    replicate(clients)
+    for path in ("/v1/databases", "/v1/ownership"):
+        rows = json.loads(send(lab.port("us-east", "http"), "GET", path))
+        assert [(row["database"], row["region"]) for row in rows if row["database"]] == [(4, "apac")]
+
+
 def test_http_serves_the_keys_of_its_region(lab, clients):
     ports = {region: lab.port(region, "http") for region in REGIONS}
     for region, port in ports.items():
@@ -262,6 +271,17 @@ def test_a_backup_has_the_keys_of_every_region(lab, clients, tmp_path):
     said = run(lab.port("eu-west", "http"), "restore", "backups", "--before-flush", "--existing=replace")
     assert "the regional prefix jobs: is left out, because the flush emptied that of us-east" in said
     assert west.mget(keys) == [b"newest", b"west"]
+
+    # The flush of a taken-over database empties no global keys, so its undoing rewinds none.
+    west.set("login", "old")
+    run(lab.port("eu-west", "http"), "backup", "later")
+    done(lab, "us-east", "take-over", database=0, region="eu-west", alias=9, force=True)
+    with client(lab.port("us-east"), db=9) as holder:
+        holder.flushdb()
+    done(lab, "us-east", "hand-back", database=0, region="eu-west")
+    west.mset({"login": "new", "cart": "new"})
+    run(lab.port("eu-west", "http"), "restore", "later", "--before-flush", "--existing=replace")
+    assert west.mget(*keys, "login", "cart") == [b"newest", b"west", b"new", b"new"]
 
 
 @pytest.mark.soak

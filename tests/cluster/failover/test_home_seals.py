@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import redis
 
-from tests.cluster.consistency.test_regional_databases import set_scope
+from tests.cluster.consistency.test_regional_databases import set_scope, stored_keys
 from tests.cluster.consistency.test_takeover import content, fill
 from tests.cluster.failover.test_homes import configure, home_at, links, move, nodes, reply_of
 from tests.cluster.leader_faults import leader_of
@@ -245,6 +245,80 @@ def test_an_automatic_failover_seals_a_home_that_was_cut_off(nodes: list[Node], 
     # A planned move needs no seal.
     run(a, "home", "move", "--database", 3, "a")
     assert (reply_of(c, "INCR", "id", database=3), sealed(a, 3)) == (14, ["a"])
+
+
+@pytest.mark.soak
+def test_late_writes_stay_apart_while_the_new_home_is_down(nodes: list[Node], links: Links, tmp_path: Path) -> None:
+    a, b, c = nodes
+    filled(nodes, 7)
+    links.cut(a.name, b.name)
+    links.cut(a.name, c.name)
+    with a.client(db=7) as client:
+        client.pipeline().lpop("jobs").select(0).set("order", "placed").execute()
+    a.end()
+    seal(b, 7)
+    assert reply_of(b, "INCR", "id", database=7) == 4
+    moved_on = content_at(b, 7)
+    eventually(lambda: content_at(c, 7) == moved_on)
+    b.end()
+    links.heal()
+    a.start()
+    eventually(lambda: reply_of(c, "GET", "order") and home_at(a, 7) == "b", seconds=60)
+    assert content_at(c, 7) == moved_on
+    assert "move the keys to c first" in run(c, "home", "move", "--database", 7, "a", "--force", check=False).stderr
+    run(a, "backup", tmp_path)
+    said = run(a, "restore", tmp_path, "--database=7", "--existing=replace", "--dry-run").stderr
+    assert "late writes into 1 key, such as 'jobs'" in said
+
+    for region in "ca":
+        eventually(lambda to=region: not run(c, "home", "move", "--database", 7, to, "--force", check=False).returncode)
+    assert reply_of(a, "LPOP", "jobs", database=7) == b"first"
+    listed = run(c, "database", "unreplicated", 7).stdout
+    assert listed == '"jobs" (list): only removals\n  its transactions did take effect on "order" in database 0\n'
+    b.start()
+    eventually(lambda: content_at(b, 7) == content_at(a, 7), seconds=60)
+
+
+@pytest.mark.soak
+def test_an_instance_is_handed_back_while_one_of_its_nodes_is_down(tmp_path: Path, opened: ExitStack) -> None:
+    links = opened.enter_context(running_links())
+    old = Region(tmp_path, 3, name="a", links=links)
+    new = Region(tmp_path, 1, name="b", links=links, beside=[old])
+    (b,), everyone = new.nodes, [*old.nodes, *new.nodes]
+    for node in everyone:
+        opened.callback(node.end)
+        node.launch()
+    for node in everyone:
+        node.wait_ready()
+    old.wait_leaders()
+    assert configure(b, {"databases.1.scope": "regional"}) == ""
+    dead = leader_of(old, "jobs")
+    a = next(node for node in old.nodes if node is not dead)
+    reply_of(a, "RPUSH", "jobs", "first", "second", database=1)
+    eventually(lambda: stored_keys(opened.enter_context(b.client())) == 1, seconds=60)
+    for node in old.nodes:
+        links.cut(b.name, node.name)
+    with dead.client(db=1, single_connection_client=True) as client:
+        assert client.pipeline().lpop("jobs").rpush("jobs", "late").execute() == [b"first", 2]
+        for node in {*old.nodes} - {dead}:
+            node.end()
+        client.execute_command("EW.CONSISTENCY", "ONE")
+        client.set("lock", "only here")
+    dead.end()
+    links.heal()
+    for words in ("config lead b --force", "database take-over 1 a --as=9"):
+        eventually(lambda words=words: not run(b, *words.split(), check=False).returncode, seconds=60)
+    for node in {*old.nodes} - {dead}:
+        node.launch()
+    eventually(lambda: not run(b, "database", "hand-back", 1, "a", check=False).returncode, seconds=60)
+    assert reply_of(a, "RPUSH", "jobs", "third", database=1) == 3
+    dead.start()
+    eventually(
+        lambda: not any(row["fenced"] for row in json.loads(run(b, "ownership", "--output=json").stdout)), seconds=60
+    )
+    assert run(b, "database", "unreplicated", 1, "a").stdout == '"jobs" (list): "late"\n"lock" (string): "only here"\n'
+    assert content_at(a, 1) == {b"jobs": ([b"first", b"second", b"third"], -1)}
+    run(b, "region", "converged")
 
 
 @pytest.mark.soak

@@ -52,7 +52,7 @@ def test_a_newcomer_sees_divergence_convergence_and_failover(tmp_path):
         expect(page.get_by_role("button", name="Start demo load")).to_be_visible()
 
         page.set_viewport_size({"width": 360, "height": 740})
-        for view in ("Overview", "Nodes", "Workload", "Keys", "Conflicts"):
+        for view in ("Overview", "Nodes", "Ownership", "Workload", "Keys", "Conflicts"):
             page.get_by_role("navigation").get_by_role("link", name=view).click()
             expect(page.locator(f"#{view.lower()}")).to_be_visible()
             assert page.evaluate("document.documentElement.scrollWidth") <= 360, view

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from itertools import product
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -20,7 +21,6 @@ from everwrite.server.control.database_moves.messages import Clear, States
 from everwrite.server.control.database_moves.transfers import Transfers
 from everwrite.server.requests.homes.home_table import HomeTable, Layout
 from everwrite.server.requests.homes.moves import Fence, Move, begin, complete
-from everwrite.server.requests.quorum.rpc import Outcome
 from tests.server.requests.homes.world import World, play
 from tests.support.stores import open_store
 
@@ -48,7 +48,7 @@ def test_a_sealed_database_survives_the_settings() -> None:
 def test_a_move_of_release_0_3_waits_for_its_generation() -> None:
     table = HomeTable(open_store(1), "b", {b"jobs:": "c"})
     table.take(Move(PREFIX, 9 << 16, 1, "b", {}, seal_ms=9, former="a"))
-    table.take(table.complete(table.begin(PREFIX, "b", 0, fenced=False), {}))
+    table.take(complete(table.begin(PREFIX, "b", 0, fenced=False), {}))
     assert table.home_of(key_in(0)) == "b"
     lay_out(table, Instance(2, ALL_REGIONS, generation=1, sealed_ms=9))
     assert table.home_of_all([key_in(1), key_in(1, b"jobs:1")]) is None
@@ -72,13 +72,13 @@ def test_an_instance_moves_with_all_its_stored_prefixes() -> None:
     table, instance = HomeTable(open_store(1), "b", {}), Instance(0, "a")
     keys = [instance.move_prefix + b"q", b"kept:q", b"global"]
     table.lay_out(Layout({instance: [instance.move_prefix, b"kept:"]}))
-    table.take(move := table.complete(table.begin(instance.move_prefix, "c", 1, fenced=True), {}))
+    table.take(move := complete(table.begin(instance.move_prefix, "c", 1, fenced=True), {}))
     assert ([*map(table.home_of, keys)], move.fences, table.moves()) == (["c", "c", None], (Fence("a", 1, {}),), [])
-    table.take(move := table.complete(table.begin(instance.move_prefix, "a", 2, fenced=False), {}))
-    assert ([*map(table.home_of, keys)], move.fences) == (["a", "a", None], ())
+    table.take(move := complete(table.begin(instance.move_prefix, "a", 2, fenced=False), {}))
+    assert ([*map(table.home_of, keys)], move.fences) == (["a", "a", None], (Fence("a", 1, {}),))
     table.take(Move(b"", 3, 1, "b", {}, drained="a"))
     assert table.writer_of(move) == "b"
-    assert table.begin(instance.move_prefix, "c", 4, fenced=True).fences == (Fence("b", 4), Fence("a", 5))
+    assert table.begin(instance.move_prefix, "c", 4, fenced=True).fences[1:] == (Fence("b", 4), Fence("a", 5))
 
 
 def test_an_instance_is_written_only_under_the_move_that_the_configuration_names() -> None:
@@ -99,27 +99,27 @@ def test_a_seal_after_an_interrupted_move_fences_the_last_writer() -> None:
 
 @pytest.mark.parametrize(("links", "complete"), [([], True), (["c0"], False), (["c0"], True)])
 def test_an_elected_home_adopts_the_states_of_a_majority(links: list[str], complete: bool) -> None:
-    async def call(node: str, *_: object) -> Outcome:
-        return Outcome(
-            msgspec.msgpack.encode(States([(b"x", node.encode()), (b"y", b"")], {}, complete or node == "b0"))
-        )
+    async def ask(region: str, *_: object) -> bytes:
+        states = [(b"x", b"%s0" % region.encode()), (b"y", b"")]
+        return msgspec.msgpack.encode(States(states, {}, complete or region == "b"))
 
-    store = open_store(1)
-    node = SimpleNamespace(node="b0", table=HomeTable(store, "b", {}))
+    store, regions = open_store(1), {node[0] for node in ("b0", *links)}
+    node = SimpleNamespace(table=HomeTable(store, "b", {}), ask_region=ask, reachable=lambda: regions, data_nodes=list)
     node.table.take(move := Move(b"x", 1, 1, "b", {}, voters=("a", "b", "c"), fences=(Fence("a", 1, {}),)))
-    early = EarlyStates(store, node, node, call, region="b", regions=lambda: {"a": [], "c": links}, data_nodes=list)
+    early = EarlyStates(store, node, node, None)
     with nullcontext() if links and complete else pytest.raises(Unavailable, match="no majority"):
         assert trio.run(early.fetch, move) == {b"b0", b"c0"}
 
 
-def test_a_cut_stops_at_the_fences_that_it_inherits() -> None:
-    a, b, regions = 1 << 16, 2 << 16, {1: "a", 2: "b"}
-    first = complete(begin(Move(b"x", 0, 0, "a", {}), "b", 10, 2, (), "a", fenced=True), {a: 5, b: 1}, regions)
-    # The fenced region claims the keys, and loses the election.
+def test_a_fence_keeps_its_cut_through_later_moves() -> None:
+    a, b = 1 << 16, 2 << 16
+    first = complete(begin(Move(b"x", 0, 0, "a", {}), "b", 10, 2, (), "a", fenced=True), {a: 5, b: 1})
+    # The fenced region claims the keys, and loses the election, or wins it and fails again.
     claim = begin(first, "a", 20, 1, first.fences, "b", fenced=True)
-    second = complete(begin(claim, "c", 30, 3, claim.fences, "a", fenced=True), {a: 9, b: 7}, regions)
-    assert (second.cut, second.fences) == ({a: 5, b: 7}, (Fence("a", 10, {a: 5, b: 1}), Fence("b", 20, {a: 5, b: 7})))
-    assert complete(claim, {a: 9, b: 7}, regions).fences == (Fence("b", 20, {a: 9, b: 7}),)
+    lost = complete(begin(claim, "c", 30, 3, claim.fences, "a", fenced=True), {a: 9, b: 7})
+    won = complete(claim, {a: 9, b: 7})
+    assert lost.fences == won.fences == (Fence("a", 10, {a: 5, b: 1}), Fence("b", 20, {a: 9, b: 7}))
+    assert begin(won, "c", 30, 3, won.fences, "a", fenced=True).fences[2:] == (Fence("a", 30),)
 
 
 def test_fences_survive_a_relay_of_release_0_3() -> None:
@@ -147,12 +147,33 @@ def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
         assert (await writers(), fence.region) == ([], "a")
         homes.table.mark(move, fence, "adopted", {})
         assert await writers() == ["c0"]
-        for region in ("a", ""):
-            with pytest.raises(Unavailable, match="late writes of a may still arrive"):
-                await homes.move(b"jobs:", region)
-        homes.table.mark(move, fence, "closed", {})
-        await homes.move(b"jobs:", "a")
-        assert (await writers(), homes.table.newest(b"jobs:").fences) == (["a0"], ())
+        for region, force in product(("a", ""), (False, True)):
+            with pytest.raises(Unavailable, match="a/a0 may still have late writes to jobs:"):
+                await homes.move(b"jobs:", region, force=force)
+        with pytest.raises(Unavailable, match="may still have late writes"):
+            await homes.move(b"jobs:urgent:", "b")
+        world.kill("a2")
+        for name in ("a0", "a1"):
+            world.nodes[name].homes.table.end_fences(move, [fence])
+        await writers()
+        assert not await homes.move(b"jobs:", "a", force=True)
+        world.start("a2")
+        world.nodes["a2"].adopts = False
+        assert await writers() == ["a0", "a1"]
+        assert homes.table.newest(b"jobs:").fences[0].ends.keys() == {1, 2}
+
+    play("a0 a1 a2 b0 c0", main)
+
+
+def test_late_writes_take_effect_only_in_the_last_reachable_copy() -> None:
+    async def main(world: World) -> None:
+        homes, world.nodes["a0"].adopts = world.nodes["a0"].homes, False
+        await homes.move(b"jobs:", "b", force=True, seal=True)
+        world.kill("b0")
+        with pytest.raises(Unavailable, match="wait for b, or move the keys to c first"):
+            await homes.move(b"jobs:", "a", force=True)
+        world.kill("c0")
+        assert await homes.move(b"jobs:", "a", force=True)
 
     play("a0 b0 c0", main)
 

@@ -44,13 +44,16 @@ class Node:
             store, Arrivals(store), coordination, remote, region=region, configured={b"jobs:": "a"},
             regions=regions, neighbours=neighbours, changed=lambda _numbers: None, joined=lambda: None,
         )  # fmt: skip
+        coordination.living_neighbours = lambda: [other for other in neighbours() if other in world.nodes]
+        self.homes.data_nodes = lambda its: [other for other in world.stores if other[0] == its]
+        self.homes.table.greeted = {each.store_id: (other[0], other) for other, each in world.stores.items()}
         self.broadcast = Broadcast(remote, place=(region, name), regions=regions, neighbours=neighbours)
         self.sync = MoveSync(
             self.homes, self.broadcast, met=lambda: world.met, dialled=lambda: world.dialled, stores=True
         )
         self.leases = LeaseAgent(
             store, self.homes, self.broadcast, self.sync, stores=True, data_nodes=lambda: [name, *neighbours()],
-            living=lambda: [other for other in neighbours() if other in world.nodes], tunnelled=lambda _region: False,
+            living=coordination.living_neighbours, tunnelled=lambda _region: False,
         )  # fmt: skip
 
     async def run(self) -> None:
@@ -59,9 +62,12 @@ class Node:
                 nursery.start_soon(self.homes.run)
                 nursery.start_soon(self.sync.run)
                 nursery.start_soon(self.leases.run)
-                # These stores have no keys to adopt.
+                # These stores have no keys to adopt or repair.
                 while True:
                     await trio.sleep(0.1)
+                    for move in self.homes.table.known() if self.adopts else ():
+                        if self.homes.table.end_fences(move, move.fences):
+                            self.homes.refresh()
                     for move in self.homes.table.served() if self.adopts else ():
                         for fence in move.fences if self.homes.table.lacks_seal(move) else ():
                             self.homes.table.mark(move, fence, "adopted", {})

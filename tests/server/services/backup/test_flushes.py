@@ -6,7 +6,7 @@ from everwrite.crdt.database_keys import instance_id
 from everwrite.server.commands.handlers.flush_history import Flush
 from everwrite.server.services.backup.flushes import join_shards, merge_flushes
 from everwrite.server.services.backup.key_writer import Scope
-from everwrite.server.services.backup.restoring import flushes_within
+from everwrite.server.services.backup.restoring import flushes_within, spared_by
 
 
 @pytest.mark.parametrize(
@@ -32,3 +32,13 @@ def test_a_flush_counts_only_for_the_instances_that_it_has_emptied():
     assert [*flushes_within(flushes, Scope([0, 1], region="a"), [1]).values()] == [(0, 1), (0,), (0, 1), (1,)]
     assert flushes_within(flushes, Scope([1], region="b"), [1]) == {with_takeover: (1,)}
     assert merge_flushes([in_a], [Flush(1)]) == [in_a]
+
+
+@pytest.mark.parametrize(
+    ("ids", "spared"),
+    [((0,), [b"jobs:1"]), ((instance_id(0, "b"),), [b"login"]), ((0, instance_id(0, "b")), [])],
+    ids=["own", "taken over", "both"],
+)
+def test_undoing_the_flush_of_another_region_leaves_what_that_has_left(ids, spared):
+    spares = spared_by(Flush(1, databases=ids, region=instance_id(0, "a")), "b", [], (b"jobs:",))
+    assert [key for key in (b"jobs:1", b"login") if spares(0, key)] == spared
