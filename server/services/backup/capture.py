@@ -22,7 +22,7 @@ from everwrite.server.services.backup.messages import (
     Snapshot,
 )
 from everwrite.server.services.backup.nodes import Nodes
-from everwrite.server.services.backup.repository import HEADER_BYTES, Backup, Part, Repository, Source, covering
+from everwrite.server.services.backup.repository import Backup, Part, Repository, Source, covering
 
 __all__ = ["Capture", "Progress"]
 
@@ -159,7 +159,7 @@ class Capture:
 
     def _missing_parts(self, source: Source) -> list[Part]:
         stored = self._repository.destination.sizes(f"tables/{source.store_id:012x}")
-        return [part for part in source.parts() if stored.get(part.name) != HEADER_BYTES + part.size]
+        return [part for part in source.parts() if stored.get(part.name) != self._repository.overhead_bytes + part.size]
 
     def _copy_log(self, source: Source, start: int) -> Source:
         self._log.copy(source, start, source.snapshot_end)

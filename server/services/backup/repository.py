@@ -1,4 +1,4 @@
-"""A backup repository: checksummed objects, and the catalog of backups.
+"""A backup repository: checksummed and optionally encrypted objects, and the catalog of backups.
 
 docs/internals/formats/repository.md has the format.
 """
@@ -18,6 +18,7 @@ from everwrite.errors import BackupError, CorruptionError, FormatError
 from everwrite.server.commands.handlers.flush_history import Flush
 from everwrite.server.common.placement.ring import PARTITIONS_MAX
 from everwrite.server.services.backup.destinations import Destination
+from everwrite.server.services.backup.encryption import OVERHEAD_BYTES, EncryptionKey, key_id_of
 from everwrite.storage import manifest as manifests
 from everwrite.util.checksum import checksum
 
@@ -39,6 +40,7 @@ T = TypeVar("T")
 
 MARKER: Final = "REPOSITORY"
 VERSION: Final = 1
+ENCRYPTED_VERSION: Final = 2
 _MAGIC: Final = b"EWRTBOBJ"
 _HEADER: Final = struct.Struct("<8sII")
 HEADER_BYTES: Final = _HEADER.size
@@ -190,11 +192,16 @@ def covering(ranges: Iterable[LogRange], start: int, end: int) -> Iterator[LogRa
 
 
 class Repository:
-    """The backups at a destination. Methods raise `BackupError`, `CorruptionError` and `FormatError`."""
+    """The backups at a destination. Methods raise `BackupError`, `CorruptionError` and `FormatError`.
 
-    def __init__(self, destination: Destination) -> None:
+    With a `key` all objects are encrypted, and without one none is. An object is `overhead_bytes` plus its payload.
+    """
+
+    def __init__(self, destination: Destination, key: EncryptionKey | None = None) -> None:
         self.destination = destination
         self.url = destination.url
+        self.overhead_bytes = HEADER_BYTES + (OVERHEAD_BYTES if key else 0)
+        self._key = key
 
     def prepare(self, cluster: str) -> None:
         """Create the repository in an empty destination, or check that it belongs to `cluster`."""
@@ -248,7 +255,8 @@ class Repository:
 
     def write(self, name: str, payload: bytes) -> int:
         """Store an object, and return its stored size."""
-        self.destination.put(name, _HEADER.pack(_MAGIC, VERSION, _checksum(name, VERSION, payload)) + payload)
+        version, payload = (ENCRYPTED_VERSION, self._key.encrypt(name, payload)) if self._key else (VERSION, payload)
+        self.destination.put(name, _HEADER.pack(_MAGIC, version, _checksum(name, version, payload)) + payload)
         return _HEADER.size + len(payload)
 
     def read(self, name: str) -> bytes:
@@ -293,9 +301,26 @@ class Repository:
         payload = data[_HEADER.size :]
         if _checksum(name, version, payload) != expected:
             raise self._damaged(name, "does not match its checksum")
-        if version != VERSION:
+        if version not in (VERSION, ENCRYPTED_VERSION):
             raise FormatError(f"{self.url}/{name}: has format version {version}; use the release that wrote it")
-        return payload
+        self._check_key(name, key_id_of(payload) if version == ENCRYPTED_VERSION else None)
+        if (plain := self._key.decrypt(name, payload) if self._key else payload) is None:
+            raise self._damaged(name, "fails authentication: it was changed after it was encrypted")
+        return plain
+
+    def _check_key(self, name: str, needed: str | None) -> None:
+        if needed == (given := self._key.id if self._key else None):
+            return
+        # Every command reads the marker first, so a wrong key is never mistaken for damage.
+        if name != MARKER:
+            raise self._damaged(name, "does not match the encryption of its repository")
+        if needed is None:
+            raise BackupError(
+                f"{self.url}: is not encrypted; leave out --key-file, or name a new location for encrypted backups"
+            )
+        if given is None:
+            raise BackupError(f"{self.url}: is encrypted; give its key with --key-file")
+        raise BackupError(f"{self.url}: is encrypted with another key: it needs key {needed}, and got key {given}")
 
     def _damaged(self, name: str, problem: str) -> CorruptionError:
         return CorruptionError(f"{self.url}/{name}: {problem}", path=f"{self.url}/{name}")

@@ -52,6 +52,10 @@ _scratch_option = click.option(
     "--scratch", type=click.Path(exists=True, file_okay=False, path_type=Path), metavar="DIR",
     help="Where to rebuild the backup, which takes about its size.  [default: the temporary directory]",
 )  # fmt: skip
+_key_option = click.option(
+    "--key-file", type=click.Path(path_type=Path), metavar="FILE",
+    help="The key that the backups are encrypted with, as `openssl rand -hex 32` makes it.",
+)  # fmt: skip
 _backup_option = click.option("--backup", "backup_id", metavar="ID", help="A backup that `backups list` shows.")
 
 
@@ -116,11 +120,12 @@ def _is_online(ctx: click.Context, offline_form: str, online_form: str) -> bool:
     return online
 
 
-def _open(location: str) -> Repository:
+def _open(location: str, key_file: Path | None) -> Repository:
     from everwrite.server.services.backup.destinations import open_destination
+    from everwrite.server.services.backup.encryption import EncryptionKey
     from everwrite.server.services.backup.repository import Repository
 
-    return Repository(open_destination(location))
+    return Repository(open_destination(location), None if key_file is None else EncryptionKey.read(key_file))
 
 
 @contextmanager
@@ -216,6 +221,7 @@ class _Reporter:
     help="Bytes per second to read from the cluster; 0 for no limit.",
 )  # fmt: skip
 @_scratch_option
+@_key_option
 @login_options
 @output_option
 @click.pass_context
@@ -233,6 +239,7 @@ def backup(
     dry_run: bool,
     rate: int,
     scratch: Path | None,
+    key_file: Path | None,
     output: str,
 ) -> None:
     """Back up a running cluster, or a closed store.
@@ -260,7 +267,7 @@ def backup(
         raise click.UsageError("--archive-interval needs --archive-log")
     seconds = every or (DAY_SECONDS if archive_log else math.inf)
     plan = Plan(rate, full, verify, scratch, keep, seconds, archive_interval if archive_log else None)
-    repository, reporter = _open(path), _Reporter(output)
+    repository, reporter = _open(path, key_file), _Reporter(output)
     try:
         with _interrupted_by_sigterm(), node_session(address or "") as fetch:
             if dry_run:
@@ -311,6 +318,7 @@ def backup(
     "--redis", metavar="HOST:PORT", help="The cluster's Redis address.  [default: the node's host and Redis port]"
 )
 @_scratch_option
+@_key_option
 @login_options
 @output_option
 @click.pass_context
@@ -331,6 +339,7 @@ def restore(
     config: bool | None,
     redis: str | None,
     scratch: Path | None,
+    key_file: Path | None,
     output: str,
 ) -> None:
     """Restore a backup, optionally to a point in time.
@@ -376,7 +385,7 @@ def restore(
         redis = redis and normalize_address(redis, {"redis": 7379, "rediss": 7379})
     except ValueError as error:
         raise click.BadParameter(f"it {error}", param_hint="--redis") from None
-    repository, reporter = _open(path), _Reporter(output)
+    repository, reporter = _open(path, key_file), _Reporter(output)
     catalog = repository.catalog()
     with _interrupted_by_sigterm(), node_session(address) as fetch, ExitStack() as clients:
         nodes = Nodes(fetch)
@@ -580,9 +589,10 @@ def backups() -> None:
 
 @backups.command("list")
 @click.argument("location", metavar="DEST")
+@_key_option
 @output_option
 @click.pass_context
-def list_backups(ctx: click.Context, location: str, output: str) -> None:
+def list_backups(ctx: click.Context, location: str, key_file: Path | None, output: str) -> None:
     """List the backups in DEST.
 
     Shows the period that `restore --at` can reach from each, the keys at both of its ends, and the flushes.
@@ -596,7 +606,7 @@ def list_backups(ctx: click.Context, location: str, output: str) -> None:
     )
     from everwrite.server.tools.labs.view import columns
 
-    entries, damaged = _open(location).catalog()
+    entries, damaged = _open(location, key_file).catalog()
     shown = [_described(entry) for entry in entries]
     undo = {flush: iso_time(last_time_before(entries, flush)) for flush in flushes_of(entries)}
     if output == "json":
@@ -633,10 +643,17 @@ def list_backups(ctx: click.Context, location: str, output: str) -> None:
 @_backup_option
 @click.option("--all", "every", is_flag=True, help="Verify every backup, not only the latest.")
 @_scratch_option
+@_key_option
 @output_option
 @click.pass_context
 def verify_backups(
-    ctx: click.Context, location: str, backup_id: str | None, every: bool, scratch: Path | None, output: str
+    ctx: click.Context,
+    location: str,
+    backup_id: str | None,
+    every: bool,
+    scratch: Path | None,
+    key_file: Path | None,
+    output: str,
 ) -> None:
     """Verify a backup by rehearsing its restore.
 
@@ -650,7 +667,7 @@ def verify_backups(
 
     if every and backup_id:
         raise click.UsageError("--all and --backup exclude each other")
-    repository, reporter = _open(location), _Reporter(output)
+    repository, reporter = _open(location, key_file), _Reporter(output)
     entries, damaged = repository.catalog()
     damaged = {name: problem for name, problem in damaged.items() if backup_id in (None, name)}
     if not damaged and not (every and entries):

@@ -80,8 +80,8 @@ def everything(server):
 
 
 class Archiving:
-    def __init__(self, ew):
-        self.repository = Repository(Directory(ew.folder / "repo"))
+    def __init__(self, ew, key):
+        self.repository = Repository(Directory(ew.folder / "repo"), key)
         self.warnings, self.backups = [], []
         self.warning, self.backed_up = self.warnings.append, self.backups.append
 
@@ -93,8 +93,8 @@ class Archiving:
 
 
 @contextmanager
-def archiving(ew, server, every_seconds=3600):
-    stop, observer = threading.Event(), Archiving(ew)
+def archiving(ew, server, every_seconds=3600, key=None):
+    stop, observer = threading.Event(), Archiving(ew, key)
     plan = schedule.Plan(every_seconds=every_seconds, archive_seconds=0.01)
     with node_session(server.address) as fetch, ThreadPoolExecutor(1) as pool:
         future = pool.submit(schedule.keep_backing_up, Nodes(fetch), observer.repository, plan, observer, stop)
