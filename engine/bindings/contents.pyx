@@ -3,6 +3,7 @@
 from libc.stdint cimport SIZE_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.bindings.groups cimport run_batch
+from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.scores cimport SCORE_SIZE, score_of, store_score
 from everwrite.crdt.state cimport (
     KIND_BOUNDED, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_MAP, KIND_MAX, KIND_MIN, KIND_MULTI, KIND_SORTED_SET,
@@ -10,7 +11,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.stream_format cimport STREAM_SUMMARY, stream_name_valid
 from everwrite.keys.collections cimport op_remove_elements
-from everwrite.keys.elements cimport JOINED_KINDS, kind_content
+from everwrite.keys.elements cimport kind_content
 from everwrite.keys.generic cimport op_clear, op_delete, op_expire_at, op_persist
 from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_copy, op_read_content
 from everwrite.replica.store cimport Store

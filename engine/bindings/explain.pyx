@@ -3,10 +3,11 @@
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.kind_traits cimport is_type_kind
 from everwrite.crdt.state cimport (
     KIND_BITS, KIND_BOUNDED, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_MAP, KIND_MAX, KIND_MIN, KIND_MULTI,
     KIND_NONE, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, Collection, Row, head_context_dict,
-    head_count, head_deadline, head_find, is_type_kind, row_fraction, row_live, rows_sum, wide_t,
+    head_count, head_deadline, head_find, row_fraction, row_live, rows_sum, wide_t,
 )
 from everwrite.keys.registers cimport extreme_shown, op_register_load
 from everwrite.keys.siblings cimport op_siblings

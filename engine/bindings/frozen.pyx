@@ -81,7 +81,7 @@ cdef class FrozenStore(StoreMapping):
         # The manifest changes a moment after the version: neither does while its lock is held.
         with lsm.manifest_lock:
             self = cls.of(parent, True, with_digest)
-            self.manifest = replace(lsm.manifest, next_number=lsm.next_number)
+            self.manifest = replace(lsm.manifest, next_number=lsm.next_number, version=lsm.format_version)
         self.identity_file.identity = parent.identity_file.identity
         with nogil:
             status = parent.keyspace.write_log(True)

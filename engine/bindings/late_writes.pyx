@@ -1,10 +1,9 @@
 """What a key holds of the writes that a version vector does not cover."""
 
 from everwrite.crdt.clock cimport Vector, vector_covers, vector_free, vector_init, vector_load
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.json_format cimport json_is_trace
-from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_JSON, KIND_STRING, Collection, Element, Row, element_decode, head_find, row_live,
-)
+from everwrite.crdt.state cimport KIND_BITS, KIND_JSON, KIND_STRING, Collection, Element, Row, head_find, row_live
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.keyspace cimport Keyspace
@@ -93,7 +92,7 @@ cdef int _late_elements(Keyspace keys, int kind, const Vector* covered, Buffer* 
         status = walk_next(&walk, keys.lsm, &name)
         if status <= 0:
             break
-        if element_decode(&keys.their_element, keys.lsm.value(walk.it)) < 0:
+        if walk_element(&walk, keys.lsm, &keys.their_element) < 0:
             status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
         elif _has_late_write(&keys.their_element, kind, covered):
             status = put_written(kind, name, &keys.their_element, into)

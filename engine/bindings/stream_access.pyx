@@ -11,7 +11,8 @@ from libc.string cimport memset
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.clock cimport vector_covers
-from everwrite.crdt.state cimport KIND_STREAM, MAX_KEY, MAX_VALUE, element_decode
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.state cimport KIND_STREAM, MAX_KEY, MAX_VALUE
 from everwrite.crdt.stream_format cimport STREAM_ID_BYTES, StreamId, load_id, store_id, stream_name_valid
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
@@ -168,7 +169,7 @@ def records(Store store not None, bytes key not None, bytes prefix not None, byt
             store._check(put_bytes(&walk.prefix, <const char*>prefix, len(prefix)))
             store._check(put_bytes(&walk.edge, <const char*>edge, len(edge)))
             while len(found) < count and store._check(walk_next(&walk, keys.lsm, &rest)):
-                if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
+                if walk_element(&walk, keys.lsm, &keys.element) < 0:
                     store._check(fault_corrupt(b"key state", 0, b"an element can't be decoded"))
                 found.append((slice_bytes(rest), _entry_values(keys), _is_stable(keys)))
         finally:

@@ -3,19 +3,15 @@
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
-from everwrite.crdt.json_format cimport json_name_valid, json_text_of
-from everwrite.crdt.positions cimport position_valid
+from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
-    BITS_NAME, BITS_WORD, CREATION_NAME, DECIMAL_ROW, ELEMENT_KINDS, GIVEN_NAME, IF_FIRST, IF_GREATER, KINDS_WITH_ROWS,
-    KIND_BITS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM, MAX_KEY,
-    MAX_VALUE, USED_NAME, ContextWalk, Element, Head, Row, context_next, context_walk, element_decode, element_free,
-    element_init, element_value_size, head_context, head_decode, head_find, head_free, head_init, is_element_kind,
-    row_live,
+    DECIMAL_ROW, ELEMENT_KINDS, IF_FIRST, IF_GREATER, KIND_JSON, KIND_MAP, MAX_VALUE, ContextWalk, Element, Head, Row,
+    context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode, head_find,
+    head_free, head_init, is_element_kind, row_live,
 )
-from everwrite.crdt.stream_format cimport stream_name_valid
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, get_bytes, get_slice, get_u16, get_u64, get_u8, get_varint, load_u32_big, load_u64,
-    put_slice, put_u16, put_u64, put_u8, put_varint, reader_left, reader_of, slice_compare, slice_of, store_varint,
+    Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u16, get_u64, get_varint, load_u64, put_slice, put_u8,
+    put_u16, put_u64, put_varint, reader_left, reader_of, slice_compare, slice_of, store_varint,
 )
 from everwrite.util.fixed_point cimport FIXED_ONE, get_fraction
 from everwrite.util.status cimport Status
@@ -37,29 +33,6 @@ cdef void _floors(Reader* r, Part* part) noexcept nogil:
     for i in range(part.floor_count):
         if load_u64(part.floors + i * 24 + 8) == 0 and load_u64(part.floors + i * 24 + 16) >= <uint64_t>FIXED_ONE:
             r.failed = True
-
-
-cdef inline bint _value_fits(int kind, Slice value) noexcept nogil:
-    cdef int size = element_value_size(kind)
-    if kind == KIND_JSON and json_text_of(value).size == 0:
-        return False
-    if kind in (KIND_SORTED_SET, KIND_FIELD_TTL) and value.size == <size_t>size + 1:
-        return IF_GREATER <= value.data[size] <= IF_FIRST
-    return value.size <= MAX_VALUE if size < 0 else value.size == <size_t>size
-
-
-cdef bint _name_fits(int kind, Slice name) noexcept nogil:
-    if kind == KIND_BOUNDED:
-        return name.size == CREATION_NAME or name.size == USED_NAME or name.size == GIVEN_NAME
-    if kind == KIND_BITS:
-        return name.size == BITS_NAME and <uint64_t>load_u32_big(name.data) * BITS_WORD < MAX_VALUE
-    if kind == KIND_STREAM:
-        return name.size <= MAX_KEY and stream_name_valid(name)
-    if kind == KIND_JSON:
-        return name.size <= MAX_KEY and json_name_valid(name)
-    if kind == KIND_SEQUENCE:
-        return name.size <= MAX_KEY and position_valid(name)
-    return name.size <= MAX_KEY
 
 
 cdef inline bint _rows_fit(int kind, size_t rows) noexcept nogil:
@@ -124,11 +97,11 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
                 part.fraction = get_fraction(r) | DECIMAL_ROW
         _counted(r, 16, &part.dots, &part.dot_count)
         _floors(r, part)
-        if part.flags > 3 or not is_element_kind(part.kind) or not _name_fits(part.kind, part.name):
+        if part.flags > 3 or not is_element_kind(part.kind) or not element_name_fits(part.kind, part.name):
             return Status.ERR_DECODE
         if not _rows_fit(part.kind, part.floor_count + (part.flags & ElementFlag.ELEMENT_TOTAL)):
             return Status.ERR_DECODE
-        if part.flags & ElementFlag.ELEMENT_WRITE and not _value_fits(part.kind, part.value):
+        if part.flags & ElementFlag.ELEMENT_WRITE and not element_value_fits(part.kind, part.value):
             return Status.ERR_DECODE
     elif part.tag == PartTag.PART_CLEAR:
         part.kind = get_u16(r)
@@ -141,7 +114,7 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
         part.kind = get_u8(r)
         part.name = get_slice(r)
         part.value = get_slice(r)
-        if not is_element_kind(part.kind) or not _name_fits(part.kind, part.name):
+        if not is_element_kind(part.kind) or not element_name_fits(part.kind, part.name):
             return Status.ERR_DECODE
     else:
         return Status.ERR_DECODE
@@ -187,8 +160,8 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
         elif first:
             status = head_decode(&head, part.value)
             for i in range(<size_t>head.collection_count):
-                # An index of another store is not here.
-                if head.collections[i].levels:
+                # Indexes and packs are local.
+                if head.collections[i].levels or head.pack.kind:
                     status = Status.ERR_DECODE
         elif part.tag != PartTag.PART_ELEMENT_STATE:
             status = Status.ERR_DECODE
@@ -206,7 +179,7 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
                 status = Status.ERR_DECODE
             for i in range(element.size):
                 dot = element.dots[i].dot
-                if not _value_fits(part.kind, element.dots[i].value):
+                if not element_value_fits(part.kind, element.dots[i].value):
                     status = Status.ERR_DECODE
                 if received and not headless and head_context(&head, dot.origin) < dot.timestamp:
                     status = Status.ERR_DECODE

@@ -26,6 +26,7 @@ cdef class Collector(CompactionFilter):
     cdef Head head
     cdef Element element
     cdef Buffer prefix
+    cdef Buffer pack                    # of `head`, once it is collected
     cdef Buffer settled_key             # entry key of the head that `settled` tells of
     cdef bint settled
 

@@ -6,34 +6,22 @@ from libc.string cimport memcmp
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise,
 )
+from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
+from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    KINDS_WITH_ROWS,
-    SPACE_ELEMENT,
-    SPACE_USER,
-    Head,
-    Row,
-    element_decode,
-    element_encode,
-    element_free,
-    element_init,
-    element_key,
-    put_entry_key,
-    head_deadline,
-    head_decode,
-    head_encode,
-    head_free,
-    head_init,
-    row_live,
+    PACK_HEADER, SPACE_ELEMENT, SPACE_USER, Element, Head, Row, element_decode, element_encode, element_free,
+    element_init, element_key, head_deadline, head_decode, head_encode, head_free, head_init, put_entry_key, row_live,
 )
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport Collected, CompactionFilter
 from everwrite.storage.merge_iterator cimport (
     Merge, merge_is_oldest, merge_key, merge_next, merge_removed, merge_seek, merge_value,
 )
+from everwrite.storage.sorted_run cimport RunRecord, run_read
 from everwrite.util.coding cimport (
-    Slice, buffer_free, buffer_init, buffer_slice, load_u32_big, put_bytes, slice_equal, slice_of,
+    Slice, buffer_free, buffer_init, buffer_slice, load_u32_big, put_bytes, put_slice, slice_equal, slice_of,
 )
 from everwrite.util.status cimport Status
 
@@ -100,6 +88,7 @@ cdef class Collector(CompactionFilter):
         vector_init(&self.holders)
         vector_init(&self.unsettled)
         buffer_init(&self.prefix)
+        buffer_init(&self.pack)
         buffer_init(&self.settled_key)
         head_init(&self.head)
         element_init(&self.element)
@@ -113,6 +102,7 @@ cdef class Collector(CompactionFilter):
         vector_free(&self.unsettled)
         leaf_set_free(&self.spared)
         buffer_free(&self.prefix)
+        buffer_free(&self.pack)
         buffer_free(&self.settled_key)
         head_free(&self.head)
         element_free(&self.element)
@@ -194,6 +184,8 @@ cdef class Collector(CompactionFilter):
                 # Every concurrent replacement has arrived, and lost.
                 self.head.replacement.dot.timestamp = 0
                 changed = True
+            if pack_may_have_rows(self.head.pack.bytes):
+                changed |= _collect_pack(self)
             status = self._drop_kinds(key, cache)
         if status < 0:
             return status
@@ -256,6 +248,8 @@ cdef class Collector(CompactionFilter):
         """Whether anything stays of the elements that a settled key has of a kind, or an error."""
         cdef Slice found
         cdef int status
+        if kind == self.head.pack.kind:
+            return self.head.pack.bytes.size != 0
         if element_key(&self.prefix, key, kind, slice_of(NULL, 0)) != 0:
             return Status.ERR_MEMORY
         status = merge_seek(&self.elements, cache, buffer_slice(&self.prefix))
@@ -278,8 +272,6 @@ cdef class Collector(CompactionFilter):
     cdef int _look_at_element(self, const Merge* m, BlockCache cache) noexcept nogil:
         cdef Slice key = merge_key(m)
         cdef size_t size
-        cdef size_t kept = 0
-        cdef size_t i
         cdef int status
         if key.size < 6:
             return Collected.KEPT
@@ -297,12 +289,7 @@ cdef class Collector(CompactionFilter):
             status = self._find_settled(slice_of(key.data + 5, size), cache)
         if status <= 0:
             return status
-        for i in range(self.element.row_count):
-            if self.element.rows[i].counter or self.element.rows[i].floor:
-                self.element.rows[kept] = self.element.rows[i]
-                kept += 1
-        self.element.row_count = kept
-        if kept == 0 and self.element.size == 0:
+        if not _drop_empty_rows(&self.element):
             return Collected.DROPPED
         self.slimmed.size = 0
         if element_encode(&self.element, &self.slimmed) < 0:
@@ -325,3 +312,35 @@ cdef class Collector(CompactionFilter):
             if not merge_removed(&self.elements) and head_decode(&self.head, merge_value(&self.elements)) == Status.OK:
                 self.settled = self._is_settled()
         return status if status < 0 else self.settled
+
+
+cdef bint _drop_empty_rows(Element* element) noexcept nogil:
+    """Returns whether anything is left of the element."""
+    cdef size_t i, kept = 0
+    for i in range(element.row_count):
+        if element.rows[i].counter or element.rows[i].floor:
+            element.rows[kept] = element.rows[i]
+            kept += 1
+    element.row_count = kept
+    return kept != 0 or element.size != 0
+
+
+cdef bint _collect_pack(Collector self) noexcept nogil:
+    """Drop the dead totals in a settled key's pack. Returns whether it changed: after any error it stays as it is."""
+    cdef Slice old = self.head.pack.bytes
+    cdef RunRecord record
+    cdef size_t dropped = 0
+    cdef int status = Status.OK
+    record.end, self.pack.size = PACK_HEADER, 0
+    while status >= 0 and (status := run_read(old, record.end, &record)) > 0:
+        if pack_decode(old.data, record.value, &self.element) < 0:
+            return False
+        dropped += self._drop_totals(self.element.rows, self.element.row_count)
+        if _drop_empty_rows(&self.element):
+            self.slimmed.size = 0
+            status = pack_encode(&self.pack, &self.element, &self.slimmed)
+            status = status or put_slice(&self.pack, record.name) or put_slice(&self.pack, buffer_slice(&self.slimmed))
+    if status < 0 or dropped == 0:
+        return False
+    self.head.pack.bytes = buffer_slice(&self.pack)
+    return True

@@ -25,7 +25,7 @@ cdef int64_t ttl_deadline(const Element* ttl) noexcept nogil  # of a TTL element
 # The expiry time that applies to `field`, the element `name` of the map `key`; 0: none, or the field is not live.
 cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field) noexcept nogil
 # O(fields that are due and not yet removed).
-cdef int64_t count_expired_fields(Lsm lsm, Slice key, const Head* head, int64_t now_ms) noexcept nogil
+cdef int64_t count_expired_fields(Lsm lsm, Slice key, Head* head, int64_t now_ms) noexcept nogil
 # As `head_kind`, but a map whose fields have all expired does not count. The key's own TTL is not looked at.
 cdef int visible_kind(Lsm lsm, Slice key, Head* head, int64_t now_ms) noexcept nogil
 

@@ -3,15 +3,15 @@
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport dot_compare
+from everwrite.crdt.element_cursor cimport find_element
 from everwrite.crdt.state cimport (
     IF_GREATER, IF_LESS, KIND_FIELD_TTL, KIND_MAP, SPACE_FIELD_EXPIRY, Collection, Element, Head, collection_key,
-    element_decode, element_free, element_init, element_key, element_live, head_count, head_find, head_kind,
+    element_free, element_init, element_live, head_count, head_find, head_kind,
 )
 from everwrite.storage.lsm cimport Lsm, Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64, load_u64_big, put_bytes, put_u8,
-    slice_of,
+    Buffer, Slice, buffer_free, buffer_init, empty_slice, load_u64, load_u64_big, put_bytes, put_u8, slice_of,
 )
 from everwrite.util.status cimport Status, fault_corrupt
 
@@ -23,19 +23,12 @@ cdef struct Lookup:
     Element element
 
 
-cdef int _look_up(Lookup* lookup, Lsm lsm, Slice key, int kind, Slice name) noexcept nogil:
+cdef int _look_up(Lookup* lookup, Lsm lsm, Slice key, Head* head, int kind, Slice name) noexcept nogil:
     """Fill `lookup`, whose element stays empty if there is no entry. `_release` is due even after an error."""
-    cdef Slice stored
-    cdef int found
     buffer_init(&lookup.entry)
     pin_init(&lookup.pin)
     element_init(&lookup.element)
-    if element_key(&lookup.entry, key, kind, name) != 0:
-        return Status.ERR_MEMORY
-    found = lsm.get(buffer_slice(&lookup.entry), &lookup.pin, &stored)
-    if found > 0 and element_decode(&lookup.element, stored) < 0:
-        return fault_corrupt(b"key state", 0, b"an element can't be decoded")
-    return found
+    return find_element(lsm, key, head, kind, name, &lookup.entry, &lookup.pin, &lookup.element)
 
 
 cdef void _release(Lookup* lookup) noexcept nogil:
@@ -66,7 +59,7 @@ cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field
     cdef int64_t deadline
     if not element_live(field):
         return 0
-    deadline = _look_up(&lookup, lsm, key, KIND_FIELD_TTL, name)
+    deadline = _look_up(&lookup, lsm, key, NULL, KIND_FIELD_TTL, name)
     if deadline > 0:
         deadline = ttl_deadline(ttl)
         if deadline and field.size and dot_compare(field.dots[field.size - 1].dot, ttl.dots[ttl.size - 1].dot) > 0:
@@ -75,7 +68,9 @@ cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field
     return deadline
 
 
-cdef int64_t _count_applying(Lsm lsm, Slice key, int64_t from_ms, int64_t to_ms, int64_t limit) noexcept nogil:
+cdef int64_t _count_applying(
+    Lsm lsm, Slice key, Head* head, int64_t from_ms, int64_t to_ms, int64_t limit
+) noexcept nogil:
     """How many fields expire between the two times, inclusive; stops counting at `limit`."""
     cdef Walk walk
     cdef Lookup field
@@ -86,7 +81,7 @@ cdef int64_t _count_applying(Lsm lsm, Slice key, int64_t from_ms, int64_t to_ms,
         status = next_indexed(lsm, &walk, &name)
         if status <= 0 or status > to_ms:
             break
-        status = _look_up(&field, lsm, key, KIND_MAP, name)
+        status = _look_up(&field, lsm, key, head, KIND_MAP, name)
         if status > 0:
             status = field_deadline(lsm, key, name, &field.element)
         _release(&field)
@@ -95,8 +90,8 @@ cdef int64_t _count_applying(Lsm lsm, Slice key, int64_t from_ms, int64_t to_ms,
     return status if status < 0 else count
 
 
-cdef int64_t count_expired_fields(Lsm lsm, Slice key, const Head* head, int64_t now_ms) noexcept nogil:
-    return _count_applying(lsm, key, head.field_deadline, now_ms, INT64_MAX) if fields_due(head, now_ms) else 0
+cdef int64_t count_expired_fields(Lsm lsm, Slice key, Head* head, int64_t now_ms) noexcept nogil:
+    return _count_applying(lsm, key, head, head.field_deadline, now_ms, INT64_MAX) if fields_due(head, now_ms) else 0
 
 
 cdef int visible_kind(Lsm lsm, Slice key, Head* head, int64_t now_ms) noexcept nogil:
@@ -107,7 +102,7 @@ cdef int visible_kind(Lsm lsm, Slice key, Head* head, int64_t now_ms) noexcept n
     if kind != KIND_MAP or not fields_due(head, now_ms) or head_count(head, KIND_FIELD_TTL) < fields.count:
         return kind
     # Usually one lookup finds a field that expires later.
-    found = _count_applying(lsm, key, now_ms + 1, INT64_MAX, 1)
+    found = _count_applying(lsm, key, head, now_ms + 1, INT64_MAX, 1)
     if found != 0:
         return <int>found if found < 0 else kind
     found = count_expired_fields(lsm, key, head, now_ms)

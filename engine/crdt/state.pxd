@@ -1,7 +1,7 @@
 """The state of a key: its head, its elements, and how both are stored.
 
 docs/internals/formats/state.md shows the bytes. A head holds everything of a key except the
-elements of its collections, which are entries of their own.
+elements of its collections, which are entries of their own unless they are packed into it.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
@@ -50,7 +50,6 @@ cdef enum Kind:
 cdef enum KindMask:
     # Bit k stands for kind k.
     ELEMENT_KINDS = 0xFFFC
-    KINDS_WITH_ROWS = 0x4408  # whose elements may hold counter rows: map, sorted set, JSON
 
 # When a score or expiry time replaces that of older, concurrent writes. An optional ninth byte of an element's value.
 cdef enum WriteCondition:
@@ -65,6 +64,7 @@ cdef enum Limit:
     CREATION_NAME = 16        # of a bounded counter's elements: see bounded_counters.pxd
     USED_NAME = 24
     GIVEN_NAME = 32
+    PACK_HEADER = 17          # bytes before the records of a pack
     RANK_LEVELS_MAX = 16
     LEVELS_CLEARED = 255      # in place of a collection's levels: it is being freed
     REGISTERS_BYTES = 48      # an element of a HyperLogLog: 64 registers of six bits
@@ -76,10 +76,6 @@ cdef enum Limit:
 
 cdef inline bint is_element_kind(int kind) noexcept nogil:
     return Kind.KIND_SET <= kind <= Kind.KIND_LAST
-
-
-cdef inline bint is_type_kind(int kind) noexcept nogil:
-    return kind != Kind.KIND_FIELD_TTL and kind != Kind.KIND_BITS
 
 
 cdef struct Row:
@@ -130,6 +126,13 @@ cdef struct Replacement:
     uint64_t after
 
 
+cdef struct Pack:
+    # All elements of one collection, which then has no entries (local); see packs.pxd.
+    int kind                # 0: no collection is packed
+    uint32_t searched       # the offset of a record from which the next search may start, or 0
+    Slice bytes             # borrowed; empty without elements
+
+
 cdef struct Head:
     # Invariants: rows are sorted by origin, collections by kind; the register's and expiry's dots lie inside
     # the context; a kind with an element entry has a collection.
@@ -152,6 +155,7 @@ cdef struct Head:
     size_t capacity
     int collection_count
     Collection* collections  # room for one of each kind, or NULL when there is none
+    Pack pack
 
 
 cdef struct ElementDot:
@@ -224,19 +228,20 @@ cdef inline bint head_is_cleared(const Head* head, int kind) noexcept nogil:
     return False
 
 
+cdef inline bint head_is_all_packed(const Head* head) noexcept nogil:
+    """Whether the key has one collection, which is packed."""
+    return head.collection_count == 1 and head.collections[0].kind == head.pack.kind
+
+
 cdef void element_init(Element* element) noexcept nogil
 cdef void element_free(Element* element) noexcept nogil
 cdef void element_clear(Element* element) noexcept nogil
 cdef int element_decode(Element* element, Slice stored) noexcept nogil
 cdef int element_encode(const Element* element, Buffer* into) noexcept nogil
-# How many bytes the values of a kind's elements have; -1: any number.
-cdef int element_value_size(int kind) noexcept nogil
 cdef int element_add_dot(Element* element, Dot dot, Slice value) noexcept nogil
 cdef bint element_live(const Element* element) noexcept nogil
 cdef bint encoded_element_live(Slice stored) noexcept nogil      # also if it cannot be decoded
 cdef bint element_has_increments(const Element* element) noexcept nogil   # that no floor has reset
-# Whether a key holds a kind while this element of it is alive: of a bounded counter, only its creations tell.
-cdef bint element_counts(int kind, Slice name) noexcept nogil
 
 # What a register or field shows: the text of its newest write, or base + increments as decimal text.
 # Returns 1 and *shown (borrowed from `base` or written to `scratch`, SHOWN_BYTES), or 0 when there is nothing.

@@ -8,7 +8,7 @@ from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memmove, memset
 
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare
-from everwrite.crdt.stream_format cimport STREAM_ENTRY
+from everwrite.crdt.kind_traits cimport packed_elements_max
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u64, get_varint, put_bytes, put_slice, put_u8, put_u64,
     put_varint, reader_left, reader_of, slice_of,
@@ -30,6 +30,7 @@ cdef enum HeadFlag:
     HAS_REPLACEMENT = 64
     HAS_DELETED = 128
     HAS_RANKS = 128        # of a collection's kind
+    IS_PACKED = 64         # likewise
 
 cdef enum RowFlag:
     HAS_COUNTER = 1
@@ -330,28 +331,33 @@ cdef int head_live_kinds(const Head* head) noexcept nogil:
 cdef int _decode_collections(Head* head, Reader* r) noexcept nogil:
     cdef int count = get_u8(r)
     cdef int previous = 0
-    cdef int ranked
+    cdef int flags
     cdef int i
     if count == 0 or count > ELEMENT_KIND_COUNT:
         return Status.ERR_DECODE
     if _reserve_collections(head) < 0:
         return Status.ERR_MEMORY
     for i in range(count):
-        ranked = get_u8(r)
-        head.collections[i].kind = ranked & ~HeadFlag.HAS_RANKS
+        flags = get_u8(r)
+        head.collections[i].kind = flags & ~(HeadFlag.HAS_RANKS | HeadFlag.IS_PACKED)
         head.collections[i].newest = _get_dot(r)
         head.collections[i].count = get_varint(r)
-        head.collections[i].levels = get_u8(r) if ranked & HeadFlag.HAS_RANKS else 0
+        head.collections[i].levels = get_u8(r) if flags & HeadFlag.HAS_RANKS else 0
         if head.collections[i].kind == Kind.KIND_FIELD_TTL:
             head.field_deadline = <int64_t>get_u64(r)
         if head.collections[i].kind <= previous or not is_element_kind(head.collections[i].kind):
             return Status.ERR_DECODE
-        if ranked & HeadFlag.HAS_RANKS and not (
+        if flags & HeadFlag.HAS_RANKS and not (
             0 < head.collections[i].levels <= Limit.RANK_LEVELS_MAX
             or (head.collections[i].levels == Limit.LEVELS_CLEARED and head.collections[i].count == 0)
         ):
             return Status.ERR_DECODE
         previous = head.collections[i].kind
+        if flags & HeadFlag.IS_PACKED:
+            if head.pack.kind or flags & HeadFlag.HAS_RANKS or not packed_elements_max(previous):
+                return Status.ERR_DECODE
+            head.pack.kind, head.pack.bytes = previous, get_slice(r)
+            r.failed |= 0 < head.pack.bytes.size <= Limit.PACK_HEADER
     head.collection_count = count
     head.sum.low = get_u64(r)
     head.sum.high = get_u64(r)
@@ -361,15 +367,18 @@ cdef int _decode_collections(Head* head, Reader* r) noexcept nogil:
 cdef int _encode_collections(const Head* head, Buffer* into) noexcept nogil:
     cdef int failed = put_u8(into, <uint8_t>head.collection_count)
     cdef const Collection* held
-    cdef int i
+    cdef int i, packed
     for i in range(head.collection_count):
         held = &head.collections[i]
-        failed |= put_u8(into, <uint8_t>(held.kind | (HeadFlag.HAS_RANKS if held.levels else 0)))
+        packed = HeadFlag.IS_PACKED if held.kind == head.pack.kind else 0
+        failed |= put_u8(into, <uint8_t>(held.kind | packed | (HeadFlag.HAS_RANKS if held.levels else 0)))
         failed |= _put_dot(into, held.newest) | put_varint(into, held.count)
         if held.levels:
             failed |= put_u8(into, <uint8_t>held.levels)
         if held.kind == Kind.KIND_FIELD_TTL:
             failed |= put_u64(into, <uint64_t>head.field_deadline)
+        if packed:
+            failed |= put_slice(into, head.pack.bytes)
     return failed | put_u64(into, head.sum.low) | put_u64(into, head.sum.high)
 
 
@@ -541,20 +550,6 @@ cdef void element_clear(Element* element) noexcept nogil:
     element.row_count = 0
 
 
-cdef int element_value_size(int kind) noexcept nogil:
-    if kind == Kind.KIND_SET or kind == Kind.KIND_FLAG:
-        return 0
-    if kind == Kind.KIND_MAX or kind == Kind.KIND_MIN or kind == Kind.KIND_BOUNDED or kind == Kind.KIND_SORTED_SET:
-        return 8
-    if kind == Kind.KIND_FIELD_TTL:
-        return 8
-    if kind == Kind.KIND_HYPERLOGLOG:
-        return REGISTERS_BYTES
-    if kind == Kind.KIND_BITS:
-        return 2 * BITS_WORD
-    return -1
-
-
 cdef int element_add_dot(Element* element, Dot dot, Slice value) noexcept nogil:
     cdef size_t at = 0
     cdef size_t capacity
@@ -570,7 +565,8 @@ cdef int element_add_dot(Element* element, Dot dot, Slice value) noexcept nogil:
             return Status.ERR_MEMORY
         element.dots = grown
         element.capacity = capacity
-    memmove(&element.dots[at + 1], &element.dots[at], (element.size - at) * sizeof(ElementDot))
+    if at < element.size:
+        memmove(&element.dots[at + 1], &element.dots[at], (element.size - at) * sizeof(ElementDot))
     element.dots[at].dot = dot
     element.dots[at].value = value
     element.size += 1
@@ -637,12 +633,6 @@ cdef bint element_has_increments(const Element* element) noexcept nogil:
         if row_live(&element.rows[i]):
             return True
     return False
-
-
-cdef bint element_counts(int kind, Slice name) noexcept nogil:
-    if kind == Kind.KIND_STREAM:
-        return name.size != 0 and name.data[0] <= STREAM_ENTRY
-    return kind != Kind.KIND_BOUNDED or name.size == CREATION_NAME
 
 
 # ---- what is shown ----

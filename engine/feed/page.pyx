@@ -15,14 +15,16 @@ from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_free, vector_init, vector_load, vector_raise,
 )
 from everwrite.crdt.databases cimport without_database
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.field_expiry cimport field_deadline
 from everwrite.crdt.key_map cimport KeyMap, lists_key
+from everwrite.crdt.kind_traits cimport TYPE_KINDS
 from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.scores cimport element_score, score_of
 from everwrite.crdt.state cimport (
     KIND_BITS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_LAST, KIND_MAP, KIND_MULTI,
     KIND_NONE, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, SPACE_USER, Element, Head,
-    element_decode, element_live, head_count, head_deadline, head_kind, head_live_kinds, head_string_live, show_element,
+    element_live, head_count, head_deadline, head_kind, head_live_kinds, head_string_live, show_element,
 )
 from everwrite.crdt.stream_format cimport STREAM_ENTRY, StreamId, load_id
 from everwrite.crdt.visibility cimport live_elements_view
@@ -39,18 +41,15 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, check, fault_corrupt
 
-from everwrite.crdt.kinds import KIND_NAMES
+from everwrite.crdt.kinds import EVENT_NAMES
 from everwrite.feed import cursor, events
 
 cdef object Event = events.Change
-cdef tuple TYPES = tuple(
-    {"map": "hash", "sorted set": "zset", "sequence": "list"}.get(name, name) for name in KIND_NAMES
-)
+cdef tuple TYPES = EVENT_NAMES
 
 cdef enum:
     FULL_STATE_BYTES_MAX = 1 << 20
     COLLECTIONS = 1 << KIND_SET | 1 << KIND_MAP | 1 << KIND_SORTED_SET | 1 << KIND_SEQUENCE | 1 << KIND_STREAM
-    TYPE_KINDS = (2 << KIND_LAST) - 1 - (1 << KIND_FIELD_TTL) - (1 << KIND_BITS)
     # What an event and an element count for, beside their bytes.
     EVENT_BYTES = 64
     ELEMENT_BYTES = 16
@@ -521,7 +520,7 @@ cdef int _open_elements(Keyspace keys, int kind, Slice start, Walk* walk) except
 cdef bint _next_element(Keyspace keys, Walk* walk, Slice* name) except -1:
     """Load the next live element; False at the end."""
     while check(walk_next(walk, keys.lsm, name)):
-        if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
+        if walk_element(walk, keys.lsm, &keys.element) < 0:
             check(fault_corrupt(b"key state", 0, b"an element can't be decoded"))
         if element_live(&keys.element):
             return True

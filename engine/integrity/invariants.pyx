@@ -10,42 +10,15 @@ from everwrite.bindings.frozen cimport FrozenStore
 from everwrite.crdt.change cimport Change, change_check, change_parse
 from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.crdt.field_expiry cimport first_indexed, ttl_deadline
+from everwrite.crdt.kind_traits cimport element_counts
+from everwrite.crdt.packs cimport pack_decode, pack_may_have_rows
 from everwrite.crdt.scores cimport element_score, sortable
 from everwrite.crdt.state cimport (
-    CREATION_NAME,
-    KIND_BOUNDED,
-    KIND_FIELD_TTL,
-    KIND_JSON,
-    KIND_SORTED_SET,
-    KIND_STREAM,
-    SPACE_ELEMENT,
-    SPACE_EXPIRY,
-    SPACE_FIELD_EXPIRY,
-    SPACE_FREEING,
-    SPACE_ORDER,
-    SPACE_RANK,
-    SPACE_SYSTEM,
-    SPACE_USER,
-    Collection,
-    Element,
-    Head,
-    collection_key,
-    element_counts,
-    element_decode,
-    element_free,
-    element_init,
-    element_key,
-    element_live,
-    head_count,
-    head_deadline,
-    head_decode,
-    head_find,
-    head_free,
-    head_init,
-    head_is_cleared,
-    head_kind,
-    encoded_element_live,
-    is_element_kind,
+    CREATION_NAME, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_SORTED_SET, KIND_STREAM, PACK_HEADER, SPACE_ELEMENT,
+    SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_ORDER, SPACE_RANK, SPACE_SYSTEM, SPACE_USER, Collection,
+    Element, Head, collection_key, element_decode, element_free, element_init, element_key, element_live,
+    encoded_element_live, head_count, head_deadline, head_decode, head_find, head_free, head_init, head_is_cleared,
+    head_kind, is_element_kind,
 )
 from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE,
@@ -54,6 +27,7 @@ from everwrite.keys.change_log cimport (
 from everwrite.keys.pending_index cimport pending_index_check
 from everwrite.keys.ranks cimport SPAN_MAX
 from everwrite.storage.lsm cimport LsmIterator
+from everwrite.storage.sorted_run cimport RunRecord, run_read
 from everwrite.util.coding cimport (
     Buffer,
     Reader,
@@ -102,6 +76,7 @@ cdef enum Fault:
     STRAY_FIELD_TTL = 12
     WRONG_FIELD_DEADLINE = 13
     WRONG_PENDING_INDEX = 14
+    BESIDE_PACK = 15
 
 _FAULTS = {
     STRAY_FIELD_TTL: "the index of its field TTLs names one that it doesn't have",
@@ -109,6 +84,7 @@ _FAULTS = {
     ENDED_AMOUNT: "it has an amount of a bounded counter whose creation is gone",
     WRONG_RANKS: "the index of its ranks counts other elements than there are",
     WRONG_PENDING_INDEX: "the index of its pending entries names other ones than there are",
+    BESIDE_PACK: "it has elements outside of its packed collection",
     BAD_HEAD: "its head can't be decoded",
     BAD_ELEMENT: "an element of it can't be decoded",
     BAD_KEY: "an entry's key is malformed",
@@ -307,6 +283,8 @@ cdef class _Census:
                 self.cleared += 1
             elif self.head.collections[i].kind != KIND_STREAM:
                 self.claimed_levels += self.head.collections[i].levels
+        if self.head.pack.kind:
+            self.check_pack(name)
         if key.data[0] == SPACE_USER and head_kind(&self.head):
             self.keys += 1
             self.deadlines += head_deadline(&self.head) != 0
@@ -318,6 +296,26 @@ cdef class _Census:
             ):
                 self.blame(name, Fault.WRONG_FIELD_DEADLINE)
         return self.check_pending_index(name, True) if _tells_of_pending_index(&self.head) else Status.OK
+
+    cdef void check_pack(self, Slice key) noexcept nogil:
+        """Are the head's packed elements well-formed, in order, and as many as it counts?"""
+        cdef Slice pack = self.head.pack.bytes, previous = slice_of(NULL, 0)
+        cdef RunRecord record
+        cdef uint64_t live = 0
+        cdef int status
+        record.end = PACK_HEADER
+        while (status := run_read(pack, record.end, &record)) > 0:
+            if (
+                pack_decode(pack.data, record.value, &self.element) < 0
+                or (record.start > PACK_HEADER and slice_compare(previous, record.name) >= 0)
+                or (self.element.row_count and not pack_may_have_rows(pack))
+            ):
+                break
+            live += element_live(&self.element)
+            previous = record.name
+        self.live += live
+        if status or live != head_count(&self.head, self.head.pack.kind):
+            self.blame(key, Fault.BAD_ELEMENT if status else Fault.WRONG_COUNT)
 
     cdef int check_pending_index(self, Slice name, bint whole) noexcept nogil:
         """Does the stream's head tell of an index of pending entries, and with `whole`, does that fit them?"""
@@ -366,6 +364,8 @@ cdef class _Census:
             self.blame(key, Fault.NO_HEAD)
         elif status == 1 and head_find(&self.store.keyspace.head, kind) == NULL:
             self.blame(key, Fault.NO_COLLECTION)
+        elif status == 1 and self.store.keyspace.head.pack.kind == kind:
+            self.blame(key, Fault.BESIDE_PACK)
         elif status == 1 and head_is_cleared(&self.store.keyspace.head, kind):
             self.live -= self.group_live
             self.members -= self.group_live if kind == KIND_SORTED_SET else 0

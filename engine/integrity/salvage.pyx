@@ -26,7 +26,9 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.fs.files cimport Files
 from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE, FRAME_STATE
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards, lacks_base, merge_change
+from everwrite.keys.packing cimport spill_pack
 from everwrite.replica.frames cimport (
     Pieces, join_begin, log_pieces, pieces_add, pieces_free, pieces_init, pieces_joined,
 )
@@ -167,6 +169,21 @@ cdef class SalvageStore(StoreMapping):
 
     def __dealloc__(self):
         pieces_free(&self.pieces)
+
+    def unpack(self):
+        """Spill all packs. Where a newer head is lost, an older one's pack would hide the entries that are left."""
+        cdef Keyspace keys = self.keyspace
+        cdef bytes key
+        keys.pack_bytes = 0
+        for entry, _ in keys.lsm.items(bytes([SPACE_USER])):
+            if entry[0] != SPACE_USER:
+                break
+            key = entry[1:]
+            if check(keys.load(SPACE_USER, _slice(key))) and keys.head.pack.kind:
+                check(spill_pack(keys, True))
+                self._put_head()
+                if keys.lsm.wants_freeze():
+                    self._checkpoint()
 
     def let_go(self, absences):
         """Have nothing of what was purged, neither of the tables nor of the log that follows in `feed`."""

@@ -307,7 +307,7 @@ class TableRepair:
             infos.append(replace(info, number=number))
             number += 1
         self._files.sync_folder(place(self._path, "tables"))
-        manifest = manifests.Manifest(tuple(infos), number, msgpack.packb(checkpoint))
+        manifest = manifests.Manifest(tuple(infos), number, msgpack.packb(checkpoint), self._manifest.version)
         if self._live:
             self._live.install(manifest, checkpoint["clock"], self.positions)
         else:
@@ -378,6 +378,7 @@ class TableRepair:
             path, "os", files=self._files, background=False,
             max_clock_drift_ms=self._drift_ms, now_ms=self._now_ms, store_id=1, block_cache_bytes=16 << 20,
             mapped_reads=False, log_keep_bytes=0, segment_bytes=1 << 20,
+            pack_bytes=0 if self._manifest.version == manifests.VERSION_UNPACKED else None,
         )  # fmt: skip
         cleanup.callback(_remove_tree, self._files, path)
         cleanup.callback(scratch.close)

@@ -5,9 +5,10 @@ from libc.string cimport memcpy, memset
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_FOLD, Patch, put_expiry, put_floors, put_register
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport (
-    BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, element_decode, element_free, element_init,
-    head_count, head_deadline, head_write_dot, rows_sum, show, wide_t,
+    BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, element_free, element_init, head_count,
+    head_deadline, head_write_dot, rows_sum, show, wide_t,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals, takes_updates
 from everwrite.keys.keyspace cimport Keyspace
@@ -66,7 +67,7 @@ cdef void _apply_word(const Element* word, uint64_t start, uint64_t offset, size
 
 cdef int _next_word(Keyspace keys, Walk* walk, Slice* name, Element* word) noexcept nogil:
     cdef int status = walk_next(walk, keys.lsm, name)
-    if status > 0 and (name.size != BITS_NAME or element_decode(word, keys.lsm.value(walk.it)) < 0):
+    if status > 0 and (name.size != BITS_NAME or walk_element(walk, keys.lsm, word) < 0):
         return fault_corrupt(b"key state", 0, b"an element can't be decoded")
     return status
 

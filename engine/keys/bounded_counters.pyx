@@ -5,9 +5,8 @@ from libc.stdlib cimport free, realloc
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, put_dot
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.state cimport (
-    CREATION_NAME, GIVEN_NAME, KIND_BOUNDED, USED_NAME, element_decode, element_live, saturate, wide_t,
-)
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.state cimport CREATION_NAME, GIVEN_NAME, KIND_BOUNDED, USED_NAME, element_live, saturate, wide_t
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -99,7 +98,7 @@ cdef class BoundedCounters:
             status = walk_next(&walk, self.keys.lsm, &name)
             if status <= 0:
                 break
-            if name.size < CREATION_NAME or element_decode(&self.keys.element, self.keys.lsm.value(walk.it)) < 0:
+            if name.size < CREATION_NAME or walk_element(&walk, self.keys.lsm, &self.keys.element) < 0:
                 status = fault_corrupt(b"key state", 0, b"an element of a bounded counter can't be decoded")
                 break
             if _load_big(name.data) != dot.origin or _load_big(name.data + 8) != dot.timestamp:
@@ -243,7 +242,7 @@ cdef class BoundedCounters:
         store_u64(value, amount + more)
         guards = self._list_guards(generation, origin, spent, False)
         failed = put_u8(&self.keys.delta, PART_ELEMENT) | put_u8(&self.keys.delta, <uint8_t>KIND_BOUNDED)
-        failed |= put_slice(&self.keys.delta, self.keys.element_name()) | put_u8(&self.keys.delta, ELEMENT_WRITE)
+        failed |= put_slice(&self.keys.delta, self.keys.name) | put_u8(&self.keys.delta, ELEMENT_WRITE)
         failed |= (
             put_slice(&self.keys.delta, slice_of(value, 8))
             | put_varint(&self.keys.delta, self.keys.element.size + guards)

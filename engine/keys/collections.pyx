@@ -21,6 +21,7 @@ cdef int _put_elements(
     Keyspace keys, int kind, const Slice* items, size_t count, bint with_values, int64_t* added
 ) noexcept nogil:
     cdef uint64_t before = 0 if keys.expired else head_count(&keys.head, kind)
+    cdef bint replaces = head_count(&keys.head, kind) != 0
     cdef size_t step = 2 if with_values else 1
     cdef size_t i
     cdef int status
@@ -34,11 +35,11 @@ cdef int _put_elements(
     for i in range(count):
         if status < 0:
             return status
-        status = keys.load_element(kind, items[i * step])
+        status = keys.load_element(kind, items[i * step]) if replaces else 0
         if status >= 0:
             status = put_element(
                 keys, kind, items[i * step], ELEMENT_WRITE, items[i * step + 1] if with_values else empty_slice(), 0,
-                True
+                replaces,
             )
         if status >= 0 and with_values:
             status = put_field_ttl(keys, items[i * step], 0)

@@ -12,9 +12,10 @@ from libc.string cimport memcpy
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, Change, Part, part_next
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.join cimport Seen
+from everwrite.crdt.kind_traits cimport is_type_kind
 from everwrite.crdt.state cimport (
     KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_LAST, KIND_MULTI, KIND_SET, KIND_STRING, SPACE_USER, Head, head_count,
-    head_deadline, head_find, head_kind, head_string_live, is_type_kind, rows_sum, wide_t,
+    head_deadline, head_find, head_kind, head_string_live, rows_sum, wide_t,
 )
 from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.elements cimport kind_content, put_written, sweep_kinds

@@ -5,7 +5,8 @@ from libc.string cimport memset
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.clock cimport vector_covers
-from everwrite.crdt.state cimport KIND_STREAM, MAX_KEY, element_decode
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.state cimport KIND_STREAM, MAX_KEY
 from everwrite.crdt.stream_format cimport (
     STREAM_ACKNOWLEDGED, STREAM_CONSUMER, STREAM_GROUP, STREAM_ID_BYTES, STREAM_PENDING, TWO_NUMBERS_BYTES, StreamId,
     id_equal, id_higher, id_less, id_lower, id_max, load_id, put_scope, store_id, store_ordered, stream_id,
@@ -333,7 +334,7 @@ cdef int _collect_acknowledgements(Keyspace keys, ConsumerGroup* group) noexcept
         status = walk_next(&walk, keys.lsm, &reference)
         if status <= 0:
             break
-        if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
+        if walk_element(&walk, keys.lsm, &keys.element) < 0:
             status = _damaged_record()
         elif _horizon_covers_element(keys):
             status = (

@@ -8,10 +8,12 @@ from everwrite.crdt.change cimport (
     put_floor_fraction, put_floor_list, put_floors, put_register, put_seen, put_stamp,
 )
 from everwrite.crdt.clock cimport Dot, vector_get, vector_raise
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, KINDS_WITH_ROWS, Kind, Row, element_decode, element_has_increments, head_context, head_deadline,
-    head_kind, head_live_kinds, head_string_live, row_live, rows_find,
+    DECIMAL_ROW, Kind, Row, element_has_increments, head_context, head_deadline, head_kind, head_live_kinds,
+    head_string_live, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
@@ -127,7 +129,7 @@ cdef int _put_kind_resets(Keyspace keys, int kind, size_t bytes_max) noexcept no
         status = walk_next(&walk, keys.lsm, &name)
         if status <= 0:
             break
-        if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
+        if walk_element(&walk, keys.lsm, &keys.element) < 0:
             status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
         elif element_has_increments(&keys.element):
             status = put_element_reset(&keys.delta, kind, name, &keys.element)

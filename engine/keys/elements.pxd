@@ -1,4 +1,4 @@
-"""The loaded key's elements: each an entry of its own, joined and stored one by one.
+"""The loaded key's elements: joined one by one, and stored by packing.pxd.
 
 Thread safety: everything needs the keyspace's lock.
 Invariants: an element without dots and rows has no entry, nor has an amount of a bounded counter whose creation has
@@ -12,12 +12,6 @@ from everwrite.crdt.state cimport Element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk
 from everwrite.util.coding cimport Buffer, Slice
-
-
-cdef enum:
-    # Kinds whose elements show something of all their writes: multi-value, max and min registers, HyperLogLogs,
-    # streams. Bit k stands for kind k.
-    JOINED_KINDS = 0x11D0
 
 
 # An element that is alive as somebody would write it anew: its name and value, each with its length before it. Of

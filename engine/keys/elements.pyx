@@ -1,17 +1,18 @@
 """The loaded key's elements; see elements.pxd for the invariants."""
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.string cimport memcmp
 
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, Part, part_next, put_change
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.digest cimport element_item, no_sum, sum_add, sum_subtract
+from everwrite.crdt.element_cursor cimport aim_at_elements, find_element, walk_element
 from everwrite.crdt.join cimport CHANGED, CONFLICT, Seen, join_element
+from everwrite.crdt.kind_traits cimport JOINED_KINDS, KINDS_WITH_ROWS, element_counts
 from everwrite.crdt.scores cimport SCORE_SIZE, element_score, store_score
 from everwrite.crdt.state cimport (
-    CREATION_NAME, ELEMENT_KIND_COUNT, KIND_BOUNDED, KIND_JSON, KIND_SORTED_SET, KINDS_WITH_ROWS, MAX_STATE,
-    SHOWN_BYTES, Collection, Element, Kind, Row, Sum, element_clear, element_counts, element_decode, element_encode,
-    element_key, element_live, head_collection, head_encode, head_find, head_is_cleared, head_row, show_element,
+    CREATION_NAME, ELEMENT_KIND_COUNT, KIND_BOUNDED, KIND_JSON, KIND_SORTED_SET, MAX_STATE, SHOWN_BYTES, Collection,
+    Element, Kind, Row, Sum, element_clear, element_decode, element_encode, element_free, element_init, element_key,
+    element_live, head_collection, head_encode, head_find, head_is_cleared, head_row, show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.delete_wins cimport forget_stable_delete
@@ -20,12 +21,12 @@ from everwrite.keys.json_conflicts cimport mark_json_losers
 from everwrite.keys.json_view cimport json_content, put_json_written
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport before_clear, element_after, element_before
+from everwrite.keys.packing cimport choose_packing, clear_pack, store_element
 from everwrite.keys.size_log cimport awaits_measuring, element_bytes
-from everwrite.storage.lsm cimport UNFILTERED, LsmIterator, Pin, pin_init, pin_release
-from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.storage.lsm cimport UNFILTERED, Pin, pin_init, pin_release
+from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, put_bytes, put_slice, put_u64,
-    put_u8, reader_of, slice_compare, slice_of,
+    Buffer, Reader, Slice, buffer_reserve, buffer_slice, put_slice, put_u8, put_u64, reader_of, slice_compare, slice_of,
 )
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -51,33 +52,25 @@ cdef int _cover(Keyspace keys, uint64_t origin, uint64_t timestamp) noexcept nog
 
 cdef int _walk_states(Keyspace keys, int kind, Walk* walk) noexcept nogil:
     """As `walk_elements`, but also along the floors that a cleared collection keeps; for `_next_state`."""
-    cdef int status = keys.walk_elements(kind, walk)
-    if KINDS_WITH_ROWS >> kind & 1 and head_is_cleared(&keys.head, kind):
-        status = status or element_key(&walk.prefix, keys.loaded_key(), kind, slice_of(NULL, 0))
-        status = status or element_key(&walk.edge, keys.loaded_key(), kind, slice_of(NULL, 0))
-    return status
+    if not KINDS_WITH_ROWS >> kind & 1:
+        return keys.walk_elements(kind, walk)
+    walk_prepare(walk)
+    return aim_at_elements(walk, keys.lsm, keys.loaded_key(), &keys.head, kind)
 
 
-cdef int _next_state(Keyspace keys, int kind, Walk* walk, Slice* name, Slice* state) noexcept nogil:
-    """The next element and its encoded state: 1, 0 at the end, or an error. Uses `their_element` and `encoded`."""
+cdef int _next_state(Keyspace keys, int kind, Walk* walk, Slice* name) noexcept nogil:
+    """The next element, into `their_element`: 1, 0 at the end, or an error."""
     cdef int status
     while (status := walk_next(walk, keys.lsm, name)) > 0:
-        state[0] = keys.lsm.value(walk.it)
-        if not head_is_cleared(&keys.head, kind):
-            break
-        if element_decode(&keys.their_element, state[0]) < 0:
-            return fault_corrupt(b"key state", 0, b"an element can't be decoded")
-        if reset_element(&keys.their_element):
-            keys.encoded.size = 0
-            status = element_encode(&keys.their_element, &keys.encoded) or 1
-            state[0] = buffer_slice(&keys.encoded)
+        status = walk_element(walk, keys.lsm, &keys.their_element) or 1
+        if status < 0 or not head_is_cleared(&keys.head, kind) or reset_element(&keys.their_element):
             break
     return status
 
 
 cdef int cover_elements(Keyspace keys) noexcept nogil:
     cdef Walk walk
-    cdef Slice name, state
+    cdef Slice name
     cdef int status = Status.OK
     cdef int i
     if keys.horizon.size == 0 or keys.background() == &keys.horizon:
@@ -85,12 +78,10 @@ cdef int cover_elements(Keyspace keys) noexcept nogil:
     for i in range(keys.head.collection_count):
         status = _walk_states(keys, keys.head.collections[i].kind, &walk)
         while status >= 0:
-            status = _next_state(keys, keys.head.collections[i].kind, &walk, &name, &state)
+            status = _next_state(keys, keys.head.collections[i].kind, &walk, &name)
             if status <= 0:
                 break
-            if element_decode(&keys.their_element, state) < 0:
-                status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
-            elif _cover_element(keys, &keys.their_element) < 0:
+            if _cover_element(keys, &keys.their_element) < 0:
                 status = Status.ERR_MEMORY
         walk_free(&walk, keys.lsm)
         if status < 0:
@@ -135,7 +126,7 @@ cdef int put_next_written(Keyspace keys, int kind, Walk* walk, Slice* name, Buff
     cdef int status = walk_next(walk, keys.lsm, name)
     if status <= 0:
         return status
-    if element_decode(&keys.their_element, keys.lsm.value(walk.it)) < 0:
+    if walk_element(walk, keys.lsm, &keys.their_element) < 0:
         return fault_corrupt(b"key state", 0, b"an element can't be decoded")
     return put_written(kind, name[0], &keys.their_element, into) or 1
 
@@ -158,7 +149,7 @@ cdef int _note_exported(Keyspace keys) noexcept nogil:
 cdef int encode_state(Keyspace keys, Buffer* into, Dot dot) noexcept nogil:
     """The loaded key as a full-state change named by `dot` (0, 0: none). Lasts: appended to `into`."""
     cdef Walk walk
-    cdef Slice name, state
+    cdef Slice name
     cdef int failed
     cdef int status
     cdef int kind
@@ -176,11 +167,13 @@ cdef int encode_state(Keyspace keys, Buffer* into, Dot dot) noexcept nogil:
         kind = keys.head.collections[i].kind
         status = _walk_states(keys, kind, &walk)
         while status >= 0:
-            status = _next_state(keys, kind, &walk, &name, &state)
+            status = _next_state(keys, kind, &walk, &name)
             if status <= 0:
                 break
-            failed = put_u8(into, PART_ELEMENT_STATE) | put_u8(into, <uint8_t>kind)
-            failed |= put_slice(into, name) | put_slice(into, state)
+            keys.encoded.size = 0
+            failed = element_encode(&keys.their_element, &keys.encoded)
+            failed |= put_u8(into, PART_ELEMENT_STATE) | put_u8(into, <uint8_t>kind)
+            failed |= put_slice(into, name) | put_slice(into, buffer_slice(&keys.encoded))
             if failed:
                 status = Status.ERR_MEMORY
             elif into.size > MAX_STATE:
@@ -192,15 +185,17 @@ cdef int encode_state(Keyspace keys, Buffer* into, Dot dot) noexcept nogil:
 
 
 cdef int _encode_shared_head(Keyspace keys) noexcept nogil:
-    """The head for other stores, into `encoded`: without what it says of local indexes."""
+    """The head for other stores, into `encoded`: without its pack and what it says of local indexes."""
+    cdef int packed = keys.head.pack.kind
     cdef int levels[ELEMENT_KIND_COUNT]
     cdef int failed
     cdef int i
     for i in range(keys.head.collection_count):
         levels[i] = keys.head.collections[i].levels
         keys.head.collections[i].levels = 0
-    keys.encoded.size = 0
+    keys.encoded.size = keys.head.pack.kind = 0
     failed = head_encode(&keys.head, &keys.encoded)
+    keys.head.pack.kind = packed
     for i in range(keys.head.collection_count):
         keys.head.collections[i].levels = levels[i]
     return failed
@@ -231,11 +226,11 @@ cdef int put_written(int kind, Slice name, const Element* element, Buffer* into)
 
 
 cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) noexcept nogil:
-    """Join `their_element` into `element`, which stands under `element_key`, and store it."""
+    """Join `their_element` into the loaded element, and store it."""
     cdef bint live_before = present and element_live(&keys.element)
     cdef bint live
     cdef Collection* held
-    cdef Slice name = keys.element_name()
+    cdef Slice name = keys.name
     cdef int ended
     cdef Sum item = element_item(&keys.element, kind, name) if live_before else no_sum()
     cdef int64_t bytes_before = element_bytes(&keys.element, name) if keys.sizes.databases and live_before else 0
@@ -255,20 +250,15 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
         return Status.OK
     if kind == KIND_JSON and keys.element.size > 1 and mark_json_losers(keys) < 0:
         return Status.ERR_MEMORY
-    if keys.element.size == 0 and keys.element.row_count == 0:
+    live = element_live(&keys.element)
+    if keys.element.size or keys.element.row_count:
+        status = finish_clear(keys, kind) or store_element(keys, kind, live and not live_before)
+    elif present:
         # Nothing to keep: the context of the key tells that the element was removed.
-        status = keys.lsm.remove(buffer_slice(&keys.element_key)) if present else Status.OK
-    else:
-        if (status := finish_clear(keys, kind)) < 0:
-            return status
-        keys.encoded.size = 0
-        if element_encode(&keys.element, &keys.encoded) < 0:
-            return Status.ERR_MEMORY
-        status = keys.lsm.put(buffer_slice(&keys.element_key), buffer_slice(&keys.encoded))
+        status = store_element(keys, kind, False)
     if status < 0:
         return status
-    live = element_live(&keys.element)
-    if keys.sizes.databases and element_counts(kind, name) and not awaits_measuring(keys):
+    if keys.sizes.databases and element_counts(kind, name) and not awaits_measuring(keys, kind):
         keys.sizes.growth += (element_bytes(&keys.element, name) if live else 0) - bytes_before
     sum_subtract(&keys.head.sum, item)
     sum_add(&keys.head.sum, element_item(&keys.element, kind, name))
@@ -276,33 +266,35 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     held = head_collection(&keys.head, kind)
     if held == NULL:
         return Status.ERR_MEMORY
-    if element_counts(kind, keys.element_name()):
+    if element_counts(kind, keys.name):
         if live and not live_before:
             held.count += 1
         elif live_before and not live:
             held.count -= 1
-    return element_after(keys, kind, live)
+    return Status.OK if kind == keys.head.pack.kind else element_after(keys, kind, live)
 
 
-# Whether `element_key` names an amount of a bounded counter whose creation is gone: 1, 0, or an error.
+# Whether the loaded element is an amount of a bounded counter whose creation is gone: 1, 0, or an error.
 cdef int _is_ended(Keyspace keys, int kind) noexcept nogil:
-    cdef size_t prefix = 6 + keys.loaded_key().size
-    cdef Slice found
+    cdef Element creation
     cdef Pin pin
-    cdef int status
-    if kind != Kind.KIND_BOUNDED or keys.element_key.size <= prefix + CREATION_NAME:
+    if kind != Kind.KIND_BOUNDED or keys.name.size <= CREATION_NAME:
         return 0
-    keys.creation_key.size = 0
-    if put_bytes(&keys.creation_key, keys.element_key.data, prefix + CREATION_NAME) != 0:
-        return Status.ERR_MEMORY
     pin_init(&pin)
-    status = keys.lsm.get(buffer_slice(&keys.creation_key), &pin, &found)
+    element_init(&creation)
+    cdef int found = find_element(
+        keys.lsm, keys.loaded_key(), &keys.head, kind, slice_of(keys.name.data, CREATION_NAME), &keys.creation_key,
+        &pin, &creation,
+    )
+    element_free(&creation)
     pin_release(&pin)
-    return status if status < 0 else status == 0
+    return found if found < 0 else found == 0
 
 
 cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* parts) noexcept nogil:
     """`_sweep` for every kind in the mask that this side or, with `parts`, the other has elements of."""
+    if parts == NULL and clear_pack(keys, mask, seen):
+        return Status.OK
     cdef int status = (defer_clear(keys, mask, seen) or before_clear(keys, mask)) if parts == NULL else Status.OK
     cdef int kind
     if status < 0:
@@ -339,60 +331,37 @@ cdef int _sweep(Keyspace keys, int kind, const Seen* seen, const Slice* parts) n
     `parts` NULL: the other side has no element (a clear). Else they are a full state's
     encoded parts, in the order of the iteration, and both sequences are walked together.
     """
-    cdef LsmIterator* it = keys.lsm.iterator()
+    cdef Walk walk
     cdef Reader r
     cdef Part part
-    cdef Buffer prefix
-    cdef Slice stored_key
     cdef Slice name
-    cdef int status
-    cdef int more_theirs = 0
-    cdef int at_mine
-    cdef int order
-    if it == NULL:
-        return Status.ERR_MEMORY
-    buffer_init(&prefix)
-    status = element_key(&prefix, keys.loaded_key(), kind, slice_of(NULL, 0))
-    if status == 0:
-        # A clear changes nothing in an element that is not live.
-        status = keys.lsm.bound_to_prefix(
-            it, buffer_slice(&prefix), live_elements_view(kind) if parts == NULL else UNFILTERED
-        )
+    cdef int order, more_theirs = 0, status = Status.OK
     if parts != NULL:
         r = reader_of(parts[0])
         more_theirs = _next_of_kind(&r, kind, &part)
-    at_mine = keys.lsm.seek(it, buffer_slice(&prefix)) if status == 0 else status
-    while at_mine >= 0 and more_theirs >= 0:
-        if at_mine:
-            stored_key = keys.lsm.key(it)
-            if stored_key.size < prefix.size or memcmp(stored_key.data, prefix.data, prefix.size) != 0:
-                at_mine = 0
-        if not at_mine and not more_theirs:
-            break
-        if at_mine:
-            name = slice_of(stored_key.data + prefix.size, stored_key.size - prefix.size)
+        choose_packing(keys, kind, parts.size)
+    cdef int at_mine = keys.walk_elements(kind, &walk)
+    # A clear changes nothing in an element that is not live.
+    walk.now_ms = live_elements_view(kind) if parts == NULL else UNFILTERED
+    at_mine = at_mine or walk_next(&walk, keys.lsm, &name)
+    while at_mine >= 0 and more_theirs >= 0 and (at_mine or more_theirs):
         order = -1 if not more_theirs else (1 if not at_mine else slice_compare(name, part.name))
         element_clear(&keys.element)
         element_clear(&keys.their_element)
+        keys.name = name if order <= 0 else part.name
+        status = element_key(&keys.element_key, keys.loaded_key(), kind, keys.name)
         if order <= 0:
-            keys.element_key.size = 0
-            status = put_bytes(&keys.element_key, stored_key.data, stored_key.size)
-            if status == 0:
-                status = element_decode(&keys.element, keys.lsm.value(it))
-        else:
-            status = element_key(&keys.element_key, keys.loaded_key(), kind, part.name)
-        if status == 0 and order >= 0:
-            status = element_decode(&keys.their_element, part.value)
-        if status == 0:
-            status = merge_element(keys, kind, order <= 0, seen)
+            status = status or walk_element(&walk, keys.lsm, &keys.element)
+        if order >= 0:
+            status = status or element_decode(&keys.their_element, part.value)
+        status = status or merge_element(keys, kind, order <= 0, seen)
         if status < 0:
             break
         if order >= 0:
             more_theirs = _next_of_kind(&r, kind, &part)
         if order <= 0:
-            at_mine = keys.lsm.next(it)
-    keys.lsm.iterator_free(it)
-    buffer_free(&prefix)
+            at_mine = walk_next(&walk, keys.lsm, &name)
+    walk_free(&walk, keys.lsm)
     if status < 0:
         return status
     return at_mine if at_mine < 0 else (more_theirs if more_theirs < 0 else Status.OK)

@@ -45,7 +45,7 @@ cdef void _sample_element_size(Keyspace keys) noexcept nogil:
     status = keys.walk_elements(head_kind(&keys.head), &walk)
     walk.now_ms = live_elements_view(head_kind(&keys.head))
     if status >= 0 and walk_next(&walk, keys.lsm, &name) > 0:
-        size = walk.prefix.size + name.size + keys.lsm.value(walk.it).size
+        size = walk.prefix.size + name.size + (walk.record.value if walk.in_run else keys.lsm.value(walk.it)).size
         # Collections that have been removed must not outweigh those that wait now.
         keys.tally.sampled = max(count, min(keys.tally.sampled + count, <double>keys.tally.totals.elements))
         keys.tally.element_bytes += (size - keys.tally.element_bytes) * count / keys.tally.sampled

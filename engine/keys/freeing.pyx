@@ -5,12 +5,14 @@ from libc.stdint cimport INT64_MAX, int64_t, uint8_t
 from everwrite.crdt.change cimport PART_CLEAR, PART_ELEMENT, Part, part_next, put_element_reset
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport element_item, no_sum, sum_add
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen, seen_covers
+from everwrite.crdt.kind_traits cimport DEFERRED_KINDS, KINDS_WITH_ROWS, RANKED_KINDS
 from everwrite.crdt.state cimport (
-    KINDS_WITH_ROWS, LEVELS_CLEARED, SPACE_ELEMENT, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_ORDER, SPACE_RANK,
-    SPACE_USER, Collection, ContextWalk, Element, Kind, collection_key, context_next, context_walk, element_decode,
-    element_encode, element_free, element_has_increments, element_init, element_live, head_collection, head_count,
-    head_encode, head_find, head_is_cleared, reset_row,
+    LEVELS_CLEARED, SPACE_ELEMENT, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_ORDER, SPACE_RANK, SPACE_USER, Collection,
+    ContextWalk, Element, Kind, collection_key, context_next, context_walk, element_encode, element_free,
+    element_has_increments, element_init, element_live, head_collection, head_count, head_encode, head_find,
+    head_is_cleared, reset_row,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.increment_hints cimport lacks_increments
@@ -21,13 +23,7 @@ from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_bytes, put_bytes, put_u8,
     reader_left, reader_of, slice_equal, slice_of,
 )
-from everwrite.util.status cimport Status, fault_corrupt
-
-cdef enum:
-    RANKED_KINDS = 1 << Kind.KIND_SORTED_SET | 1 << Kind.KIND_SEQUENCE | 1 << Kind.KIND_STREAM | 1 << Kind.KIND_JSON
-    DEFERRED_KINDS = (
-        RANKED_KINDS | 1 << Kind.KIND_SET | 1 << Kind.KIND_MAP | 1 << Kind.KIND_FIELD_TTL | 1 << Kind.KIND_BITS
-    )
+from everwrite.util.status cimport Status
 
 
 cdef bint reset_element(Element* element) noexcept nogil:
@@ -38,12 +34,6 @@ cdef bint reset_element(Element* element) noexcept nogil:
     return element.row_count != 0
 
 
-cdef int _decode_walked(Keyspace keys, const Walk* walk, Element* element) noexcept nogil:
-    if element_decode(element, keys.lsm.value(walk.it)) < 0:
-        return fault_corrupt(b"key state", 0, b"an element can't be decoded")
-    return Status.OK
-
-
 cdef int _put_task_key(Buffer* into, Slice key, int kind) noexcept nogil:
     into.size = 0
     if put_u8(into, SPACE_FREEING) | put_u8(into, <uint8_t>kind) | put_bytes(into, key.data, key.size):
@@ -51,8 +41,7 @@ cdef int _put_task_key(Buffer* into, Slice key, int kind) noexcept nogil:
     return Status.OK
 
 
-cdef bint _covers_context(Keyspace keys, int kind, const Seen* seen) noexcept nogil:
-    """Whether the head alone shows that a clear covers every write of a collection."""
+cdef bint clear_covers_context(Keyspace keys, int kind, const Seen* seen) noexcept nogil:
     cdef ContextWalk walk = context_walk(&keys.head, &keys.horizon)
     cdef Dot dot
     if keys.background() != &keys.horizon:
@@ -86,7 +75,7 @@ cdef int _covers_elements(Keyspace keys, int kind, const Seen* seen, Slice reset
     cdef Walk walk
     cdef Slice name
     if resets.size == 0 and (not KINDS_WITH_ROWS >> kind & 1 or lacks_increments(keys)):
-        if _covers_context(keys, kind, seen):
+        if clear_covers_context(keys, kind, seen):
             return True
     cdef int covers = True, status = keys.walk_elements(kind, &walk)
     walk.now_ms = live_elements_view(kind)
@@ -94,7 +83,7 @@ cdef int _covers_elements(Keyspace keys, int kind, const Seen* seen, Slice reset
         status = walk_next(&walk, keys.lsm, &name)
         if status <= 0:
             break
-        covers = _decode_walked(keys, &walk, &keys.element) or _covers_element(keys, kind, name, seen, &r)
+        covers = walk_element(&walk, keys.lsm, &keys.element) or _covers_element(keys, kind, name, seen, &r)
     walk_free(&walk, keys.lsm)
     return status if status < 0 else covers if covers <= 0 else reader_left(&r) == 0
 
@@ -124,7 +113,7 @@ cdef int _sum_remaining(Keyspace keys) noexcept nogil:
             status = walk_next(&walk, keys.lsm, &name)
             if status <= 0:
                 break
-            status = _decode_walked(keys, &walk, &keys.element)
+            status = walk_element(&walk, keys.lsm, &keys.element)
             sum_add(&keys.head.sum, element_item(&keys.element, kind, name))
         walk_free(&walk, keys.lsm)
         if status < 0:
@@ -187,7 +176,7 @@ cdef inline bint _has_space(int kind, int space) noexcept nogil:
 
 cdef int _free_counted(Keyspace keys, const Walk* walk, Element* element) noexcept nogil:
     """Free an element that may have counters. Their floors stay until garbage collection."""
-    cdef int status = _decode_walked(keys, walk, element)
+    cdef int status = walk_element(walk, keys.lsm, element)
     if status < 0 or not element_live(element):
         return status
     if not reset_element(element):

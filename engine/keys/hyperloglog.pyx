@@ -5,7 +5,8 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memset
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.state cimport REGISTERS_BYTES, Kind, element_decode
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.state cimport REGISTERS_BYTES, Kind
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -242,7 +243,7 @@ cdef class Sketches:
                 break
             # A name that no writer of ours makes says nothing about any register.
             if name.size == 1:
-                if element_decode(&self.keys.element, self.keys.lsm.value(walk.it)) < 0:
+                if walk_element(&walk, self.keys.lsm, &self.keys.element) < 0:
                     status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
                     break
                 for i in range(self.keys.element.size):

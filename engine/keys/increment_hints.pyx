@@ -4,9 +4,11 @@ from libc.stdint cimport uint64_t
 from libc.string cimport memset
 
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_ELEMENT, Change, Part, part_next
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.packs cimport pack_may_have_rows
 from everwrite.crdt.state cimport (
-    KIND_JSON, KIND_MAP, KIND_SORTED_SET, Element, Sum, element_decode, element_free, element_has_increments,
-    element_init, head_count,
+    KIND_JSON, KIND_MAP, KIND_SORTED_SET, Element, Sum, element_free, element_has_increments, element_init, head_count,
+    head_is_all_packed,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.freeing cimport DEFERRED_ELEMENTS_MIN
@@ -34,6 +36,8 @@ cdef inline bint _is_tagged(const IncrementHint* hint, Sum checksum) noexcept no
 
 
 cdef bint lacks_increments(Keyspace keys) noexcept nogil:
+    if head_is_all_packed(&keys.head):
+        return not pack_may_have_rows(keys.head.pack.bytes)
     cdef const IncrementHint* hint = _hint_slot(keys) if keys.increment_hints.size else NULL
     return hint != NULL and hint.none and _is_tagged(hint, keys.head.sum)
 
@@ -61,7 +65,7 @@ cdef int _find_increment(Keyspace keys, int kind) noexcept nogil:
     element_init(&element)
     while status >= 0:
         status = walk_next(&walk, keys.lsm, &name)
-        if status <= 0 or element_decode(&element, keys.lsm.value(walk.it)) < 0 or element_has_increments(&element):
+        if status <= 0 or walk_element(&walk, keys.lsm, &element) < 0 or element_has_increments(&element):
             break
     element_free(&element)
     walk_free(&walk, keys.lsm)

@@ -4,7 +4,7 @@ from libc.stdint cimport uint8_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Change, Part, part_next
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.json_format cimport JSON_OBJECT, json_container_of, json_is_trace
+from everwrite.crdt.json_format cimport json_container_of, json_is_trace
 from everwrite.crdt.state cimport KIND_JSON, Element, ElementDot, Replacement
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, Written, note_path
 from everwrite.keys.json_view cimport JsonNode, JsonView, json_has_dot, json_root_node, json_sliced, json_steps_of
@@ -49,7 +49,7 @@ cdef int mark_json_losers(Keyspace keys) noexcept nogil:
         if _loses_to(write, winner) and (
             _write_with(&keys.their_element, write.dot) != NULL or _write_with(&keys.their_element, winner.dot) != NULL
         ):
-            failed |= put_slice(&keys.notes.json_losers, keys.element_name())
+            failed |= put_slice(&keys.notes.json_losers, keys.name)
             failed |= put_u64(&keys.notes.json_losers, write.dot.origin)
             failed |= put_u64(&keys.notes.json_losers, write.dot.timestamp)
     return Status.ERR_MEMORY if failed else Status.OK

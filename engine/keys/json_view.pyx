@@ -5,23 +5,25 @@ from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp
 
 from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.json_format cimport (
     JSON_ARRAY, JSON_DEPTH_MAX, JSON_OBJECT, json_container_of, json_is_trace, json_text_of,
 )
 from everwrite.crdt.state cimport (
-    KIND_JSON, SPACE_USER, Element, ElementDot, Replacement, Row, element_decode, element_encode,
-    element_has_increments, element_live, head_count, head_kind, row_fraction, row_live,
+    KIND_JSON, SPACE_USER, Element, ElementDot, Replacement, Row, element_encode, element_has_increments, element_live,
+    head_count, head_kind, row_fraction, row_live,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_find, rank_of
+from everwrite.keys.size_log cimport element_bytes
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_slice, get_slice, get_u8, get_varint, put_bytes, put_slice, reader_left, reader_of,
     slice_of, store_varint,
 )
-from everwrite.util.status cimport Status, fault_corrupt
+from everwrite.util.status cimport Status
 
 from fractions import Fraction
 
@@ -36,6 +38,7 @@ JSON_UNIT = 100_000_000_000_000_000
 
 cdef enum:
     JSON_WALKED_MAX = 32        # children that are walked rather than found by rank
+    JSON_ELEMENT_BYTES = 19     # what an element is charged beside its name and values
     JSON_WALK_STEPS = 4         # what opening a walk is charged
 
 
@@ -204,13 +207,10 @@ cdef class JsonView:
 
     cdef bint next_live(self, Walk* walk, Slice* rest) except -1:
         """Load the next live element; False at the end."""
-        cdef Slice stored
         while self.check(walk_next(walk, self.keys.lsm, rest)):
-            stored = self.keys.lsm.value(walk.it)
-            if element_decode(&self.keys.element, stored) < 0:
-                self.check(fault_corrupt(b"key state", 0, b"an element can't be decoded"))
+            self.check(walk_element(walk, self.keys.lsm, &self.keys.element))
             if element_live(&self.keys.element):
-                self.charge(1, stored.size + rest.size)
+                self.charge(1, element_bytes(&self.keys.element, rest[0]) + JSON_ELEMENT_BYTES)
                 return True
         return False
 

@@ -96,7 +96,7 @@ cdef struct SizeLog:
     Buffer records
     uint32_t databases     # bit n: the keys of database n are followed
     bint lost              # records are missing, so the consumer has to count anew; none are added until it does
-    Buffer unmeasured      # the entry key from which the consumer has yet to measure one key's elements; or empty
+    Buffer unmeasured      # see `mark_unmeasured`; empty unless the consumer has paused inside a key
     # Of the change that is being joined:
     int64_t growth
     bint cleared
@@ -158,6 +158,7 @@ cdef class Keyspace:
     cdef bint has_older_peers           # which cannot decode stamps, bit writes and conditions
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region
     cdef bint defers_clears             # the store's user calls `op_free`; see freeing.pxd
+    cdef size_t pack_bytes              # of the largest pack; 0: nothing is packed. See packing.pxd.
     cdef bint all_freed                 # it is known to have no work
     cdef Buffer increment_hints         # see increment_hints.pxd
     cdef int64_t field_time_ms          # see `field_time`; 0: not read yet
@@ -192,7 +193,9 @@ cdef class Keyspace:
     cdef bint expired                # the key that `begin` named is past its deadline
     cdef bint absent                 # ... or holds nothing alive
     cdef Element element
-    cdef Buffer element_key
+    cdef Buffer pack                    # the head's, from the start of a merge
+    cdef Slice name                     # of `element`, borrowed from the caller of `load_element`
+    cdef Buffer element_key             # its entry key, unless it is packed
     cdef Pin element_pin
 
     # ---- the operation in progress ----
@@ -261,8 +264,7 @@ cdef class Keyspace:
     cdef void prefetch_entry(self, uint64_t key_hash) noexcept nogil
     cdef Slice loaded_key(self) noexcept nogil
     cdef int load_element(self, int kind, Slice name) noexcept nogil  # into `element`; of the loaded key
-    cdef Slice element_name(self) noexcept nogil  # of `element_key`, borrowed
-    # A walk along the loaded key's elements of a kind. OK, or an error; walk_free is due in either case.
+    # The cursor of the loaded key's elements of a kind. OK, or an error; walk_free is due in either case.
     cdef int walk_elements(self, int kind, Walk* walk) noexcept nogil
     # The loaded key's context is that of its rows and the horizon: what collection dropped counts as seen. But not in
     # leaves that aren't filled: what isn't there may never have come.

@@ -8,13 +8,13 @@ from libc.string cimport memcpy
 from everwrite.crdt.clock cimport HybridClock, Vector, vector_covers, vector_free, vector_get, vector_init
 from everwrite.crdt.collector cimport drop_retired_rows
 from everwrite.crdt.digest cimport leaves_new
+from everwrite.crdt.element_cursor cimport aim_at_elements, find_element
 from everwrite.crdt.field_expiry cimport visible_kind
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    KINDS_WITH_ROWS, MAX_KEY, SPACE_USER, Head, Kind, element_clear, element_decode, element_free, element_init,
-    element_key, put_entry_key, head_clear, head_context, head_decode, head_expired, head_free, head_init,
-    head_is_cleared, head_kind, show,
+    MAX_KEY, SPACE_USER, Head, Kind, element_free, element_init, head_clear, head_context, head_decode, head_expired,
+    head_free, head_init, head_is_cleared, head_kind, put_entry_key, show,
 )
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.bit_writes cimport show_with_bits
@@ -22,8 +22,8 @@ from everwrite.keys.change_log cimport ChangeLog
 from everwrite.keys.freeing cimport reset_element
 from everwrite.storage.lsm cimport pin_init, pin_release
 from everwrite.storage.undo cimport undo_free, undo_init
-from everwrite.storage.walk cimport Walk, walk_init
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
+from everwrite.storage.walk cimport Walk, walk_prepare, walk_use_run
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 from everwrite.util.threads cimport ew_recursive_mutex_init, pthread_mutex_destroy
 
@@ -152,34 +152,17 @@ cdef class Keyspace:
         return slice_of(self.key.data + 1, self.key.size - 1)
 
     cdef int load_element(self, int kind, Slice name) noexcept nogil:
-        cdef Slice stored
-        cdef bint cleared = head_is_cleared(&self.head, kind)
-        cdef int found
-        pin_release(&self.element_pin)
-        if element_key(&self.element_key, self.loaded_key(), kind, name) != 0:
-            return Status.ERR_MEMORY
-        found = 0
-        if not cleared or KINDS_WITH_ROWS >> kind & 1:
-            found = self.lsm.get(buffer_slice(&self.element_key), &self.element_pin, &stored)
-        if found <= 0:
-            element_clear(&self.element)
-            return found
-        if element_decode(&self.element, stored) != Status.OK:
-            return fault_corrupt(b"key state", 0, b"an element can't be decoded")
-        return reset_element(&self.element) if cleared else 1
-
-    cdef Slice element_name(self) noexcept nogil:
-        # Space, length of the key and kind stand around the key.
-        cdef size_t start = 5 + self.key.size
-        return slice_of(self.element_key.data + start, self.element_key.size - start)
+        cdef int found = find_element(
+            self.lsm, self.loaded_key(), &self.head, kind, name, &self.element_key, &self.element_pin, &self.element
+        )
+        self.name = name
+        return reset_element(&self.element) if found > 0 and head_is_cleared(&self.head, kind) else found
 
     cdef int walk_elements(self, int kind, Walk* walk) noexcept nogil:
-        cdef int failed = walk_init(walk, self.lsm)
+        walk_prepare(walk)
         if head_is_cleared(&self.head, kind):
-            kind = Kind.KIND_NONE   # which has no entries
-        failed |= element_key(&walk.prefix, self.loaded_key(), kind, slice_of(NULL, 0))
-        failed |= put_bytes(&walk.edge, walk.prefix.data, walk.prefix.size)
-        return Status.ERR_MEMORY if failed else Status.OK
+            return walk_use_run(walk, empty_slice(), 0)
+        return aim_at_elements(walk, self.lsm, self.loaded_key(), &self.head, kind)
 
     # ---- the loaded key's causal context ----
 
@@ -203,6 +186,7 @@ cdef class Keyspace:
 
 cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) noexcept nogil:
     action(&keys.key)
+    action(&keys.pack)
     action(&keys.element_key)
     action(&keys.creation_key)
     action(&keys.expiry_key)

@@ -32,6 +32,7 @@ from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.json_conflicts cimport note_json_losers
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
+from everwrite.keys.packing cimport choose_packing, own_pack
 from everwrite.keys.race_checks cimport check_nx_race, check_pop_race, check_races, check_state_races
 from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.size_log cimport SizeFlag, SizeRecord, describe_head, log_size
@@ -115,6 +116,8 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef uint64_t hinted_before = hinted_elements(keys), created = 0
     cdef Row* row
     cdef int status
+    if keys.head.pack.kind and own_pack(keys) < 0:
+        return keys.errors.fail(Status.ERR_MEMORY)
     keys.sizes.growth = keys.sizes.cleared = 0
     if deadline_before:
         tally_head(keys, -1)
@@ -250,7 +253,8 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             if first_element and part.floor_count and not part.flags:
                 status = defer_resets(keys, part.kind, start, &r, change.dot)
             first_element = False
-            if ahead.at <= r.at and reader_left(&r) >= PREFETCHED_BYTES_MIN:
+            choose_packing(keys, part.kind, change.parts.size)
+            if part.kind != keys.head.pack.kind and ahead.at <= r.at and reader_left(&r) >= PREFETCHED_BYTES_MIN:
                 ahead = _prefetch_elements(keys, r)
             status = status or _delta_element(keys, change, &part, &seen)
         elif part.tag == PART_EDIT:

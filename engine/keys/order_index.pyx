@@ -54,13 +54,13 @@ cdef int _index_field_ttl(Keyspace keys, bint live) noexcept nogil:
         after = ttl_deadline(&keys.element)
     if before and before != after:
         keys.order.earliest_removed |= before == keys.head.field_deadline
-        status = put_field_index_key(entry, keys.loaded_key(), before, keys.element_name())
+        status = put_field_index_key(entry, keys.loaded_key(), before, keys.name)
         if status == 0:
             status = keys.lsm.remove(buffer_slice(entry))
     if after and before != after and status >= 0:
         if not 0 < keys.head.field_deadline <= after:
             keys.head.field_deadline = after
-        status = put_field_index_key(entry, keys.loaded_key(), after, keys.element_name())
+        status = put_field_index_key(entry, keys.loaded_key(), after, keys.name)
         if status == 0:
             status = keys.lsm.put(buffer_slice(entry), slice_of(NULL, 0))
     return status
@@ -70,7 +70,7 @@ cdef int element_after(Keyspace keys, int kind, bint live) noexcept nogil:
     cdef double score = 0.0
     cdef int status = Status.OK
     if (kind == KIND_SEQUENCE or kind == KIND_JSON) and live != keys.order.listed_before:
-        return rank_note(keys, kind, keys.element_name(), 1 if live else -1)
+        return rank_note(keys, kind, keys.name, 1 if live else -1)
     if kind == KIND_FIELD_TTL:
         return _index_field_ttl(keys, live)
     if kind == KIND_STREAM:
@@ -85,13 +85,13 @@ cdef int element_after(Keyspace keys, int kind, bint live) noexcept nogil:
         if keys.order.listed_before and score == keys.order.score_before:
             return Status.OK
     if keys.order.listed_before:
-        status = make_order_key(keys, keys.order.score_before, keys.element_name())
+        status = make_order_key(keys, keys.order.score_before, keys.name)
         if status == 0:
             status = keys.lsm.remove(buffer_slice(&keys.order.order_key))
         if status == 0:
             status = rank_note(keys, kind, order_place(keys), -1)
     if live and status >= 0:
-        status = make_order_key(keys, score, keys.element_name())
+        status = make_order_key(keys, score, keys.name)
         if status == 0:
             status = keys.lsm.put(buffer_slice(&keys.order.order_key), slice_of(NULL, 0))
         if status == 0:

@@ -4,7 +4,8 @@ from libc.stdint cimport INT64_MIN, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport qsort
 from libc.string cimport memcpy
 
-from everwrite.crdt.state cimport KIND_STREAM, element_decode
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.state cimport KIND_STREAM
 from everwrite.crdt.stream_format cimport (
     ENTRY_NAME_BYTES, REFERENCE_BYTES, STREAM_ACKNOWLEDGED, STREAM_ENTRY, STREAM_PENDING, TWO_NUMBERS_BYTES, StreamId,
     id_less, id_max, load_id, pending_owner, store_entry_name, stream_id,
@@ -113,7 +114,7 @@ cdef int pending_next(Keyspace keys, ConsumerGroup* group, PendingWalk* walk) no
             status = _is_acknowledged(keys, group, reference.data)
             if status > 0:
                 continue
-            if element_decode(&keys.element, keys.lsm.value(walk.walk.it)) < 0:
+            if walk_element(&walk.walk, keys.lsm, &keys.element) < 0:
                 return _damaged_pending()
             status = status or _read_pending(keys, reference.data, &walk.entry)
         if status < 0 or (status and (walk.consumer == NULL or slice_equal(walk.consumer[0], walk.entry.consumer))):

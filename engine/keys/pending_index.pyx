@@ -136,7 +136,7 @@ cdef int _decode_owner(Element* element, Slice stored, Slice* owner) noexcept no
 
 cdef int pending_index_before(Keyspace keys, bint live) noexcept nogil:
     cdef Slice owner
-    if not (live and has_pending_index(keys) and keys.element_name().data[0] == STREAM_PENDING):
+    if not (live and has_pending_index(keys) and keys.name.data[0] == STREAM_PENDING):
         return Status.OK
     owner = pending_owner(keys.element.dots[keys.element.size - 1].value)
     keys.order.owner_before.size = 0
@@ -172,7 +172,7 @@ cdef int _acknowledgement_changed(Keyspace keys, const PendingName* name, bint l
 
 cdef int pending_index_after(Keyspace keys, bint live) noexcept nogil:
     cdef PendingName name
-    cdef Slice whole = keys.element_name()
+    cdef Slice whole = keys.name
     if not has_pending_index(keys):
         return Status.OK
     if head_count(&keys.head, KIND_STREAM) == 0:

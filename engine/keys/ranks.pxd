@@ -19,6 +19,7 @@ Thread safety: everything needs the keyspace's lock.
 
 from libc.stdint cimport uint64_t
 
+from everwrite.crdt.state cimport Element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk
 from everwrite.util.coding cimport Slice
@@ -37,6 +38,7 @@ cdef enum:
 cdef struct Level:
     # A walk along a level of the loaded key's order: of level 0, the elements themselves.
     Walk walk
+    Element element            # of a document, to tell whether it is live
     bint counted               # its entries hold counts
     Slice place                # where it stands; borrowed, until it moves
     uint64_t count             # elements of the span; 1 for an element

@@ -2,14 +2,15 @@
 
 from libc.stdint cimport UINT64_MAX, uint8_t, uint64_t
 
+from everwrite.crdt.element_cursor cimport aim_at_elements, aim_at_order, walk_element
 from everwrite.crdt.state cimport (
-    KIND_JSON, KIND_SORTED_SET, SPACE_ORDER, SPACE_RANK, Collection, collection_key, element_key, encoded_element_live,
+    KIND_JSON, KIND_SORTED_SET, SPACE_RANK, Collection, collection_key, element_free, element_init, element_live,
     head_collection, head_count, head_decode, head_encode, head_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport UNFILTERED, pin_release
-from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
+from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next, walk_prepare, walk_use_map
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_slice, load_u64, put_bytes, put_u8, slice_compare, slice_of, store_u64,
 )
@@ -39,31 +40,31 @@ cdef int _span_key(Buffer* into, Slice key, int kind, int level, Slice place) no
 
 
 cdef int _level_open(Keyspace keys, Level* at) noexcept nogil:
-    return Status.OK if walk_init(&at.walk, keys.lsm) == 0 else Status.ERR_MEMORY
+    walk_prepare(&at.walk)
+    element_init(&at.element)
+    return Status.OK
 
 
 cdef void _level_close(Keyspace keys, Level* at) noexcept nogil:
     walk_free(&at.walk, keys.lsm)
+    element_free(&at.element)
 
 
 cdef int _level_aim(Keyspace keys, Level* at, int kind, int level, Slice place) noexcept nogil:
     cdef Slice key = keys.loaded_key()
     cdef Buffer* prefix = &at.walk.prefix
-    cdef int failed
+    cdef int status
     at.counted = level > 0
-    at.walk.started = False
     # A removed number of a document keeps an entry for the floors of its increments.
     at.walk.now_ms = live_elements_view(kind) if kind == KIND_JSON and level == 0 else UNFILTERED
     if level:
-        failed = _span_key(prefix, key, kind, level, _start())
+        status = walk_use_map(&at.walk, keys.lsm) or _span_key(prefix, key, kind, level, _start())
+        status = status or put_bytes(&at.walk.edge, prefix.data, prefix.size)
     elif kind == KIND_SORTED_SET:
-        failed = collection_key(prefix, SPACE_ORDER, key)
+        status = aim_at_order(&at.walk, keys.lsm, key, &keys.head)
     else:
-        failed = element_key(prefix, key, kind, _start())
-    at.walk.edge.size = 0
-    failed |= put_bytes(&at.walk.edge, prefix.data, prefix.size)
-    failed |= put_bytes(&at.walk.edge, place.data, place.size)
-    return Status.ERR_MEMORY if failed else Status.OK
+        status = aim_at_elements(&at.walk, keys.lsm, key, &keys.head, kind)
+    return status or put_bytes(&at.walk.edge, place.data, place.size)
 
 
 cdef int _level_move(Keyspace keys, Level* at, bint reverse) noexcept nogil:
@@ -71,7 +72,10 @@ cdef int _level_move(Keyspace keys, Level* at, bint reverse) noexcept nogil:
     cdef int status
     at.walk.reverse = reverse
     status = walk_next(&at.walk, keys.lsm, &at.place)
-    while status > 0 and at.walk.now_ms != UNFILTERED and not encoded_element_live(keys.lsm.value(at.walk.it)):
+    while status > 0 and at.walk.now_ms != UNFILTERED:
+        status = walk_element(&at.walk, keys.lsm, &at.element) or 1
+        if status < 0 or element_live(&at.element):
+            break
         status = walk_next(&at.walk, keys.lsm, &at.place)
     if status <= 0:
         return status

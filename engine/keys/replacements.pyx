@@ -4,10 +4,12 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport REGISTER_TOMBSTONE, put_dot, put_expiry, put_register, put_replacement
 from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen, join_rows
+from everwrite.crdt.kind_traits cimport is_type_kind
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_JSON, Element, ElementDot, Kind, Replacement, Row, element_clear, element_decode, head_context,
-    head_deadline, head_kind, is_type_kind, reset_row, rows_find,
+    KIND_BOUNDED, KIND_JSON, Element, ElementDot, Kind, Replacement, Row, element_clear, head_context, head_deadline,
+    head_kind, reset_row, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_DELETE, note_discarded
@@ -62,7 +64,7 @@ cdef int _discard_kind(Keyspace keys, int kind, Replacement loser, bint resets, 
         status = walk_next(&walk, keys.lsm, &name)
         if status <= 0:
             break
-        if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
+        if walk_element(&walk, keys.lsm, &keys.element) < 0:
             status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
         else:
             status = _find_losses(keys, kind, name, loser, losses)

@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t
 from everwrite.crdt.state cimport SHOWN_BYTES, Element, Head
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk
-from everwrite.util.coding cimport Slice
+from everwrite.util.coding cimport Buffer, Slice
 
 
 cdef struct Elements:
@@ -13,6 +13,7 @@ cdef struct Elements:
     Walk walk
     Element element
     int64_t expired_ms      # skip the fields that have expired by then; 0: none has
+    Buffer key              # with `expired_ms`
     char text[SHOWN_BYTES]
 
 

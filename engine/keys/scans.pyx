@@ -3,15 +3,16 @@
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport calloc, free
 
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.field_expiry cimport field_deadline, fields_due
 from everwrite.crdt.state cimport (
-    KIND_MAP, SPACE_USER, element_decode, element_free, element_init, element_key, element_live, put_entry_key,
-    head_decode, head_expired, head_free, head_init, show_element,
+    KIND_MAP, SPACE_USER, element_free, element_init, element_live, head_decode, head_expired, head_free, head_init,
+    put_entry_key, show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport walk_free, walk_init, walk_next
-from everwrite.util.coding cimport Slice, empty_slice, slice_of
+from everwrite.util.coding cimport Slice, buffer_free, buffer_slice, empty_slice, put_bytes
 from everwrite.util.status cimport Status, fault_corrupt
 
 
@@ -29,12 +30,11 @@ cdef int elements_open_from(Keyspace keys, Slice key, int kind, Slice start, Ele
     if it[0] == NULL:
         return Status.ERR_MEMORY
     element_init(&it[0].element)
-    failed = walk_init(&it[0].walk, keys.lsm)
+    failed = keys.walk_elements(kind, &it[0].walk) or put_bytes(&it[0].walk.edge, start.data, start.size)
     it[0].walk.now_ms = live_elements_view(kind)
     if kind == KIND_MAP and keys.head.field_deadline and fields_due(&keys.head, keys.field_time()):
         it[0].expired_ms = keys.field_time()
-    failed |= element_key(&it[0].walk.prefix, key, kind, empty_slice())
-    failed |= element_key(&it[0].walk.edge, key, kind, start)
+        failed |= put_bytes(&it[0].key, key.data, key.size)
     if failed:
         elements_close(keys, it[0])
         it[0] = NULL
@@ -43,15 +43,14 @@ cdef int elements_open_from(Keyspace keys, Slice key, int kind, Slice start, Ele
 
 
 cdef int elements_next(Keyspace keys, Elements* it, Slice* name, Slice* value) noexcept nogil:
-    # The space, the key's length and the kind surround the key.
-    cdef Slice key = slice_of(it.walk.prefix.data + 5, it.walk.prefix.size - 6)
+    cdef Slice key = buffer_slice(&it.key)
     cdef int64_t deadline
     cdef int status
     while True:
         status = walk_next(&it.walk, keys.lsm, name)
         if status <= 0:
             return status
-        if element_decode(&it.element, keys.lsm.value(it.walk.it)) < 0:
+        if walk_element(&it.walk, keys.lsm, &it.element) < 0:
             return fault_corrupt(b"key state", 0, b"an element can't be decoded")
         deadline = field_deadline(keys.lsm, key, name[0], &it.element) if it.expired_ms else 0
         if deadline < 0:
@@ -64,6 +63,7 @@ cdef void elements_close(Keyspace keys, Elements* it) noexcept nogil:
     if it != NULL:
         walk_free(&it.walk, keys.lsm)
         element_free(&it.element)
+        buffer_free(&it.key)
         free(it)
 
 

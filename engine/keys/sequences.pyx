@@ -4,15 +4,14 @@ from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport calloc, free
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.positions cimport PLACE_SUFFIX_MAX, place_between, place_name, position_valid
-from everwrite.crdt.state cimport (
-    KIND_SEQUENCE, MAX_KEY, MAX_VALUE, SPACE_USER, element_decode, element_free, element_init, element_key, head_count,
-)
+from everwrite.crdt.state cimport KIND_SEQUENCE, MAX_KEY, MAX_VALUE, SPACE_USER, element_free, element_init, head_count
 from everwrite.keys.collections cimport op_remove_elements
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_find, rank_of
-from everwrite.storage.walk cimport walk_free, walk_init, walk_next
+from everwrite.storage.walk cimport walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_u8, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
@@ -48,18 +47,17 @@ cdef class Sequences:
 
     cdef int _items_start(self, bint reverse, const Slice* edge, bint beyond, Items** it) noexcept nogil:
         """A walk along the loaded key's items."""
-        cdef Slice key = self.keys.loaded_key()
         cdef int failed
         it[0] = <Items*>calloc(1, sizeof(Items))
         if it[0] == NULL:
             return Status.ERR_MEMORY
         element_init(&it[0].element)
-        failed = walk_init(&it[0].walk, self.keys.lsm)
+        failed = self.keys.walk_elements(KIND_SEQUENCE, &it[0].walk)
         it[0].walk.reverse = reverse
         it[0].walk.beyond_edge = beyond
-        failed |= element_key(&it[0].walk.prefix, key, KIND_SEQUENCE, slice_of(NULL, 0))
-        failed |= element_key(&it[0].walk.edge, key, KIND_SEQUENCE, edge[0] if edge != NULL else slice_of(NULL, 0))
-        if edge == NULL and reverse:
+        if edge != NULL:
+            failed |= put_bytes(&it[0].walk.edge, edge.data, edge.size)
+        elif reverse:
             # Above all positions, which begin with 0x40 or 0x80.
             failed |= put_u8(&it[0].walk.edge, 0xFF)
         if failed:
@@ -72,7 +70,7 @@ cdef class Sequences:
         cdef int status = walk_next(&it.walk, self.keys.lsm, position)
         if status <= 0:
             return status
-        if element_decode(&it.element, self.keys.lsm.value(it.walk.it)) < 0 or it.element.size == 0:
+        if walk_element(&it.walk, self.keys.lsm, &it.element) < 0 or it.element.size == 0:
             return fault_corrupt(b"key state", 0, b"an item of a sequence can't be decoded")
         value[0] = it.element.dots[it.element.size - 1].value
         return 1

@@ -50,6 +50,9 @@ cdef uint64_t head_written_at(const Head* head) noexcept nogil
 # Fill in `deadline`, `elements`, `value_bytes` and SIZE_LIVE.
 cdef void describe_head(const Head* head, SizeRecord* record) noexcept nogil
 # Whether the consumer has yet to measure the loaded element. Its changes are then no part of `growth`.
-cdef bint awaits_measuring(Keyspace keys) noexcept nogil
+cdef bint awaits_measuring(Keyspace keys, int kind) noexcept nogil
+# The kind and name of the loaded key's element at which the consumer has paused; 0 if it has not.
+cdef int first_unmeasured(Keyspace keys, Slice* name) noexcept nogil
+cdef int mark_unmeasured(Keyspace keys, int kind, Slice name) noexcept nogil  # OK or ERR_MEMORY
 # Queue a record for a stored key, if its database is followed. Sets `key_bytes`.
 cdef void log_size(Keyspace keys, Slice key, SizeRecord* record) noexcept nogil

@@ -1,12 +1,15 @@
 """The queue of size changes; see size_log.pxd."""
 
-from libc.stdint cimport uint32_t, uint64_t
-from libc.string cimport memcmp, memcpy
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.string cimport memcpy
 
 from everwrite.crdt.databases cimport reserved_range_of
 from everwrite.crdt.state cimport Head, head_deadline, head_kind
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, buffer_slice, slice_compare
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_reserve, buffer_slice, get_slice, get_u8, put_slice, put_u8, reader_of, slice_compare,
+    slice_equal,
+)
 
 cdef enum:
     SIZE_LOG_BYTES_MAX = 256 << 20
@@ -33,12 +36,24 @@ cdef void describe_head(const Head* head, SizeRecord* record) noexcept nogil:
         record.flags |= SizeFlag.SIZE_LIVE
 
 
-cdef bint awaits_measuring(Keyspace keys) noexcept nogil:
-    cdef Slice edge = buffer_slice(&keys.sizes.unmeasured), entry = buffer_slice(&keys.element_key)
-    cdef size_t before_kind = entry.size - keys.element_name().size - 1
-    return (
-        edge.size > before_kind and memcmp(edge.data, entry.data, before_kind) == 0 and slice_compare(entry, edge) >= 0
-    )
+cdef bint awaits_measuring(Keyspace keys, int kind) noexcept nogil:
+    cdef Slice start
+    cdef int first = first_unmeasured(keys, &start)
+    return first != 0 and (kind > first or (kind == first and slice_compare(keys.name, start) >= 0))
+
+
+cdef int first_unmeasured(Keyspace keys, Slice* name) noexcept nogil:
+    cdef Reader r = reader_of(buffer_slice(&keys.sizes.unmeasured))
+    if keys.sizes.unmeasured.size == 0 or not slice_equal(get_slice(&r), keys.loaded_key()):
+        return 0
+    name[0] = get_slice(&r)
+    return get_u8(&r)
+
+
+cdef int mark_unmeasured(Keyspace keys, int kind, Slice name) noexcept nogil:
+    cdef Buffer* mark = &keys.sizes.unmeasured
+    mark.size = 0
+    return put_slice(mark, keys.loaded_key()) or put_slice(mark, name) or put_u8(mark, <uint8_t>kind)
 
 
 cdef void log_size(Keyspace keys, Slice key, SizeRecord* record) noexcept nogil:

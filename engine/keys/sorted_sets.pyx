@@ -6,21 +6,22 @@ from libc.stdlib cimport calloc, free
 from libc.string cimport memcpy
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
+from everwrite.crdt.element_cursor cimport aim_at_order
 from everwrite.crdt.scores cimport (
     SCORE_SIZE, element_score, load_sortable, of_sortable, score_bits, score_of_bits, sortable, store_score,
     store_sortable,
 )
 from everwrite.crdt.state cimport (
-    IF_FIRST, IF_GREATER, IF_LESS, KIND_SORTED_SET, MAX_KEY, SPACE_ORDER, Element, Row, collection_key, element_live,
-    head_count, head_find, rows_find, rows_insert,
+    IF_FIRST, IF_GREATER, IF_LESS, KIND_SORTED_SET, MAX_KEY, Element, Row, element_live, head_count, head_find,
+    rows_find, rows_insert,
 )
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
 )
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.order_index cimport make_order_key, order_place, put_order_key
+from everwrite.keys.order_index cimport make_order_key, order_place
 from everwrite.keys.ranks cimport NEAR, rank_find, rank_of
-from everwrite.storage.walk cimport walk_free, walk_init, walk_next
+from everwrite.storage.walk cimport walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, put_bytes, slice_compare, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -255,7 +256,7 @@ cdef int members_open(
     Keyspace keys, Slice key, double first, double last, bint reverse, const Slice* after, bint included, Members** it
 ) noexcept nogil:
     cdef uint64_t order = sortable(first)
-    cdef int failed
+    cdef uint8_t score[SCORE_SIZE]
     cdef int status = keys.begin_as(key, KIND_SORTED_SET)
     it[0] = NULL
     if status <= 0:
@@ -263,20 +264,21 @@ cdef int members_open(
     it[0] = <Members*>calloc(1, sizeof(Members))
     if it[0] == NULL:
         return Status.ERR_MEMORY
-    failed = walk_init(&it[0].walk, keys.lsm)
+    walk_prepare(&it[0].walk)
     it[0].walk.reverse = reverse
     it[0].walk.beyond_edge = not included and (reverse or after != NULL)
     it[0].last = sortable(last)
     if reverse and after == NULL:
         # Nothing sorts above the greatest number, so there is a next place in the order of bytes.
         order += 1
-    failed |= collection_key(&it[0].walk.prefix, SPACE_ORDER, key)
-    failed |= put_order_key(&it[0].walk.edge, key, order, after[0] if after != NULL else slice_of(NULL, 0))
-    if failed:
+    store_sortable(score, order)
+    status = aim_at_order(&it[0].walk, keys.lsm, key, &keys.head) or put_bytes(&it[0].walk.edge, score, SCORE_SIZE)
+    if after != NULL:
+        status = status or put_bytes(&it[0].walk.edge, after.data, after.size)
+    if status < 0:
         members_close(keys, it[0])
         it[0] = NULL
-        return Status.ERR_MEMORY
-    return 1
+    return status or 1
 
 
 cdef int members_next(Keyspace keys, Members* it, Slice* member, double* score) noexcept nogil:

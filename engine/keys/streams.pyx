@@ -4,7 +4,8 @@ from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memset
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.state cimport KIND_STREAM, MAX_VALUE, element_clear, element_decode, element_key, head_count
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.state cimport KIND_STREAM, MAX_VALUE, element_clear, element_key, head_count
 from everwrite.crdt.stream_format cimport (
     ENTRY_NAME_BYTES, STREAM_ID_BYTES, STREAM_SUMMARY, StreamId, id_equal, id_higher, id_less, id_max, load_id,
     store_entry_name, stream_id,
@@ -211,7 +212,7 @@ cdef int entries_next(Keyspace keys, EntryWalk* walk) noexcept nogil:
         return 0
     if walk.left == 0 and not id_equal(found, walk.id):
         return 0
-    if element_decode(&keys.element, keys.lsm.value(walk.walk.it)) < 0 or keys.element.size == 0:
+    if walk_element(&walk.walk, keys.lsm, &keys.element) < 0 or keys.element.size == 0:
         return _damaged()
     walk.id = found
     walk.writer = load_u64_big(rest.data + STREAM_ID_BYTES)

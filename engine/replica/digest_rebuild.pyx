@@ -1,26 +1,16 @@
 """Recompute a store's Merkle leaves from a full scan, to verify the incrementally maintained ones."""
 
 from libc.stdlib cimport free
-from libc.string cimport memcmp
 
 from everwrite.crdt.digest cimport digest_key, element_item, head_item, leaves_bytes, leaves_new, no_sum, sum_add
+from everwrite.crdt.element_cursor cimport aim_at_elements, walk_element
 from everwrite.crdt.state cimport (
-    SPACE_USER,
-    Element,
-    Head,
-    Sum,
-    element_decode,
-    element_free,
-    element_init,
-    element_key,
-    head_decode,
-    head_free,
-    head_init,
-    head_is_cleared,
+    SPACE_USER, Element, Head, Sum, element_free, element_init, head_decode, head_free, head_init, head_is_cleared,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport Lsm, LsmIterator
+from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_u8, slice_of
 from everwrite.util.status cimport Status, check, fault_corrupt
 
@@ -29,32 +19,23 @@ cdef enum DigestRebuildTuning:
     KEYS_AT_ONCE = 1000          # of a rebuild, before others get the lock
 
 
-cdef int _sum_elements(Lsm lsm, LsmIterator* it, Slice key, int kind, Buffer* prefix, Sum* into) noexcept nogil:
-    """Add the items of all elements of one kind of the key to `into`."""
+cdef int _sum_elements(Lsm lsm, Walk* walk, Slice key, Head* head, int kind) noexcept nogil:
+    """Add the items of all elements of one kind of the key to the head's sum."""
     cdef Element element
-    cdef Slice stored
-    cdef int status = element_key(prefix, key, kind, slice_of(NULL, 0))
-    if status == 0:
-        status = lsm.seek(it, buffer_slice(prefix))
+    cdef Slice name
+    cdef int status = aim_at_elements(walk, lsm, key, head, kind)
     element_init(&element)
-    while status == 1:
-        stored = lsm.key(it)
-        if stored.size < prefix.size or memcmp(stored.data, prefix.data, prefix.size) != 0:
-            break
-        if element_decode(&element, lsm.value(it)) < 0:
-            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
-            break
-        sum_add(into, element_item(&element, kind, slice_of(stored.data + prefix.size, stored.size - prefix.size)))
-        status = lsm.next(it)
+    while status >= 0 and (status := walk_next(walk, lsm, &name)) > 0:
+        status = walk_element(walk, lsm, &element)
+        sum_add(&head.sum, element_item(&element, kind, name))
     element_free(&element)
-    return status if status < 0 else Status.OK
+    return status
 
 
 cdef int _rebuild_some(Keyspace keyspace, Buffer* start, Sum* leaves) noexcept nogil:
     """Sum up to KEYS_AT_ONCE keys from the entry key in `start` on, and set `start` to the next: 1; 0: at the end."""
     cdef LsmIterator* it = keyspace.lsm.iterator()
-    cdef LsmIterator* elements = keyspace.lsm.iterator()
-    cdef Buffer prefix
+    cdef Walk elements
     cdef Head head
     cdef Slice stored
     cdef size_t leaf
@@ -62,8 +43,8 @@ cdef int _rebuild_some(Keyspace keyspace, Buffer* start, Sum* leaves) noexcept n
     cdef int status = Status.ERR_MEMORY
     cdef int i
     head_init(&head)
-    buffer_init(&prefix)
-    if it != NULL and elements != NULL:
+    walk_prepare(&elements)
+    if it != NULL:
         status = keyspace.lsm.seek(it, buffer_slice(start))
     while status == 1:
         stored = keyspace.lsm.key(it)
@@ -85,8 +66,7 @@ cdef int _rebuild_some(Keyspace keyspace, Buffer* start, Sum* leaves) noexcept n
             if head_is_cleared(&head, head.collections[i].kind):
                 continue
             status = _sum_elements(
-                keyspace.lsm, elements, slice_of(stored.data + 1, stored.size - 1), head.collections[i].kind, &prefix,
-                &head.sum,
+                keyspace.lsm, &elements, slice_of(stored.data + 1, stored.size - 1), &head, head.collections[i].kind
             )
             if status < 0:
                 break
@@ -97,10 +77,8 @@ cdef int _rebuild_some(Keyspace keyspace, Buffer* start, Sum* leaves) noexcept n
         status = keyspace.lsm.next(it)
     if it != NULL:
         keyspace.lsm.iterator_free(it)
-    if elements != NULL:
-        keyspace.lsm.iterator_free(elements)
+    walk_free(&elements, keyspace.lsm)
     head_free(&head)
-    buffer_free(&prefix)
     return status
 
 

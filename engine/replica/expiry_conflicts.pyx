@@ -9,13 +9,13 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.field_expiry cimport field_deadline, fields_due
 from everwrite.crdt.json_format cimport json_is_trace
+from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.state cimport (
     IF_FIRST, IF_LESS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SPACE_USER, Element,
     Head, Row, element_decode, head_context, head_deadline, head_decode, head_kind, head_ttl_dot, head_write_dot,
     row_live, rows_find,
 )
 from everwrite.keys.delete_wins cimport is_defeated
-from everwrite.keys.elements cimport JOINED_KINDS
 from everwrite.keys.json_view cimport json_shown_entries
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change

@@ -7,16 +7,18 @@ from everwrite.crdt.change cimport (
     put_register,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.field_expiry cimport field_deadline
 from everwrite.crdt.json_format cimport json_is_trace
+from everwrite.crdt.kind_traits cimport JOINED_KINDS, element_counts
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, PLAIN_BYTES, PLAIN_REGISTER,
-    SHOWN_BYTES, Element, Head, Row, element_counts, element_decode, element_live, head_count, head_deadline,
+    SHOWN_BYTES, Element, Head, Row, element_decode, element_encode, element_live, head_count, head_deadline,
     head_decode, head_kind, head_ttl_dot, head_write_dot, rows_find, show,
 )
 from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
-from everwrite.keys.elements cimport JOINED_KINDS, put_written
+from everwrite.keys.elements cimport put_written
 from everwrite.keys.field_ttls cimport put_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport pin_release
@@ -181,7 +183,10 @@ cdef list entries_of(Keyspace keys, int kind):
     try:
         checked(keys, keys.walk_elements(kind, &walk))
         while checked(keys, walk_next(&walk, keys.lsm, &name)):
-            entries.append((copied(name), copied(keys.lsm.value(walk.it))))
+            keys.encoded.size = 0
+            checked(keys, walk_element(&walk, keys.lsm, &keys.their_element))
+            checked(keys, element_encode(&keys.their_element, &keys.encoded))
+            entries.append((copied(name), copied(buffer_slice(&keys.encoded))))
     finally:
         walk_free(&walk, keys.lsm)
     return entries

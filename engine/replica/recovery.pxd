@@ -8,9 +8,11 @@ from everwrite.replica.identity_file cimport IdentityFile
 # copied store. Returns how many bytes of a torn write were cut off the log.
 cdef object recover(
     Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always,
-    boot_id,
+    boot_id, pack_bytes,
 )
 # Replace all that no table holds by a replay of the log. Needs the flush lock and the lock. An error fails the store.
 cdef int rebuild_memory(Keyspace keys) except -1
 # The system entry that marks a store whose log may have uncommitted writes.
 cdef bytes ledger_name(store_id)
+# Pack collections of up to `pack_bytes` from now on. The next manifest has the version that says so.
+cdef int start_packing(Keyspace keys, size_t pack_bytes) except -1

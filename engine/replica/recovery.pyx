@@ -7,6 +7,7 @@ import os
 
 from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.digest cimport LEAVES
+from everwrite.crdt.packs cimport PACK_BYTES_MAX
 from everwrite.crdt.partitions cimport leaf_set_free
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_SYSTEM, Sum
@@ -27,13 +28,14 @@ from everwrite.wal.reader cimport WalReader
 from everwrite.errors import CorruptionError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.identity import Identity, decode_identity, next_identity, place_of
+from everwrite.storage import manifest as manifests
 from everwrite.wal.recovery import open_log
 from everwrite.wal.watermark import Watermark
 
 
 cdef object recover(
     Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always,
-    boot_id,
+    boot_id, pack_bytes,
 ):
     old = None
     name = os.path.join(path, "IDENTITY")
@@ -52,7 +54,10 @@ cdef object recover(
         old = Identity(store_id, 0, False, 0, 0, 0, place, store_id)
         identity_file.write(old)
     placement = PlacementRule.decode(old.placement)
-    keys.lsm = Lsm(files, os.path.join(path, "tables"), **tables)
+    version = manifests.VERSION_UNPACKED if pack_bytes == 0 else manifests.VERSION
+    keys.lsm = Lsm(files, os.path.join(path, "tables"), format_version=version, **tables)
+    if pack_bytes or (pack_bytes is None and keys.lsm.format_version > manifests.VERSION_UNPACKED):
+        start_packing(keys, pack_bytes or PACK_BYTES_MAX)
     keys.lsm.dead_ranges.filter = Visibility()
     checkpoint = flushed_checkpoint(keys)
     opened = open_log(
@@ -93,6 +98,12 @@ cdef object recover(
         files.remove(marker)
         files.sync_folder(path)
     return opened.dropped_bytes
+
+
+cdef int start_packing(Keyspace keys, size_t pack_bytes) except -1:
+    keys.lsm.format_version = manifests.VERSION
+    keys.pack_bytes = min(pack_bytes, <size_t>PACK_BYTES_MAX)
+    return 0
 
 
 cdef int rebuild_memory(Keyspace keys) except -1:

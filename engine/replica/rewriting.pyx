@@ -4,11 +4,12 @@ from libc.stdint cimport SIZE_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, Change, change_check, change_parse
 from everwrite.crdt.field_expiry cimport field_deadline
+from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.state cimport Kind, element_live, head_count, head_deadline
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
-from everwrite.keys.elements cimport JOINED_KINDS, kind_content, put_next_written
+from everwrite.keys.elements cimport kind_content, put_next_written
 from everwrite.keys.field_ttls cimport put_field_ttl
 from everwrite.keys.generic cimport op_clear, op_expire_at
 from everwrite.keys.json_edits cimport op_json_write

@@ -16,6 +16,7 @@ from functools import partial
 from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_init, vector_load
 from everwrite.crdt.digest cimport leaves_bytes, leaves_root
 from everwrite.crdt.guarded_clock cimport GuardedClock
+from everwrite.crdt.packs cimport PACK_BYTES_MAX
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_SYSTEM
@@ -42,7 +43,7 @@ from everwrite.replica.maintenance cimport Maintenance
 from everwrite.replica.partition_stats cimport partition_sizes, partition_sum
 from everwrite.replica.purge cimport Purger
 from everwrite.replica.recent_batches cimport RecentBatches
-from everwrite.replica.recovery cimport recover
+from everwrite.replica.recovery cimport recover, start_packing
 from everwrite.replica.relocation cimport relocate
 from everwrite.replica.resync cimport key_state, wanted_partitions
 from everwrite.util.coding cimport Slice, slice_of
@@ -111,6 +112,7 @@ cdef class Store:
         now_ms=0,
         note_conflicts=False,
         boot_id=None,
+        pack_bytes=None,
     ):
         cdef Maintenance maintenance = self.maintenance
         if self.keyspace.lsm is not None:
@@ -125,6 +127,8 @@ cdef class Store:
         maintenance.log_keep_ms = 1000 * min(number_of("log_keep_seconds", log_keep_seconds, 0), 10**12)
         maintenance.memtable_bytes = number_of("memtable_bytes", memtable_bytes, 1)
         segment_bytes = number_of("segment_bytes", segment_bytes, SEGMENT_BYTES_MIN)
+        if pack_bytes is not None:
+            pack_bytes = number_of("pack_bytes", pack_bytes, 0)
         tables = {
             "memtable_bytes": maintenance.memtable_bytes,
             "block_cache_bytes": number_of("block_cache_bytes", block_cache_bytes, 0),
@@ -143,7 +147,7 @@ cdef class Store:
         try:
             self.torn_bytes = recover(
                 self.keyspace, self.identity_file, self.files, self.path, store_id, tables, segment_bytes,
-                self.committer.sync_always, boot_id,
+                self.committer.sync_always, boot_id, pack_bytes,
             )
             self.store_id = self.identity.store_id
             self.log.transactions.assume(vector_dict(&self.keyspace.applied))
@@ -357,6 +361,16 @@ cdef class Store:
     def limit_replay(self, uint64_t size):
         """Also flush the memtable after each `size` bytes of log (0: stop), so that a replay of the log is short."""
         self.maintenance.replay_bytes = size
+
+    def enable_packing(self):
+        """Pack new small collections also in a store of release 0.3 or earlier, which then cannot open it any more."""
+        if not self.keyspace.pack_bytes and not self.errors.closed:
+            with nogil:
+                self.lock()
+            try:
+                start_packing(self.keyspace, PACK_BYTES_MAX)
+            finally:
+                self.unlock()
 
     # ---- large deletes ----
 

@@ -70,14 +70,14 @@ cdef class LsmFiles:
 
     def __init__(
         self, Files files not None, folder, *, size_t memtable_bytes=64 << 20, size_t block_cache_bytes=256 << 20,
-        bint mapped_reads=True
+        bint mapped_reads=True, int format_version=manifests.VERSION
     ):
         """Open the map in `folder`, which is made when it is missing.
 
         `memtable_bytes`: when the memory table wants to be frozen. `block_cache_bytes`: limit of
         the blocks of table files kept in memory. `mapped_reads`: table files are read through
-        mappings where the file system is fit for it. Raises `CorruptionError` and `FormatError`,
-        each naming the file, and `StorageError`.
+        mappings where the file system is fit for it. `format_version`: of a new map.
+        Raises `CorruptionError` and `FormatError`, each naming the file, and `StorageError`.
         """
         self.files = files
         self.folder = os.fsdecode(folder)
@@ -94,7 +94,8 @@ cdef class LsmFiles:
         self.collected = ()
         self.unsettled = None, {}
         files.mkdir(self.folder)
-        self.manifest = self._load_manifest()
+        self.manifest = self._load_manifest(format_version)
+        self.format_version = self.manifest.version
         self.checkpoint = self.manifest.checkpoint
         self.next_number = self.manifest.next_number
         cdef Exchange change
@@ -120,7 +121,7 @@ cdef class LsmFiles:
     def _table_names(self):
         return [name for name in self.files.listdir(self.folder) if _TABLE_NAME.fullmatch(name)]
 
-    def _load_manifest(self):
+    def _load_manifest(self, version):
         path = self._path(_MANIFEST_NAME)
         manifest = manifests.load(self.files, path)
         if manifest is None:
@@ -131,7 +132,7 @@ cdef class LsmFiles:
                     "restore the directory from a backup or a replica",
                     path=path,
                 )
-            manifest = manifests.Manifest()
+            manifest = manifests.Manifest(version=version)
             manifests.save(self.files, path, manifest)
         else:
             # An earlier process may have renamed it into place and then failed, or died, before the sync of the
@@ -246,7 +247,7 @@ cdef class LsmFiles:
         cdef int status
         change.table = NULL
         self.files.sync_folder(self.folder)
-        manifest = manifests.Manifest(tables, self.next_number, checkpoint)
+        manifest = manifests.Manifest(tables, self.next_number, checkpoint, self.format_version)
         try:
             if info is not None:
                 change.table = self._open_table(info)

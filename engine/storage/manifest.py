@@ -17,7 +17,9 @@ from everwrite.util.quantities import plural
 __all__ = ["Manifest", "TableDamage", "TableInfo", "decode", "encode", "load", "save"]
 
 MAGIC = b"EWMANIF\n"
-VERSION = 1
+# Version 2 has the same fields. It keeps releases up to 0.3 from tables that may have packed collections.
+VERSION = 2
+VERSION_UNPACKED = 1
 _HEADER = struct.Struct("<8sIIQ")  # magic, version, checksum, size of the body
 _CHECKED_FROM = 16  # the checksum covers the magic and the version, then all that follows it
 _FIXED = struct.Struct("<QI")  # next file number, size of the checkpoint
@@ -53,11 +55,12 @@ class TableDamage:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The tables, newest first, the next unused file number, and the caller's checkpoint."""
+    """The tables, newest first, the next unused file number, the caller's checkpoint, and the format version."""
 
     tables: tuple[TableInfo, ...] = ()
     next_number: int = 1
     checkpoint: bytes = b""
+    version: int = VERSION
 
 
 def encode(manifest: Manifest) -> bytes:
@@ -70,7 +73,7 @@ def encode(manifest: Manifest) -> bytes:
         )
         parts += [table.smallest, table.largest]
     body = b"".join(parts)
-    start = struct.pack("<8sI", MAGIC, VERSION)
+    start = struct.pack("<8sI", MAGIC, manifest.version)
     rest = struct.pack("<Q", len(body)) + body
     return start + struct.pack("<I", checksum(rest, checksum(start))) + rest
 
@@ -113,7 +116,7 @@ def decode(data: bytes, path: str) -> Manifest:
         raise _damaged(path, 0, "the file doesn't begin as a manifest does")
     if stored != checksum(data[_CHECKED_FROM:], checksum(data[: _CHECKED_FROM - 4])):
         raise _damaged(path, 12, "the checksum doesn't match")
-    if version != VERSION:
+    if not VERSION_UNPACKED <= version <= VERSION:
         raise FormatError(
             f"{path}: a manifest of format version {version}, this release knows {VERSION}; "
             "open it with the release that wrote it, or a newer one"
@@ -130,7 +133,7 @@ def decode(data: bytes, path: str) -> Manifest:
         tables.append(TableInfo(number, table_size, entries, removed, smallest, body.take(largest_size)))
     if body.at != len(data):
         raise _damaged(path, body.at, "bytes follow the last table")
-    return Manifest(tuple(tables), next_number, checkpoint)
+    return Manifest(tuple(tables), next_number, checkpoint, version)
 
 
 def load(files: Files, path: str) -> Manifest | None:

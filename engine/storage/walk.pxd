@@ -1,10 +1,14 @@
-"""A walk along those entries of a map whose keys begin with a prefix, forwards or in reverse."""
+"""A walk along the entries of a map, or the records of a sorted run, that have a prefix; forwards or in reverse."""
 
 from libc.stdint cimport int64_t
 from libc.string cimport memcmp
 
 from everwrite.storage.lsm cimport UNFILTERED, Lsm, LsmIterator
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, slice_equal, slice_of
+from everwrite.storage.sorted_run cimport RunRecord
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_equal, slice_of,
+)
+from everwrite.util.status cimport Status
 
 
 cdef struct Walk:
@@ -16,18 +20,45 @@ cdef struct Walk:
     bint beyond_edge       # an entry at the edge itself isn't wanted
     bint started
     int64_t now_ms         # skip what the map's filter hides at this time; see Lsm.bound
+    bint in_run            # it reads `run`, from the offset `run_start`, and not the map
+    Buffer run
+    size_t run_start
+    RunRecord record       # where it stands there
+
+
+cdef inline void walk_prepare(Walk* walk) noexcept nogil:
+    """A walk without a source yet. walk_free is due."""
+    buffer_init(&walk.prefix)
+    buffer_init(&walk.edge)
+    buffer_init(&walk.run)
+    walk.reverse = walk.beyond_edge = False
+    walk.now_ms = UNFILTERED
+    walk.it = NULL
+
+
+cdef inline int walk_use_map(Walk* walk, Lsm lsm) noexcept nogil:
+    """Start again in the map. OK or ERR_MEMORY."""
+    walk.started = walk.in_run = False
+    walk.prefix.size = walk.edge.size = 0
+    if walk.it == NULL:
+        walk.it = lsm.iterator()
+    return Status.OK if walk.it != NULL else Status.ERR_MEMORY
+
+
+cdef inline int walk_use_run(Walk* walk, Slice run, size_t start) noexcept nogil:
+    """Start again in a copy of a run whose records begin at the offset `start`. OK or ERR_MEMORY."""
+    walk.started, walk.in_run, walk.run_start = False, True, start
+    walk.prefix.size = walk.edge.size = walk.run.size = 0
+    return put_bytes(&walk.run, run.data, run.size)
 
 
 cdef inline int walk_init(Walk* walk, Lsm lsm) noexcept nogil:
-    """0, or -1 when out of memory; walk_free is due in either case."""
-    buffer_init(&walk.prefix)
-    buffer_init(&walk.edge)
-    walk.reverse = False
-    walk.beyond_edge = False
-    walk.started = False
-    walk.now_ms = UNFILTERED
-    walk.it = lsm.iterator()
-    return 0 if walk.it != NULL else -1
+    """A walk in the map. OK or ERR_MEMORY; walk_free is due in either case."""
+    walk_prepare(walk)
+    return walk_use_map(walk, lsm)
+
+
+cdef int walk_next_in_run(Walk* walk, Slice* rest) noexcept nogil
 
 
 cdef inline int walk_next(Walk* walk, Lsm lsm, Slice* rest) noexcept nogil:
@@ -35,6 +66,8 @@ cdef inline int walk_next(Walk* walk, Lsm lsm, Slice* rest) noexcept nogil:
     cdef Slice stored
     cdef int status
     cdef bint on = walk.started
+    if walk.in_run:
+        return walk_next_in_run(walk, rest)
     if not on:
         walk.started = True
         status = lsm.bound_to_prefix(walk.it, buffer_slice(&walk.prefix), walk.now_ms)
@@ -61,3 +94,4 @@ cdef inline void walk_free(Walk* walk, Lsm lsm) noexcept nogil:
         lsm.iterator_free(walk.it)
     buffer_free(&walk.prefix)
     buffer_free(&walk.edge)
+    buffer_free(&walk.run)

@@ -313,6 +313,7 @@ class _Rescue:
         self._lay_out()
         absences = self._absences()
         with SalvageStore(self.scratch, "os", background=False, max_clock_drift_ms=_ANY_DRIFT_MS) as store:
+            store.unpack()
             store.let_go(absences)
             if self.ranges:
                 store.distrust(self._may_lack)

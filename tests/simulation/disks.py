@@ -9,6 +9,7 @@ import everwrite
 from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model_store import ModelStore
 from tests.simulation.engine_store import EngineStore
+from tests.support.stores import REPRESENTATIONS
 
 DATA = "/data"
 
@@ -80,6 +81,7 @@ class EngineDisk:
                 memtable_bytes=self._memtable_bytes,
                 segment_bytes=self._segment_bytes,
                 log_keep_bytes=self._log_keep_bytes,
+                pack_bytes=REPRESENTATIONS[self.number % len(REPRESENTATIONS)],
                 boot_id=self.boots.to_bytes(16) if self.boots else None,
             )
         )

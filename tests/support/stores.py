@@ -14,6 +14,8 @@ from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.log_archive import Replay, read_frames
 
 MEMTABLE_BYTES = 1 << 20
+# Values of `pack_bytes` for stores that pack, never pack, and spill after a few elements.
+REPRESENTATIONS = (None, 0, 48)
 
 T = TypeVar("T")
 
@@ -80,7 +82,10 @@ def assert_join_laws(stores: Sequence[Database], key: bytes, read: Callable[[Dat
     """Check that the key's states in three stores join to one result in any order and grouping, and return it."""
     results = []
     for first, second, third in permutations(stores):
-        left, inner, right = (open_store(number, now_ms=first.now_ms()) for number in (101, 102, 103))
+        left, inner, right = (
+            open_store(number, now_ms=first.now_ms(), pack_bytes=limit)
+            for number, limit in enumerate(REPRESENTATIONS, 101)
+        )
         for sender in (first, second, third, second):
             join_state(sender, left, key)
         for sender, receiver in ((second, inner), (third, inner), (first, right), (inner, right)):

@@ -33,14 +33,9 @@ from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, last_fault
 
-from everwrite.crdt.kinds import KIND_NAMES
+from everwrite.crdt.kinds import REDIS_NAMES
 
-# Types that Redis doesn't have go by the engine's names, as those of modules do, unless GET reads them.
-_REDIS_NAMES = {
-    "map": "hash", "sorted set": "zset", "sequence": "list", "multi": "string", "bounded counter": "string",
-    "json": "ReJSON-RL",
-}
-_TYPE_NAMES = [_REDIS_NAMES.get(name, name).encode() for name in KIND_NAMES]
+_TYPE_NAMES = [name.encode() for name in REDIS_NAMES]
 cdef const char* type_names[16]
 for _kind, _name in enumerate(_TYPE_NAMES):
     type_names[_kind] = _name

@@ -6,15 +6,17 @@ from libc.stdlib cimport free
 from libc.string cimport memcpy, memset
 
 from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, DATABASES, database_number, reserved_range_of
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.key_map cimport KeyMap, owning_instance
+from everwrite.crdt.kind_traits cimport element_counts
 from everwrite.crdt.state cimport (
-    SPACE_USER, element_counts, element_decode, element_live, head_decode, head_free, head_init,
-    put_entry_key, put_expiry_key,
+    SPACE_USER, element_live, head_decode, head_free, head_init, put_entry_key, put_expiry_key,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.size_log cimport (
-    SizeFlag, SizeRecord, describe_head, element_bytes, head_written_at, size_record_bytes,
+    SizeFlag, SizeRecord, describe_head, element_bytes, first_unmeasured, head_written_at, mark_unmeasured,
+    size_record_bytes,
 )
 from everwrite.server.commands.resp.memory_limits cimport ENTRY_OVERHEAD_BYTES
 from everwrite.server.requests.connections.connection cimport KEPT_BUFFER_BYTES, monotonic_ns
@@ -347,25 +349,22 @@ cdef class Usage:
 
     cdef int _measure_kind(self, int kind, int64_t until_ns, int64_t* total) noexcept nogil:
         """Add the `element_bytes` of one of the loaded key's collections. A Status, or 1 if the time has run out."""
-        cdef Buffer* edge = &self.keys.sizes.unmeasured
         cdef Walk walk
         cdef Slice name
         cdef size_t count = 0
+        cdef int first = first_unmeasured(self.keys, &name)
+        if kind < first:
+            return Status.OK
         cdef int status = self.keys.walk_elements(kind, &walk)
         walk.now_ms = live_elements_view(kind)
-        if status >= 0 and edge.size and slice_compare(buffer_slice(edge), buffer_slice(&walk.edge)) > 0:
-            if edge.data[walk.prefix.size - 1] > kind:
-                walk_free(&walk, self.keys.lsm)
-                return Status.OK
-            walk.edge.size = 0
-            status = Status.ERR_MEMORY if put_bytes(&walk.edge, edge.data, edge.size) else Status.OK
+        if kind == first:
+            status = status or put_bytes(&walk.edge, name.data, name.size)
         while status >= 0 and (status := walk_next(&walk, self.keys.lsm, &name)) > 0:
             count += 1
             if count % MEASURED_AT_ONCE == 0 and monotonic_ns() > until_ns:
-                name, edge.size = self.keys.lsm.key(walk.it), 0
-                status = Status.ERR_MEMORY if put_bytes(edge, name.data, name.size) else 1
+                status = mark_unmeasured(self.keys, kind, name) or 1
                 break
-            if element_decode(&self.keys.element, self.keys.lsm.value(walk.it)) < 0:
+            if walk_element(&walk, self.keys.lsm, &self.keys.element) < 0:
                 status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
             elif element_live(&self.keys.element) and element_counts(kind, name):
                 total[0] += element_bytes(&self.keys.element, name)

@@ -6,7 +6,7 @@ from libc.stdint cimport uint8_t
 
 from everwrite.crdt.state cimport (
     KIND_MAP, KIND_SET, KIND_SORTED_SET, SPACE_ELEMENT, SPACE_ORDER, SPACE_USER, collection_key, element_key,
-    head_count, head_decode, head_free, head_init, head_is_plain, head_kind, put_entry_key,
+    head_count, head_decode, head_free, head_init, head_is_all_packed, head_is_plain, head_kind, put_entry_key,
 )
 from everwrite.fs.files cimport set_errno
 from everwrite.replica.store cimport Store
@@ -60,6 +60,7 @@ cdef class Readahead:
                 walk.key.size > KEY_BYTES_MAX or put_entry_key(&self.name, SPACE_USER, walk.key) != 0
                 or not self._probe(&stored) or head_is_plain(stored)
                 or head_decode(&self.head, stored) != Status.OK or self.head.collection_count == 0
+                or head_is_all_packed(&self.head)
             ):
                 continue
             if command.only_key:

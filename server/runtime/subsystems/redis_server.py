@@ -93,6 +93,9 @@ class RedisServer:
         self.frontend.set_features(usable)
         stream_access.set_region(self.store, self.config.region if several_regions else None)
         siblings.set_peers(self.store, other_regions=several_regions, older_release=not usable & Feature.MERGE_RULES)
+        # Packing is local, but a node can return to release 0.3 until all have left it.
+        if usable & Feature.MERGE_RULES:
+            self.store.enable_packing()
 
     async def _run_at_leader(self, command: bytes) -> bytes:
         return await self._remote.run_anywhere(command, Level.LOCAL_QUORUM, 2, self.config.request_timeout_ms / 1000)

@@ -217,7 +217,7 @@ def test_the_cost_grows_with_the_differences_and_the_logarithm_of_the_keys(keys:
 
 
 def test_few_leaves_read_by_hash_are_what_a_scan_of_all_finds() -> None:
-    db = open_store(1, memtable_bytes=1 << 16)
+    db = open_store(1, memtable_bytes=1 << 16, pack_bytes=0)
     random = Random(3)
     for number in range(6000):
         db[b"key-%d" % random.randrange(4000)] = random.randbytes(30)

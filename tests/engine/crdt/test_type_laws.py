@@ -35,6 +35,7 @@ from tests.reference.vocabulary import Dot, Kind
 from tests.reference.workload import OF_KIND, make_request
 from tests.simulation.engine_store import EngineStore
 from tests.support.sampling import examples
+from tests.support.stores import REPRESENTATIONS
 
 START_MS = 1_700_000_000_000
 WRITERS = 3
@@ -48,9 +49,11 @@ NAME_BYTES = 8
 CASES: dict[str, tuple[Kind, ...]] = {kind.name.lower(): (kind,) for kind in OF_KIND} | {"every kind": tuple(OF_KIND)}
 
 
-def open_store(number: int, now_ms: int) -> EngineStore:
+def open_store(number: int, now_ms: int, pack_bytes: int | None) -> EngineStore:
     return EngineStore(
-        everwrite.open("/data", "os", files=MemoryFiles(), background=False, store_id=number, now_ms=now_ms)
+        everwrite.open(
+            "/data", "os", files=MemoryFiles(), background=False, store_id=number, now_ms=now_ms, pack_bytes=pack_bytes
+        )
     )
 
 
@@ -58,6 +61,7 @@ def open_store(number: int, now_ms: int) -> EngineStore:
 class Bench:
     """Stores that serve many examples; `reader` gets all updates, `joiner` joins states under names of its own."""
 
+    pack_bytes: int | None
     now_ms: int = START_MS
     examples: int = 0
     names: int = 0
@@ -65,7 +69,7 @@ class Bench:
     streams: list[Any] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.stores = [open_store(number, self.now_ms) for number in range(1, WRITERS + 3)]
+        self.stores = [open_store(number, self.now_ms, self.pack_bytes) for number in range(1, WRITERS + 3)]
         self.streams = [store.open_stream({}, {store.origin >> 16}) for store in self.writers]
 
     @property
@@ -253,14 +257,15 @@ def record_of(model: ModelStore, dot: Dot) -> Any:
     return next(record for record in model.log if record.delta.dot == dot)
 
 
-BENCHES: list[Bench] = []
+BENCHES: dict[int | None, Bench] = {}
 
 
 def check_laws(kinds: tuple[Kind, ...], steps: list[int]) -> None:
-    """Run an example whose steps are made from these numbers, and check it."""
-    if BENCHES and BENCHES[0].examples == EXAMPLES_A_BENCH:
-        BENCHES.pop().close()
-    bench = BENCHES.pop() if BENCHES else Bench()
+    """Run an example whose steps and representation are made from these numbers, and check it."""
+    pack_bytes = REPRESENTATIONS[sum(steps) % len(REPRESENTATIONS)]
+    if pack_bytes in BENCHES and BENCHES[pack_bytes].examples == EXAMPLES_A_BENCH:
+        BENCHES.pop(pack_bytes).close()
+    bench = BENCHES.pop(pack_bytes, None) or Bench(pack_bytes)
     bench.examples += 1
     try:
         run_example(Example(bench, kinds, bench.name()), steps)
@@ -268,7 +273,7 @@ def check_laws(kinds: tuple[Kind, ...], steps: list[int]) -> None:
         # It is in no state for another example.
         bench.close()
         raise
-    BENCHES.append(bench)
+    BENCHES[pack_bytes] = bench
 
 
 def run_example(run: Example, steps: list[int]) -> None:
@@ -297,7 +302,7 @@ STEPS = st.binary(min_size=8, max_size=32).map(
 def _no_bench_left() -> Any:
     yield
     while BENCHES:
-        BENCHES.pop().close()
+        BENCHES.popitem()[1].close()
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -33,6 +33,7 @@ def open_store(files, store_id):
     return everwrite.open(
         "/data", files=files, background=False, store_id=store_id, now_ms=NOW_MS, segment_bytes=1 << 16,
         mapped_reads=False, block_cache_bytes=0,
+        pack_bytes=100,  # some collections are packed, and others spill
     )  # fmt: skip
 
 

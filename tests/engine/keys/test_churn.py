@@ -108,7 +108,7 @@ def test_reads_do_not_visit_what_has_passed_through(kind: str, order: str) -> No
             assert visited(snapshot) <= CYCLES // 10
 
     # Nothing is collected, as when a member is away.
-    with open_store(1, files=files, memtable_bytes=128 << 10) as db:
+    with open_store(1, files=files, memtable_bytes=128 << 10, pack_bytes=0) as db:
         cycle(db, CYCLES)
         check(db)
         assert visited(db) > 0

@@ -84,6 +84,7 @@ class Cluster:
                 store_id=self.store_ids[index],
                 now_ms=now_ms,
                 memtable_bytes=4 << 10,
+                pack_bytes=(None, 0)[index % 2],
             )
         )
 
@@ -304,7 +305,7 @@ def test_a_store_that_was_away_brings_no_total_back(exchange) -> None:
     del one.map(b"m")[b"f"]
     one.sorted_set(b"z").discard(b"e")
     collected(one)
-    assert one.stats()["table_entries"] == 4  # the map with its field, and the reports
+    assert one.stats()["table_entries"] == 3  # the packed map, and the reports
     exchange(one, old)
     for store in (one, old):
         assert store.counter(b"c").value == 1

@@ -1,0 +1,114 @@
+"""When collections are packed, and which stores may have packs."""
+
+import shutil
+from random import Random
+
+import pytest
+
+import everwrite
+from everwrite.bindings.json_access import Documents, write_text
+from everwrite.errors import ConfigError
+from everwrite.storage import manifest
+from everwrite.tools.doctor import salvage
+from tests.support.documents import shown
+from tests.support.kinds import SAMPLES
+from tests.support.stores import collect_garbage, join_state, open_store
+
+
+def entries(db):
+    return db.statistics()["memtable_keys"]
+
+
+def names(count):
+    return [b"%d" % number for number in range(count)]
+
+
+def version(path):
+    return manifest.decode((path / "tables" / "manifest").read_bytes(), "manifest").version
+
+
+@pytest.mark.parametrize("kind", ["set", "map", "sorted set", "sequence", "json", "flag", "max", "min"])
+def test_a_small_collection_is_one_entry_also_after_a_state_transfer(kind):
+    with open_store(1) as db, open_store(2, pack_bytes=0) as plain, open_store(3) as copy:
+        SAMPLES[kind].write(db, b"k", 1)
+        join_state(db, plain, b"k")
+        join_state(plain, copy, b"k")
+        assert entries(db) == entries(copy) == 1 < entries(plain)
+        assert db.key_state(b"\x02k") == plain.key_state(b"\x02k") == copy.key_state(b"\x02k")
+
+
+@pytest.mark.parametrize(
+    ("fitting", "extra"), [(names(64), b"more"), ([bytes(3000)], bytes(100))], ids=["count", "size"]
+)
+def test_a_set_spills_at_its_limit_and_is_packed_again_once_empty(fitting, extra):
+    with open_store(1) as db:
+        db.set(b"k").add(*fitting)
+        assert entries(db) == 1
+        db.set(b"k").add(extra)
+        assert entries(db) == len(fitting) + 2
+        assert set(db.set(b"k")) == {*fitting, extra}
+        del db[b"k"]
+        db.set(b"k").add(extra)
+        assert entries(db) == 1
+
+
+def test_a_rollback_undoes_a_spill():
+    with open_store(1) as db:
+        write_text(db, b"k", b"[1]")
+        digest = db.digest()
+        with pytest.raises(TypeError), Documents(db, writable=True) as documents:  # noqa: PT012
+            documents.open(b"k").set(None, [*range(200)])
+            documents.open(b"k").set(None, object())
+        assert (shown(db, b"k"), db.digest(), entries(db)) == ([1], digest, 1)
+
+
+def test_compaction_collects_the_floors_in_a_pack():
+    with open_store(1) as db:
+        db.map(b"k").increment(b"kept", 2)
+        db.map(b"k").increment(b"gone", 1)
+        del db.map(b"k")[b"gone"]
+        assert b"gone" in db.key_state(b"\x02k")
+        collect_garbage(db)
+        assert b"gone" not in db.key_state(b"\x02k")
+        assert dict(db.map(b"k")) == {b"kept": b"2"}
+
+
+def test_a_store_keeps_the_released_format_until_packing_is_enabled(tmp_path):
+    everwrite.open(path := tmp_path / "store", "os", pack_bytes=0).close()
+    with everwrite.open(path, "os") as db:
+        db.set(b"old").add(b"a")
+        assert entries(db) == 2
+        db.compact()
+        assert version(path) == 1
+        db.enable_packing()
+        db.set(b"new").add(b"a")
+        db.backup(tmp_path / "backup")
+        db.compact()
+    assert version(path) == version(tmp_path / "backup") == 2
+    with everwrite.open(path, "os", pack_bytes=0) as db:
+        db.set(b"new").add(b"b")
+        assert (entries(db), set(db.set(b"new")), set(db.set(b"old"))) == (3, {b"a", b"b"}, {b"a"})
+        db.compact()
+    assert version(path) == 2
+
+
+def test_a_negative_limit_is_refused():
+    with pytest.raises(ConfigError, match="pack_bytes"):
+        open_store(1, pack_bytes=-1)
+
+
+def test_salvage_finds_spilled_elements_behind_an_older_packed_head(tmp_path):
+    with everwrite.open(path := tmp_path / "store", "os", background=False) as db:
+        db.set(b"k").add(b"first")
+        db[b"ballast"] = Random(1).randbytes(100_000)
+        db.compact()
+        db.set(b"k").add(*names(2000))
+        db._checkpoint()
+    newest = max((path / "tables").glob("*.table"))
+    data = bytearray(newest.read_bytes())
+    data[100] ^= 1
+    newest.write_bytes(data)
+    shutil.rmtree(path / "wal")
+    salvage(path, tmp_path / "new")
+    with everwrite.open(tmp_path / "new") as db:
+        assert {b"first", b"999"} < set(db.set(b"k")) < {b"first", *names(2000)}
