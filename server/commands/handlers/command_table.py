@@ -71,7 +71,7 @@ def _handler_of(row: Row) -> object:
     """The capsule of the C function that runs a row, or None."""
     if row.run is None:
         return None
-    module, function = row.run if isinstance(row.run, Native) else Native("store_calls", "run_python")
+    module, function = row.run if isinstance(row.run, Native) else row.shortcut or Native("store_calls", "run_python")
     function = function or "run_" + row.name.replace("|", "_").replace("-", "_").replace(".", "_")
     module = module if "." in module else f"everwrite.server.commands.handlers.{module}"
     return importlib.import_module(module).__pyx_capi__[function]

@@ -112,6 +112,7 @@ class Row:
         summary: One line.
         keys: At most three key specifications.
         run: The handler, which runs under the store's lock. None: `Control` answers at the client's node.
+        shortcut: Runs in place of a Python handler, and calls `run_python` for all but the common forms.
         merge: What concurrent writes in different regions give. Required for writes.
         differs: How the command deliberately differs from Redis.
         split: How the replies combine if its keys may run at different nodes. None: they must run in one place.
@@ -131,6 +132,7 @@ class Row:
         *,
         keys: tuple[KeySpec, ...] = (),
         run: Native | Callable[[StoreCall], object] | None = None,
+        shortcut: Native | None = None,
         merge: Merge | None = None,
         differs: str = "",
         split: Literal["in_order", "sum", "all_ok"] | None = None,
@@ -145,6 +147,7 @@ class Row:
         self.summary = summary
         self.keys = keys
         self.run = run
+        self.shortcut = shortcut
         self.merge = merge
         self.differs = differs
         self.split = split

@@ -4,7 +4,7 @@ from typing import Final
 
 from everwrite.server.commands.handlers import json_commands as run
 from everwrite.server.commands.handlers import merges
-from everwrite.server.commands.handlers.rows import Row, key, key_range
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
 
 _READ: Final = (key(1, "RO access"),)
 _UPDATE: Final = (key(1, "RW access update"),)
@@ -13,7 +13,7 @@ _DELETE: Final = (key(1, "RW delete"),)
 
 ROWS: tuple[Row, ...] = (
     Row("json.set", -4, "write denyoom", "@json", "1.0.0", "Set the value at a path",
-        keys=(key(1, "RW update"),), run=run.put,
+        keys=(key(1, "RW update"),), run=run.put, shortcut=Native("json_shortcuts"),
         merge=merges.JSON_SET, differs="FPHA is accepted, and numbers stay doubles."),
     Row("json.mset", -4, "write denyoom", "@json", "2.6.0", "Set values in several documents",
         keys=(key_range(1, -1, 3, "RW update"),), run=run.put_many, merge=merges.PATHS,
@@ -21,7 +21,7 @@ ROWS: tuple[Row, ...] = (
     Row("json.merge", 4, "write denyoom", "@json", "2.6.0", "Apply a merge patch (RFC 7396) at a path",
         keys=(key(1, "RW update"),), run=run.merge, merge=merges.PATHS),
     Row("json.get", -2, "readonly", "@json", "1.0.0", "Get the values at paths as JSON text", keys=_READ, run=run.get,
-        differs="There is no FORMAT option."),
+        shortcut=Native("json_shortcuts"), differs="There is no FORMAT option."),
     Row("json.mget", -3, "readonly", "@json", "1.0.0", "Get the values at a path from several documents",
         keys=(key_range(1, -2, 1, "RO access"),), run=run.get_many, split="in_order"),
     Row("json.del", -2, "write", "@json", "1.0.0", "Delete the values at a path",
