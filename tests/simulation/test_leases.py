@@ -216,8 +216,7 @@ def test_candidates_that_split_the_vote_on_slow_links_soon_agree(seed: int) -> N
     region.network.slow_down(list(survivors), 0.2)
     region.wait(1.0)
     leader.crash()
-    # The lease, then a round trip each for the vote, the reports and the seal, with the network's 30% of jitter.
-    region.wait(1.2 + 3 * 0.52)
+    region.wait(2.5)
     assert region.leader in survivors
 
 

@@ -24,6 +24,8 @@ class _Round:
     partitions: int
     until: float
     ceiling: int
+    # Vacant partitions that this node promised itself before the request left, under a ring that had settled.
+    own: int = 0
 
 
 @dataclass(slots=True)
@@ -42,6 +44,7 @@ class Vote:
     forgotten: int
     # Filled in by `Holder`. `steady`: promised without a break since a moment at which the lease was valid.
     steady: int = 0
+    decisive: int = 0  # completed a quorum when it was granted, so every earlier lease was over by then
     until: float = 0.0
     ceiling: int = 0
 
@@ -74,6 +77,10 @@ class Holder:
     def follow(self, now: float, sets: ReplicaSets) -> None:
         """Go by another ring. A node that still uses an older one may hold a lease from its sets."""
         before, self._sets = self._sets, sets
+        for sent in self._rounds.values():
+            sent.own = 0
+        for vote in self._votes.values():
+            vote.decisive = 0
         if before is not None and sets.ring.epoch == before.ring.epoch + 1:
             for members, partitions in before.writes.items():
                 if dropped := partitions & ~sets.writes.get(members, 0):
@@ -116,6 +123,10 @@ class Holder:
             return
         vote.granted &= sent.partitions
         vote.until, vote.ceiling = sent.until, sent.ceiling
+        if node == self._node and not (vote.probation or self._dropped) and now >= self._quarantined_until:
+            sent.own = vote.granted & ~self.tenure
+        elif sent.own and not vote.probation and self._sets is not None:
+            vote.decisive = majority(self._sets.writes, {self._node: sent.own, node: vote.granted}, sent.own)
         # On a new connection an answer that told of a break may have been lost.
         if before is not None and before.connection == vote.connection:
             vote.steady = before.steady & vote.granted & ~vote.fresh
@@ -144,6 +155,13 @@ class Holder:
             vote.steady |= vote.granted & granted
         self.until, self.ceiling = self._extent(live) if granted else (0.0, 0)
         return begun
+
+    def was_decided_by(self, now: float, node: str, partitions: int) -> bool:
+        """Whether no earlier lease on `partitions` was valid when `node` sent its last grant, nor has been since."""
+        vote = self._votes.get(node)
+        if vote is None or vote.until <= now or node in self._standby:
+            return False
+        return not partitions & ~(vote.decisive & vote.granted)
 
     def next_time(self, now: float) -> float | None:
         """When `evaluate` may give another result without a new vote."""

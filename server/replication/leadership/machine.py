@@ -10,6 +10,7 @@ import math
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from functools import reduce
 from operator import or_
 from typing import Final
@@ -111,6 +112,7 @@ class Leases:
         self._last_write: int | None = None
         self._tenures = tenures
         self._tails: list[Tail] = []
+        self._voted_with: dict[str, Report] = {}  # by node: the positions in its last grant
         if tenures is not None:
             tenures.leased = self._leased
 
@@ -276,9 +278,12 @@ class Leases:
         # A restarted leader cannot tell when its old lease expires. The other replicas can, so they stand first.
         if refused and now < self._probation_until and not (grant.probation or self._holder.tenure):
             self._yielding |= bool(refused & self._led_last(any_process=True))
+        self._voted_with.pop(node, None)
         if grant.committed is not None:
             prefixes = as_prefixes(grant.known or {}) if grant.prefixes is None else grant.prefixes
             report = Report(decode_mask(grant.able), grant.known, grant.committed, prefixes)
+            if self._holder.requested(grant.round):
+                self._voted_with[node] = replace(report)
             self._takeover.count(node, grant.round, report)
 
     def _step(self, now: float) -> None:
@@ -320,6 +325,9 @@ class Leases:
         holder, takeover = self._holder, self._takeover
         if begun := holder.evaluate(now):
             takeover.begin(begun, self._round + 1)
+            for node, report in self._voted_with.items() if takeover.behind == begun else ():
+                if holder.was_decided_by(now, node, begun):
+                    takeover.count(node, self._round + 1, report)
             if begun & self._led_last():
                 # Grantors raise their floors only for another holder, and the seal cuts off what is above the floor.
                 holder.floor = max(holder.floor, self._store.last_timestamp)
@@ -437,7 +445,7 @@ class Leases:
         able = (able & wanted) | self._election.quorate(self._sets, able & ~wanted, self._living)
         request = LeaseRequest(
             self._round, encode_mask(wanted), encode_mask(self._holder.valid), ceiling, self._store.last_timestamp,
-            encode_mask(able), self._willing(), bool(self._takeover.behind),
+            encode_mask(able), self._willing(), bool(self._takeover.behind or self._election.standing),
         )  # fmt: skip
         voters = self._sets.ring.data_nodes()
         for peer in self._membership.peers:
