@@ -96,6 +96,21 @@ def probe(lab: Lab, until: float) -> list[float]:
     return lags
 
 
+def http_ports(lab: Lab) -> list[int]:
+    """The HTTP ports of all nodes."""
+    return [lab.port(region, "http", node) for region in lab.regions for node in range(lab.nodes)]
+
+
+def wait_healthy(port: int) -> None:
+    """Wait until a node finds all regions healthy. Raises RuntimeError after two minutes."""
+    for _ in range(120):
+        status, body = http_get(port, "/v1/health")
+        if status == 200 and all(region["state"] == "healthy" for region in json.loads(body)["regions"]):
+            return
+        time.sleep(1.0)
+    raise RuntimeError(f"the lab has not become healthy: {body!r}")
+
+
 def changes_sent(lab: Lab) -> int:
     """How many changes have crossed a link between regions."""
     return sum(
@@ -136,6 +151,9 @@ def measure(shape: re.Match[str], folder: Path, seconds: float) -> Iterator[tupl
         folder, wan=True, regions=int(shape["regions"]), nodes=int(shape["nodes"]), topology=topology
     ) as lab:
         eventually(lambda: "everwrite lab" in lab.background.output(), seconds=120, what="the lab has settled")
+        # Nodes that start at different times leave their region degraded for a while.
+        for port in http_ports(lab):
+            wait_healthy(port)
         time.sleep(SETTLE_SECONDS)
         with costs(lab, idle := {}):
             time.sleep(seconds)

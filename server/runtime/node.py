@@ -228,6 +228,7 @@ class Node:
                 self.ports["dns"] = names.port
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
+                self.failover.health.lull.install()
                 loop = NativeLoop()
                 await nursery.start(self.messaging.transport.run, trio_listeners(peers), loop)
                 context = tls.redis_context if tls is not None else None

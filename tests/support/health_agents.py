@@ -46,6 +46,12 @@ class FakeEvidence:
     def traffic(self) -> dict[tuple[str, str], float]:
         return {}
 
+    def is_quiet(self) -> bool:
+        return False
+
+    def rest(self, nodes, seconds: float) -> None:
+        """It has no links."""
+
     def away(self) -> tuple[str, ...]:
         return ()
 

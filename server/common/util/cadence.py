@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 import time
+from contextvars import ContextVar
 from typing import Final
 
 import trio
 
-__all__ = ["BeatClock", "beat_after", "next_beat", "poll_interval"]
+__all__ = ["BeatClock", "Lull", "beat_after", "next_beat", "next_poll", "poll_interval"]
 
 BUSY_SECONDS: Final = 0.1
 IDLE_SECONDS: Final = 0.5
+LULL_SECONDS: Final = 5.0
 
 # By beat, the tasks that wait for the one that has set a timer for it.
 _sleepers: Final = trio.lowlevel.RunVar[dict[float, trio.lowlevel.ParkingLot] | None]("sleepers", None)
@@ -63,3 +65,37 @@ async def next_beat(period: float) -> None:
 def poll_interval(*, busy: bool) -> float:
     """The period, in seconds, of a poll that may wait longer while it finds nothing to do."""
     return BUSY_SECONDS if busy else IDLE_SECONDS
+
+
+class Lull:
+    """Suspends a node's polls while its logs, its links and the health of the regions do not change."""
+
+    def __init__(self) -> None:
+        self._idle, self._due_at = False, -math.inf
+        self._waiting = trio.lowlevel.ParkingLot()
+
+    def install(self) -> None:
+        """Govern `next_poll` in the current task, and in the tasks that it starts from now on."""
+        _lull.set(self)
+
+    def update(self, *, idle: bool) -> bool:
+        """Call this on every beat. Returns whether polls run on it, as they do every `LULL_SECONDS` in any case."""
+        self._idle = idle
+        if idle and trio.current_time() < self._due_at:
+            return False
+        self._due_at = beat_after(LULL_SECONDS)
+        self._waiting.unpark_all()
+        return True
+
+    async def wait(self, period: float) -> None:
+        """See `next_poll`."""
+        await (self._waiting.park() if self._idle else next_beat(period))
+
+
+_lull: Final = ContextVar[Lull | None]("lull", default=None)
+
+
+async def next_poll(period: float) -> None:
+    """As `next_beat`, for a poll of what only a change of the logs, links or health can affect; see `Lull`."""
+    lull = _lull.get()
+    await (next_beat(period) if lull is None else lull.wait(period))

@@ -5,6 +5,7 @@ has had work, the loop waits for all services itself, until trio has a runnable 
 """
 
 cimport cython
+from libc.math cimport INFINITY
 from libc.stdint cimport int64_t
 
 from everwrite.server.common.util.poller cimport POLLIN, pollfd, ppoll, timespec
@@ -17,10 +18,7 @@ __all__ = ["NativeLoop"]
 
 cdef enum:
     SERVICES_MAX = 4
-    # How late a deadline may fire that a callback sets without waking a task.
-    STAY_NS = 50_000_000
-    # In a row, while there are requests.
-    STAYS_MAX = 4
+    STAY_NS_MAX = 500_000_000
     # How long trio may be kept waiting while it cannot be told whether it has I/O.
     DOUBT_NS = 2_000_000
 
@@ -48,12 +46,16 @@ cdef class _Runnable:
         self.count -= self.count > 0
 
 
-cdef int _trio_poller():
-    """The descriptor that is readable while trio has I/O to dispatch; -1 if this release of trio hides it elsewhere."""
+cdef tuple _trio_internals():
+    """The descriptor that is readable while trio has I/O, and a function that gives its next deadline.
+
+    (-1, None) if this release of trio hides them elsewhere.
+    """
     try:
-        return trio.lowlevel.current_task()._runner.io_manager._epoll.fileno()
+        runner = trio.lowlevel.current_task()._runner
+        return runner.io_manager._epoll.fileno(), runner.deadlines.next_deadline
     except AttributeError:
-        return -1
+        return -1, None
 
 
 @cython.final
@@ -62,6 +64,7 @@ cdef class NativeLoop:
 
     cdef list _services
     cdef _Runnable _runnable
+    cdef object _next_deadline, _clock
     cdef readonly int trio_poller
 
     def __cinit__(self):
@@ -72,7 +75,8 @@ cdef class NativeLoop:
         if len(self._services) == SERVICES_MAX:
             raise ValueError(f"a loop runs at most {<int>SERVICES_MAX} services")
         if not self._services:
-            self.trio_poller = _trio_poller()
+            self.trio_poller, self._next_deadline = _trio_internals()
+            self._clock = trio.lowlevel.current_clock()
             self._runnable.count = 0
             trio.lowlevel.add_instrument(self._runnable)
         self._services.append(service)
@@ -94,37 +98,37 @@ cdef class NativeLoop:
     cdef bint _stay(self, Service first) except -1:
         """Serve `first`, and then all services for a while. Returns False if `first` could not be served."""
         first.paused = False
-        cdef int served = first.serve()
-        cdef double seconds
-        for _ in range(STAYS_MAX if served == Served.SERVED_REQUESTS and self.trio_poller >= 0 else 0):
-            if self._runnable.count:
-                break
-            seconds = min(max(trio.lowlevel.current_statistics().seconds_to_next_deadline, 0.0), STAY_NS / 1e9)
-            if not self._serve_all(first, ew_monotonic_ns() + <int64_t>(seconds * 1e9)) or seconds < STAY_NS / 1e9:
-                break
-        return served != Served.SERVED_PAUSED
+        if first.serve() == Served.SERVED_PAUSED:
+            return False
+        if self.trio_poller >= 0:
+            self._serve_all(first)
+        return True
 
-    cdef bint _serve_all(self, Service first, int64_t until) except -1:
-        """Returns True if it has served requests, and only the time `until` has ended that."""
+    cdef _serve_all(self, Service first):
         cdef pollfd watched[SERVICES_MAX + 1]
         cdef timespec timeout
         cdef Py_ssize_t i, count = len(self._services)
-        cdef int64_t now, doubt_ns = 0
-        cdef int ready, served
-        cdef bint armed, busy = False
+        cdef int64_t now, doubt_ns = 0, until = 0, end = ew_monotonic_ns() + STAY_NS_MAX
+        cdef double deadline, planned = -INFINITY, seconds
+        cdef int ready
+        cdef bint armed
         cdef Service service
-        while self._runnable.count == 0:
+        while self._runnable.count == 0 and first.descriptor >= 0:
+            # A callback can move a deadline without waking a task.
+            if (deadline := self._next_deadline()) != planned:
+                planned, seconds = deadline, self._clock.deadline_to_sleep_time(deadline)
+                until = min(end, <int64_t>ew_monotonic_ns() + <int64_t>(min(max(seconds, 0.0), 1.0) * 1e9))
             for i in range(count):
                 service = self._services[i]
                 watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
             watched[count] = pollfd(self.trio_poller, POLLIN, 0)
             if (now := <int64_t>ew_monotonic_ns()) >= until:
-                return busy and doubt_ns == 0
+                return
             timeout = timespec(0, until - now)
             with nogil:
                 ready = ppoll(watched, count + 1, &timeout, NULL)
             if ready <= 0:
-                return busy and ready == 0
+                return
             # The other services' tasks wait in trio, so that their descriptors make its poller readable too.
             armed = False
             for i in range(count):
@@ -132,17 +136,14 @@ cdef class NativeLoop:
             if not watched[count].revents:
                 doubt_ns = 0
             elif not armed:
-                return False
+                return
             elif doubt_ns == 0:
                 doubt_ns = ew_monotonic_ns()
             for i in range(count):
-                served = (<Service>self._services[i]).serve() if watched[i].revents else Served.SERVED_LITTLE
-                if served == Served.SERVED_PAUSED:
-                    return False
-                busy |= served == Served.SERVED_REQUESTS
+                if watched[i].revents and (<Service>self._services[i]).serve() == Served.SERVED_PAUSED:
+                    return
                 # Just after another service has been served, its descriptor is least likely to be the reason.
                 if watched[i].revents and self._services[i] is not first and 0 < doubt_ns < now - DOUBT_NS:
                     timeout, doubt_ns = timespec(0, 0), 0
                     if ppoll(&watched[count], 1, &timeout, NULL):
-                        return False
-        return False
+                        return

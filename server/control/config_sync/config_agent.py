@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.replication.protocol.membership import Membership
     from everwrite.server.requests.quorum.coordinator import Coordination
-from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.cadence import next_poll
 from everwrite.util.quantities import plural
 
 __all__ = ["ConfigAgent", "Wish", "newest_in", "refused"]
@@ -220,7 +220,7 @@ class ConfigAgent:
             nursery.start_soon(self._keep_voters)
             while True:
                 self._look()
-                await next_beat(LOOK_SECONDS)
+                await next_poll(LOOK_SECONDS)
 
     def _look(self) -> None:
         self._check_votes()

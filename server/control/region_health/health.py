@@ -1,6 +1,6 @@
 """How the regions are: what nodes tell of themselves and of others, and what follows from it.
 
-Sans-I/O. Every node tells others now and then how it is and which regions it hears. A region is down when most of the
+Sans-I/O. Nodes tell each other how they are and which regions they hear (polling.py). A region is down when most of the
 others find it down, so that one broken link condemns nobody; and each node comes to that by itself, so that nobody has
 to be asked while a region is dying. Of its own region it goes by what the nodes there tell. `TABLE` says what follows.
 """
@@ -115,7 +115,8 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     regions that were down and say so of themselves, or that they are behind; `recovering`: the other regions that count
     as that for it; `comparing`: it is yet to compare what it holds with the others, as its own region does for them.
     `bootstrapping`: its store is new and still copying other regions' data. `fsync_seconds`: its typical fsync latency.
-    `rosters`: with Sentinel's region failover, the regions that it can describe.
+    `rosters`: with Sentinel's region failover, the regions that it can describe. `alarms`: it raises and
+    heeds the alarms of polling.py.
     Earlier versions omit trailing fields."""
 
     region: str
@@ -137,6 +138,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     bootstrapping: bool = False
     fsync_seconds: float | None = None
     rosters: dict[str, Roster] = {}
+    alarms: bool = False
 
     @property
     def awaits(self) -> str:
@@ -173,7 +175,10 @@ class _Standing:
 
 
 class _Heard:
-    """A node's last report, when it came, and for how many seconds it counts. `far`: it is of another region."""
+    """A node's last report, when it came, and for how many seconds it counts: for ever while the node is trusted.
+
+    `far`: it is of another region.
+    """
 
     __slots__ = ("at", "delayed", "detector", "lasts", "report", "traffic_at")
 
@@ -189,7 +194,7 @@ class _Heard:
 
     def renew(self, now: float, report: Report) -> None:
         """Another report has come."""
-        if self.detector is not None:
+        if self.detector is not None and self.lasts < math.inf:
             if self.delayed or now - self.at >= SILENT_SECONDS:
                 # Nothing is learned from an outage: who stalls again and again would come to count as well.
                 self.detector.held_up(now)
@@ -199,7 +204,7 @@ class _Heard:
 
     def traffic(self, at: float) -> None:
         """Keep the report valid if other bytes arrived at `at` while the next was overdue, and never paused long."""
-        if at - max(self.at, self.traffic_at) >= self.lasts:
+        if self.lasts == math.inf or at - max(self.at, self.traffic_at) >= self.lasts:
             return
         self.traffic_at = max(self.traffic_at, at)
         if at - self.at > (0.0 if self.delayed else OVERDUE_SECONDS):
@@ -227,6 +232,9 @@ class Health:
         self._held_until: float | None = None  # see `_is_held_back`
         self._away_too: set[str] = set()
         self._bootstrapping: set[str] = set()
+        # The opinions on all regions, and the time for which they hold; None after a change.
+        self._tally: dict[str, dict[str, Finding]] = {}
+        self._tallied_at: float | None = None
 
     def heard(self, now: float, report: Report) -> None:
         """A node has told how it is; this one, too."""
@@ -245,6 +253,22 @@ class Health:
             heard.traffic(at)
         elif (standing := self._standings.get(region)) is not None:
             standing.traffic_at = max(standing.traffic_at, at)
+
+    def last_report(self, region: str, node: str) -> tuple[Report | None, float]:
+        """A node's last report, and since when it has been silent."""
+        heard = self._reports.get(region, {}).get(node)
+        return (None, -math.inf) if heard is None else (heard.report, heard.at)
+
+    def trust(self, region: str, node: str) -> None:
+        """Keep a node's report valid until `watch`, as it is not asked regularly. It must have reported."""
+        self._reports[region][node].lasts = math.inf
+
+    def watch(self, region: str, node: str, since: float) -> None:
+        """End `trust`: the node's silence counts from `since`, or from its last report."""
+        if (heard := self._reports.get(region, {}).get(node)) is not None:
+            heard.at, heard.lasts = max(heard.at, since), SILENT_SECONDS
+            if heard.detector is not None:
+                heard.detector.held_up(heard.at)
 
     def sees(self, now: float) -> dict[str, Finding]:
         """How this node itself finds the other regions, for its report."""
@@ -372,8 +396,9 @@ class Health:
     def phi(self, now: float, region: str) -> float | None:
         """How sure it is from here that all nodes of another region are silent (see `failure`); None: it is this
         node's own, or was never heard."""
-        detectors = [each.detector for each in self._reports.get(region, {}).values() if each.detector is not None]
-        return min((each.phi(now) for each in detectors), default=None)
+        heard = self._reports.get(region, {}).values()
+        phis = (each.detector.phi(now) if each.lasts < math.inf else 0.0 for each in heard if each.detector)
+        return min(phis, default=None)
 
     def addresses(self, now: float, region: str) -> dict[str, str]:
         """Where clients reach the nodes of a region, by name: those heard lately, or, when it is silent, all that were.
@@ -429,7 +454,7 @@ class Health:
 
     def _notice_pause(self, now: float) -> None:
         """Let a time in which this node stood still not count as others' silence."""
-        pause, self._looked = now - self._looked, now
+        pause, self._looked, self._tallied_at = now - self._looked, now, None
         if pause > PAUSE_SECONDS:
             for told in self._reports.values():
                 for each in told.values():
@@ -449,16 +474,15 @@ class Health:
 
     def _opinions(self, now: float, region: str) -> dict[str, Finding]:
         """How each region finds this one. Where one node hears it, its region does."""
-        opinions: dict[str, Finding] = {}
-        for voter in sorted(self._standings.keys() - {region}):
-            found = [
-                report.regions[region]
-                for report in self.fresh(now, voter)
-                if report.stores and region in report.regions
-            ]
-            if found:
-                opinions[voter] = min(found)
-        return opinions
+        if self._tallied_at != now:
+            self._tallied_at, self._tally = now, {name: {} for name in self._standings}
+            for voter in sorted(self._standings):
+                for report in self.fresh(now, voter):
+                    for name, found in report.regions.items() if report.stores else ():
+                        opinions = self._tally.get(name)
+                        if opinions is not None and name != voter and found <= opinions.get(voter, found):
+                            opinions[voter] = found
+        return self._tally.get(region, {})
 
     def _finding(self, now: float, region: str) -> Finding | None:
         """How a region is by what all say; None: it can't be told."""

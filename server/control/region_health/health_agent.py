@@ -6,13 +6,14 @@ longer what it was.
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import math
 import os
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -21,9 +22,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from everwrite.errors import EverwriteError
-from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.cadence import Lull, next_beat
 from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.alerting import Telling
 from everwrite.server.control.region_health.endpoints import Place, RoundTrips
@@ -42,8 +44,9 @@ from everwrite.server.control.region_health.health import (
     State,
     Transition,
 )
-from everwrite.server.control.region_health.listeners import AddressBook, Roster
-from everwrite.server.replication.leadership.slow_disk import SlowDisk
+from everwrite.server.control.region_health.listeners import AddressBook, Listeners, Question, Roster
+from everwrite.server.control.region_health.polling import Polling
+from everwrite.server.replication.leadership.slow_disk import SlowDisk, may_be_slow
 from everwrite.server.replication.protocol.failure_detector import SILENT_SECONDS
 from everwrite.server.replication.protocol.request_kinds import HEALTH
 from everwrite.server.requests.quorum.rpc import Outcome
@@ -59,9 +62,11 @@ __all__ = ["DiskProbe", "Evidence", "HealthAgent"]
 logger = logging.getLogger("everwrite.health")
 
 ANSWER_SECONDS: Final = 1.0
-# All others ask twice a second. Who asks within so long of another gets the same answer: among a hundred nodes making
-# each its own would take much of the loop.
+# While something is wrong, an answer is reused for so long; otherwise until the next look.
 SAME_SECONDS: Final = 0.1
+# In place of a report whose digest the request has named.
+UNCHANGED: Final = msgspec.msgpack.encode(None)
+BUSY_LOOK_SECONDS: Final = 1.9
 PROBE_SECONDS: Final = 1.0
 # What an operator has declared longer ago is no news.
 NEWS_SECONDS: Final = 15.0
@@ -111,6 +116,14 @@ class Evidence(Protocol):
 
     def traffic(self) -> Mapping[tuple[str, str], float]:
         """When bytes last arrived from each connected peer, by region and node."""
+        ...
+
+    def is_quiet(self) -> bool:
+        """Whether its logs and links have not changed for some seconds."""
+        ...
+
+    def rest(self, nodes: Collection[tuple[str, str]], seconds: float) -> None:
+        """Let the links with these nodes, and no others, pause their heartbeats for so long."""
         ...
 
     def commit(self) -> None:
@@ -264,9 +277,18 @@ class HealthAgent:
         self._comparing = False
         self.telling = Telling(cluster, (region, node), self.health, alerts)
         self._nursery: trio.Nursery | None = None
-        # What others were told last, and when; by whether they hold data.
-        self._answers: dict[bool, tuple[float, bytes]] = {}
-        self._served: tuple[float, Report | None] = -math.inf, None  # the last report made for them since `look`
+        self.lull = Lull()
+        self._polling = Polling((region, node), self.health)
+        # This node's last report with its time; its digest and encoding, by whether they are for this region.
+        self._made: tuple[float, Report | None] = -math.inf, None
+        self._answers: dict[bool, tuple[bytes, bytes]] = {}
+        self._known: dict[tuple[str, str], tuple[bytes, Report]] = {}  # each node's last report, after its digest
+        self._published: object = None  # the parts of this node's report whose changes others need at once
+        # As of the last look.
+        self._idle = False
+        self._declared: Mapping[str, Failure] = {}
+        self._reachable: Mapping[str, Sequence[str]] = {}
+        self._unchanged = False  # it was calm, and since then reports have changed only in their measurements
 
     async def run(self) -> None:
         """Tell and hear, until cancelled."""
@@ -274,52 +296,91 @@ class HealthAgent:
             self._nursery = nursery
             nursery.start_soon(self._disk.run)
             while True:
-                self.look()
+                self._beat()
                 await next_beat(LOOK_SECONDS)
+
+    def _beat(self) -> None:
+        now = trio.current_time()
+        calm = self._unchanged and self._polling.is_calm(now) and self._is_sound()
+        quiet = self._evidence.is_quiet()
+        polls = self.lull.update(idle=calm and quiet and self._idle)
+        # Writes change only the lags. A large cluster, in which a look is costly, reports them less often.
+        if calm and not (quiet or self._idle) and self._polling.trusted and not self._inputs_changed():
+            polls = now >= self._made[0] + BUSY_LOOK_SECONDS or self._evidence.lag_seconds() > BEHIND_SECONDS / 2
+        if polls or (report := self._made[1]) is None:
+            self.look()
+            return
+        self.health.heard(now, report)
+        for name in self._polling.due(now):
+            self._ask(now, name)
+
+    def _inputs_changed(self) -> bool:
+        published = self._made[1] is not None and self._made[1].rosters == self.rosters(False)
+        return not published or self.declared() != self._declared or self._regions() != self._reachable
+
+    def _is_sound(self) -> bool:
+        """Check what can fail without a change of the logs or links."""
+        well = self._disk.finding()[0] is Finding.WELL and not self._evidence.reasons()
+        return well and not may_be_slow(self._disk.fsync_seconds())
 
     def look(self) -> None:
         """Note how all are now, and ask others how they are."""
         now, regions = trio.current_time(), self._regions()
         for (region, node), at in self._evidence.traffic().items():
             self.health.traffic(now, region, node, at)
-        before = self._lacks, self._comparing
         self._lacks = self._evidence.lacks()
         level = not self._lacks and self._evidence.lag_seconds() <= BEHIND_SECONDS
         self._comparing = self._evidence.comparing(awaited=self.health.is_awaited(now), level=level)
-        # A node whose beat came first has had the same report made.
-        (made, report), self._served = self._served, (-math.inf, None)
-        if report is None or now - made >= SAME_SECONDS or before != (self._lacks, self._comparing):
-            made, report = now, self._report(now)
+        report = self._report(now)
         self.found = report.finding, report.reasons
         if report.stores and self.slow_disk.update(now, report.fsync_seconds, self._evidence.replicas()[0]):
             logger.warning("declining leadership: an fsync takes %.2f s [event=slow_disk]", report.fsync_seconds)
         self.health.heard(now, report)
         known = {self._region, *regions}
-        failed = counting(self.declared(), known)
+        self._declared, self._reachable = self.declared(), regions
+        failed = counting(self._declared, known)
         changes = self.health.look(now, known, {name: failure.why for name, failure in failed.items()})
         for change in changes:
             self._changed(now, change)
-        self._answers.clear()
-        if not changes and report.recovering == self.health.recovering():
-            # The other nodes ask on the same beat.
-            self._answers[True] = made, msgspec.msgpack.encode(report)
+        current = not changes and report.recovering == self.health.recovering()
+        self._made, self._answers = (now, report if current else None), {}
         state = self.health.states().get(self._region, State.HEALTHY)
         if self.shedding is not None:
             self.shedding.hurried = state is State.DEGRADED
         self.unwell(state is not State.HEALTHY)
         if self._nursery is not None and self._evidence.stores:
             self.telling.look(now, self._nursery)
-        announcement = self.addresses.announcement(stores=self._evidence.stores)
-        for region, nodes in regions.items():
-            for node in nodes:
-                if self._nursery is not None and node != self._node:
-                    self._ask(region, node, announcement)
+        self._plan(now, regions, report)
+        for name in self._polling.due(now) if self._nursery is not None else ():
+            self._ask(now, name)
+
+    def _plan(self, now: float, regions: Mapping[str, Sequence[str]], report: Report) -> None:
+        polling, states = self._polling, self.health.states()
+        before, self._published = self._published, (report.listeners, report.away, report.rosters)
+        lag = max([report.lag_seconds, *(seconds for seconds, _ in report.behind.values())])
+        troubled = (
+            any((report.finding, report.awaits, *report.regions.values(), *report.verdicts.values()))
+            or any(states.get(region) is not State.HEALTHY for region in self.health.regions())
+            or lag > BEHIND_SECONDS / 2
+            or before != self._published
+            or not report.stores  # it learns everything from its neighbours
+        )
+        if may_be_slow(report.fsync_seconds) or self.slow_disk.declines:
+            polling.watch_own_region(now)
+        names = {
+            region: [node.rpartition("/")[2] for node in nodes if node != self._node]
+            for region, nodes in regions.items()
+        }
+        quiet = self._evidence.is_quiet() and not lag
+        polling.plan(now, names, troubled=troubled, idle=quiet)
+        self._idle, self._unchanged = quiet, polling.is_calm(now)
+        self._evidence.rest(polling.trusted.keys() if quiet else (), polling.round_seconds)
 
     def _elsewhere(self, now: float) -> dict[str, dict[str, str]]:
         others = [region for region in self.health.regions() if region != self._region]
         return {region: self.health.addresses(now, region) for region in others}
 
-    def _report(self, now: float, *, elsewhere: bool = False) -> Report:
+    def _report(self, now: float) -> Report:
         finding, reason = self._disk.finding()
         reasons = [reason] if reason else []
         replicas, alive, quorum = self._evidence.replicas()
@@ -339,9 +400,9 @@ class HealthAgent:
             self._region, self._node, self._evidence.stores,
             max(finding, Finding.PARTIAL if reasons else Finding.WELL), tuple(reasons), self._evidence.lag_seconds(),
             self.health.sees(now), self.health.verdicts(now), self.addresses.own, behind,
-            self._evidence.away(), self._elsewhere(now) if elsewhere else {}, self._lacks,
+            self._evidence.away(), {}, self._lacks,
             self.health.returning(now), self.health.recovering(), self._comparing, self.bootstrapping(now),
-            self._disk.fsync_seconds(), self.rosters(elsewhere),
+            self._disk.fsync_seconds(), self.rosters(False), alarms=True,
         )  # fmt: skip
 
     def _far(self, now: float, behind: Mapping[str, tuple[float, int]]) -> list[str]:
@@ -365,43 +426,67 @@ class HealthAgent:
                 reasons.append(f"writes made in {region} in the last {seconds:.0f} s{known}, may be missing")
         return reasons
 
-    def _ask(self, region: str, node: str, announcement: bytes) -> None:
-        answered = partial(self._answered, region, node, trio.current_time())
-        self._call(node, HEALTH, announcement, ANSWER_SECONDS, answered)
+    def _ask(self, now: float, name: tuple[str, str]) -> None:
+        polling, known = self._polling, self._known.get(name)
+        stores, digest = self._evidence.stores, known[0] if known else b""
+        # Others take the listeners of a data node from its report.
+        listeners = Listeners() if stores and known and known[1].alarms else self.addresses.own or Listeners()
+        alarms = (polling.troubled, polling.suspects) if stores else (False, ())
+        question = msgspec.msgpack.encode(Question(self._region, self._node, listeners, stores, digest, *alarms))
+        polling.asked(now, name)
+        called = name[1] if name[0] == self._region else "/".join(name)
+        self._call(called, HEALTH, question, ANSWER_SECONDS, partial(self._answered, name, now, known))
 
-    def _answered(self, region: str, node: str, asked_at: float, outcome: Outcome) -> None:
+    def _answered(
+        self, name: tuple[str, str], asked_at: float, known: tuple[bytes, Report] | None, outcome: Outcome
+    ) -> None:
         """Take a node's report. One that names another node is ignored."""
         if outcome.data is None:
             return
         now = trio.current_time()
-        self._round_trips.add(region, now - asked_at)
-        try:
-            report = msgspec.msgpack.decode(outcome.data, type=Report)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            logger.warning("%s sent a malformed health report: %s [event=bad_report]", node, error)
+        self._round_trips.add(name[0], now - asked_at)
+        if known is None or outcome.data != UNCHANGED:
+            try:
+                known = _digest(outcome.data), msgspec.msgpack.decode(outcome.data, type=Report)
+            except (msgspec.DecodeError, UnicodeDecodeError) as error:
+                logger.warning("%s/%s sent a malformed health report: %s [event=bad_report]", *name, error)
+                return
+        report = known[1]
+        if (report.region, report.node) != name:
             return
-        if (report.region, report.node) == (region, node.rpartition("/")[2]):
-            self.health.heard(now, report)
-            self.addresses.note((region, report.node), report.listeners)
-            if region == self._region and report.stores:
-                self.slow_disk.heard(now, report.node, report.fsync_seconds)
+        before, self._known[name] = self._known.get(name), known
+        if before is not known:
+            self._unchanged &= before is not None and _findings(before[1]) == _findings(report)
+            self.addresses.note(name, report.listeners)
+        self.health.heard(now, report)
+        self._polling.answered(now, name, asked_at)
+        if report.region == self._region and report.stores:
+            self.slow_disk.heard(now, report.node, report.fsync_seconds)
 
     def serve(self, payload: bytes) -> bytes:
-        """Tell another node how this one is; it says where it takes clients itself."""
-        stores = True
+        """Answer a `Question`, which earlier releases may leave empty, with this node's report or `UNCHANGED`."""
+        now, asking = trio.current_time(), Question(self._region, "", Listeners())
         try:
-            stores = self.addresses.heard(payload)
+            asking = msgspec.msgpack.decode(payload, type=Question) if payload else asking
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             logger.warning("a node's client address is malformed: %s [event=bad_report]", error)
-        now = trio.current_time()
-        made, answer = self._answers.get(stores, (-math.inf, b""))
-        if now - made >= SAME_SECONDS:
-            report = self._report(now, elsewhere=not stores)
-            if stores:
-                self._served = now, report
-            answer = msgspec.msgpack.encode(report)
-            self._answers[stores] = now, answer
-        return answer
+        self.addresses.heard(asking)
+        if asking.troubled or asking.suspects:
+            by = asking.region, asking.node
+            for name in self._polling.alarmed(now, by, troubled=asking.troubled, suspects=asking.suspects):
+                self._ask(now, name)
+        made_at, report = self._made
+        if report is None or (now - made_at >= SAME_SECONDS and (self._polling.troubled or asking.suspects)):
+            report = self._report(now)
+            self._made, self._answers = (now, report), {}
+        if not asking.stores:
+            return msgspec.msgpack.encode(replace(report, elsewhere=self._elsewhere(now), rosters=self.rosters(True)))
+        if (near := asking.region == self._region) not in self._answers:
+            # It changes all the time, and only this region uses it.
+            answer = msgspec.msgpack.encode(report if near else replace(report, fsync_seconds=None))
+            self._answers[near] = _digest(answer), answer
+        digest, answer = self._answers[near]
+        return UNCHANGED if digest == asking.known else answer
 
     def disk_failures(self) -> list[str]:
         """Why the disk keeps the node from serving; empty when it does not."""
@@ -519,6 +604,14 @@ class HealthAgent:
             for region in self.health.regions()
         ]
         return {"region": self._region, "node": self._node, "regions": regions, "events": list(self.events)}
+
+
+def _findings(report: Report) -> Report:
+    return replace(report, lag_seconds=0.0, behind={}, fsync_seconds=None)
+
+
+def _digest(answer: bytes) -> bytes:
+    return hashlib.blake2b(answer, digest_size=8).digest()
 
 
 def _shown(failure: Failure | None) -> dict[str, Any] | None:

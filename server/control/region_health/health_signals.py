@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 import trio
 
@@ -57,19 +57,19 @@ class LocalEvidence:
         reasons = []
         if (full := self._store.read_only_because) is not None:
             reasons.append(str(full))
-        if self._replicator.region.statistics()["recovering"]:
+        if not self._replicator.region.complete:
             reasons.append("it is catching up with its region")
         return reasons + self._own_clock_reasons() + self._clock_reasons()
 
     def _clock_reasons(self) -> list[str]:
         """Whose clocks differ from the node's, unless most agree with it: then it is for those others to say."""
         peers = self._replicator.peers
-        agree = sum(not peer.idle for peer in peers)
         differ = [
             peer
             for peer in peers
-            if peer.idle and peer.last_error is not None and peer.last_error[0].endswith("clock_drift")
+            if peer.last_error is not None and peer.last_error[0].endswith("clock_drift") and peer.idle
         ]
+        agree = sum(not peer.idle for peer in peers) if differ else 0
         return [f"its clock and that of {peer} differ too much" for peer in differ] if len(differ) > agree else []
 
     def lag_seconds(self) -> float:
@@ -97,7 +97,9 @@ class LocalEvidence:
         links.pop(self._replicator.identity.region, None)
         self._behind = {region: noted for region, noted in self._behind.items() if self._misses(region)}
         for region, receivers in links.items():
-            seconds = max(each.lag_seconds() + _silence(each, now) for each in receivers)
+            seconds = max(
+                each.lag_seconds() + _silence(each, now - self._replicator.rests.seconds(each)) for each in receivers
+            )
             self._behind[region] = now, seconds, sum(each.pending for each in receivers)
         return {region: (seconds + now - at, changes) for region, (at, seconds, changes) in self._behind.items()}
 
@@ -111,6 +113,14 @@ class LocalEvidence:
     def traffic(self) -> dict[tuple[str, str], float]:
         """When bytes last arrived from each connected peer, by region and node."""
         return arrivals(self._replicator.peers)
+
+    def is_quiet(self) -> bool:
+        """Whether the node's logs and links have not changed for some seconds."""
+        return self._replicator.is_quiet(trio.current_time())
+
+    def rest(self, nodes: Collection[tuple[str, str]], seconds: float) -> None:
+        """See `Rests.allow`."""
+        self._replicator.rests.allow(nodes, seconds)
 
     def away(self) -> tuple[str, ...]:
         """The nodes of the region that aren't connected with this one."""

@@ -15,7 +15,7 @@ import msgspec
 
 from everwrite.server.common.util.addresses import ANY_HOST
 
-__all__ = ["AddressBook", "Listeners", "Roster", "listeners_of"]
+__all__ = ["AddressBook", "Listeners", "Question", "Roster", "listeners_of"]
 
 # Far more than a cluster has; others must not be able to fill the memory with names.
 NODES_MAX: Final = 10_000
@@ -48,11 +48,19 @@ class Roster(msgspec.Struct, array_like=True, frozen=True):
     sentinels: dict[str, str] = {}
 
 
-class _Announcement(msgspec.Struct, array_like=True, frozen=True):
+class Question(msgspec.Struct, array_like=True, frozen=True):
+    """A request for a health report, with what the asking node says of itself.
+
+    `known`: the digest of the last answer. `troubled` and `suspects` are the alarms of polling.py.
+    """
+
     region: str
     node: str
     listeners: Listeners
     stores: bool = True
+    known: bytes = b""
+    troubled: bool = False
+    suspects: tuple[str, ...] = ()
 
 
 def listeners_of(
@@ -100,21 +108,10 @@ class AddressBook:
         """A node's listeners, as it last announced them; None if it has not."""
         return self._known.get((region, node))
 
-    def announcement(self, *, stores: bool = True) -> bytes:
-        """What a node that asks another one says of itself; `stores`: whether it holds data."""
-        return b"" if self.own is None else msgspec.msgpack.encode(_Announcement(*self._own, self.own, stores))
-
-    def heard(self, announcement: bytes) -> bool:
-        """Take that of a node that asks, if nobody asks it; whether it holds data. Raises `msgspec.DecodeError`.
-
-        Nodes of earlier versions say nothing.
-        """
-        if not announcement:
-            return True
-        told = msgspec.msgpack.decode(announcement, type=_Announcement)
-        if not told.stores:
-            self.note((told.region, told.node), told.listeners)
-        return told.stores
+    def heard(self, question: Question) -> None:
+        """Take the listeners of a node that asks, if nobody asks it."""
+        if not question.stores:
+            self.note((question.region, question.node), question.listeners)
 
     def note(self, place: tuple[str, str], listeners: Listeners | None) -> None:
         """A node, by region and name, has said where it listens."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import trio
 
 from everwrite.errors import Unavailable
-from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.replication.protocol.online_pins import with_pins
 
 if TYPE_CHECKING:
@@ -44,7 +44,8 @@ class Pinning:
     async def run(self) -> None:
         """Follow orders until cancelled."""
         while True:
-            await next_beat(STEP_SECONDS)
+            ring = self._replicator.membership.ring
+            await (next_poll if ring is None or ring.target is None else next_beat)(STEP_SECONDS)
             if effects := self._replicator.follow_pins(trio.current_time()):
                 self._transport.perform(effects)
             self.log_grew()  # a ring change can also end a wait

@@ -10,7 +10,7 @@ import trio
 
 from everwrite.errors import EverwriteError
 from everwrite.server.common.settings.ring_settings import due, recorded
-from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.cadence import next_poll
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish
 from everwrite.server.control.rings.ring_changes import RingHost, carry_out
 
@@ -34,7 +34,7 @@ class RingKeeper:
     async def run(self) -> None:
         """Carry out what the region is ordered to, and while it leads record all rings, until cancelled."""
         while True:
-            await next_beat(LOOK_SECONDS)
+            await next_poll(LOOK_SECONDS)
             ring, document = self._host.ring, self._agent.document
             # Several that try at once do no harm, but get in each other's way.
             if (

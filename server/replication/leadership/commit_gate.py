@@ -64,10 +64,16 @@ class CommitGate:
     ) -> None:
         self.uncommitted: list[Writes] = []
         self.due_at = math.inf
-        self.refresh = refresh
+        self.refresh, self._refreshed_at = refresh, -math.inf
         self._writes, self._emit, self._ask, self._wake, self._close = writes, emit, ask, wake, close
         self._exported: deque[tuple[float, Awaited]] = deque()
         self._held: list[_Held] = []
+
+    def refresh_once(self, now: float) -> None:
+        """`refresh`, once for all links that flush in the same event."""
+        if now != self._refreshed_at:
+            self._refreshed_at = now
+            self.refresh(now)
 
     def collect(self, now: float) -> None:
         """Date the writes that the store has noted. This must precede a rollback."""

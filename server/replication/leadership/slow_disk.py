@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-__all__ = ["SlowDisk"]
+__all__ = ["SlowDisk", "may_be_slow"]
 
 # A disk is slow if an fsync takes longer than this, and `SLOW_RATIO` times as long as at a majority of the nodes.
 SLOW_SECONDS: Final = 0.05
@@ -49,6 +49,11 @@ class SlowDisk:
             self._held_until = now + self._hold
         self.declines = now < self._held_until
         return self.declines and not declined
+
+
+def may_be_slow(latency: float | None) -> bool:
+    """Whether a disk with this latency has to be compared with the others."""
+    return latency is not None and latency > SLOW_SECONDS
 
 
 def _is_outlier(latency: float, others: Sequence[float], nodes: int) -> bool:

@@ -150,7 +150,8 @@ class Heartbeat(msgspec.Struct, array_like=True, frozen=True, tag=4):
     changes it has yet to send on this connection (0 from a receiver). `complete`: the speaker holds all that it
     has ever acknowledged, so that its answers count for a quorum. `reaches`: the regions of which it can pass changes
     on; within the region those whose logs it receives itself, with "!" before it if it is behind. `system_ms`: the
-    speaker's system clock while it holds back a step of it, else 0. `age_us`: see link_clock.pyx."""
+    speaker's system clock while it holds back a step of it, else 0. `age_us`: see link_clock.pyx. `rest_ms`: see
+    replicator/rests.py."""
 
     now_ms: Unsigned
     newest: Unsigned
@@ -159,6 +160,7 @@ class Heartbeat(msgspec.Struct, array_like=True, frozen=True, tag=4):
     reaches: tuple[Name, ...] = ()
     system_ms: Unsigned = 0
     age_us: Annotated[int, msgspec.Meta(ge=0, le=1 << 60)] = 0
+    rest_ms: Unsigned = 0
 
 
 class Pull(msgspec.Struct, array_like=True, frozen=True, tag=5):

@@ -253,19 +253,10 @@ cdef class Receiver:
         self.acked_sequence = self._committing_sequence
         return self.session.encode(Ack(self.acked_sequence, self._news(committed)))
 
-    def owes_position(self, committed):
-        """Whether this node has more of the sender's own updates than the sender was told."""
-        hello = self.session.hello
-        return hello is not None and committed.get(hello.origin, 0) > self._told.get(hello.origin, 0)
-
     cpdef remind(self, committed):
         """The frame that tells how far this node has come over other links; None when there is nothing new."""
         news = self._news(dict(committed))
         return self.session.encode(Ack(self.acked_sequence, news)) if news else None
-
-    def heartbeat(self, bint complete, reaches=(), system_ms=0):
-        """The frame of a heartbeat; see `Heartbeat`."""
-        return self.session.heartbeat(self._store, 0, complete, reaches, system_ms)
 
     # -- figures ----------------------------------------------------------------------------------
 

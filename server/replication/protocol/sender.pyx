@@ -5,7 +5,7 @@ batches are unacknowledged, and the log itself is the queue.
 """
 
 cimport cython
-from libc.math cimport INFINITY
+from libc.math cimport INFINITY, floor
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.server.replication.protocol.session cimport Session
@@ -56,6 +56,19 @@ cdef class _Sent:
     cdef int64_t size, changes
     cdef double since  # when the oldest change in it waited already
     cdef double at
+
+
+cdef bint _is_spaced(Sender link) except -1:
+    """Whether `DataPath` has lengthened the link's flush interval, because the node has many links."""
+    return link._limits.flush_interval > 0 and link._limits.flush_interval > <double>link.settings.flush_interval
+
+
+cdef double _next_flush_at(Sender link) except? -1:
+    """Spaced links flush at multiples of their interval, so that they share wake-ups."""
+    cdef double interval = link._limits.flush_interval
+    if _is_spaced(link):
+        return (floor(link._flushed_at / interval + 0.001) + 1) * interval
+    return link._flushed_at + interval
 
 
 @cython.final
@@ -237,7 +250,7 @@ cdef class Sender:
             # The peer is busy with its fsync anyway, and so batches grow with the load.
             return False
         else:
-            due = max(self._flushed_at + limits.flush_interval, now + limits.flush_delay)
+            due = max(_next_flush_at(self), now + limits.flush_delay)
         due = max(due, self._paced_until)
         if due < self.flush_at:
             # Shut window: the acknowledgement that reopens it sends what waits.
@@ -278,7 +291,7 @@ cdef class Sender:
         if self.gate is not None:
             stream.committed_only = self.committed_only
             if self.committed_only:
-                self.gate.refresh(now)
+                self.gate.refresh_once(now)
         try:
             data = stream.next_batch(
                 limits.batch_changes_max if behind else limits.flush_changes,
@@ -299,6 +312,8 @@ cdef class Sender:
             self._waiting_since = INFINITY
             if stream.passed:
                 self.flush_at = position_at
+            elif _is_spaced(self):
+                self._flushed_at = now  # else each write for another link would cause a read of the log
             return []
         self.batch_bytes += len(data)
         self.body_bytes += <int64_t>stream.body_bytes - body_bytes
@@ -312,7 +327,8 @@ cdef class Sender:
             age_ms = self._store.now_ms() - (stream.last_timestamp >> 16)
             self._waiting_since = now - max(0, age_ms) / 1000
             if self.unacked_bytes < limits.window_bytes:
-                self.flush_at = now
+                waits = self.committed_only and stream.blocked and _is_spaced(self)
+                self.flush_at = _next_flush_at(self) if waits else now
         return [frame]
 
     cdef list acknowledge(self, double now, ack):
@@ -350,10 +366,6 @@ cdef class Sender:
         elif self._waiting_since != INFINITY and self._stream is not None:
             self.write_noticed(now)
         return []
-
-    def heartbeat(self, bint complete, reaches=(), system_ms=0):
-        """The frame of a heartbeat; see `Heartbeat`."""
-        return self.session.heartbeat(self._store, self.pending(), complete, reaches, system_ms)
 
     def close(self):
         """Let go of the log."""

@@ -50,6 +50,12 @@ class Session:
         address: str = "",
     ) -> bytes: ...
     def heartbeat(
-        self, store: ReplicatedStore, pending: int, complete: bool, reaches: tuple[str, ...], system_ms: int
+        self,
+        store: ReplicatedStore,
+        pending: int,
+        complete: bool,
+        reaches: tuple[str, ...],
+        system_ms: int,
+        rest_ms: int,
     ) -> bytes: ...
     def encode(self, message: Message) -> bytes: ...

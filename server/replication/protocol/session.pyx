@@ -132,10 +132,10 @@ cdef class Session:
         )
         return self.encode(hello)
 
-    def heartbeat(self, store, pending, bint complete, reaches, system_ms):
+    def heartbeat(self, store, pending, bint complete, reaches, system_ms, rest_ms):
         """The frame of a heartbeat; see `Heartbeat`."""
         age_us = self.clock.age_us(max(self.heartbeat_sent_at, self.heard_at))
-        beat = HEARTBEAT(store.now_ms(), store.last_timestamp, pending, complete, reaches, system_ms, age_us)
+        beat = HEARTBEAT(store.now_ms(), store.last_timestamp, pending, complete, reaches, system_ms, age_us, rest_ms)
         return self.encode(beat)
 
     cpdef bytes encode(self, message):

@@ -71,4 +71,5 @@ class ReplicationSettings:
             raw_batch_bytes=16 << 10,
             heartbeat_interval=self.region_heartbeat_interval,
             link_bytes_per_second=0,
+            stalled_after=self.stalled_after / 2,  # before another region sends it a second time
         )

@@ -37,20 +37,23 @@ class Absence:
     def __init__(self, membership: Membership, peers: PeerTable) -> None:
         self._membership, self._peers = membership, peers
         self._since: dict[tuple[str, int], int] = {}
+        self._found: tuple[object, object, list[tuple[str, int]]] = None, None, []  # by rings and links
 
     def _unlinked(self) -> list[tuple[str, int]]:
         """The nodes without a connection, with a count that tells one absence from the next."""
-        own = self._membership.identity
-        retired = {
-            f"{region}/{node}": 0 for region, ring in self._membership.rings().items() for node in ring.data_nodes()
-        }
+        own, rings = self._membership.identity, self._membership.rings()
+        links = [(peer, peer.node, peer.retired, not (peer.sender or peer.receiver)) for peer in self._peers]
+        if self._found[0] is rings and self._found[1] == links:
+            return self._found[2]
+        retired = {f"{region}/{node}": 0 for region, ring in rings.items() for node in ring.data_nodes()}
         retired.pop(f"{own.region}/{own.node}", None)
         for peer in self._peers:
             if peer.sender is not None or peer.receiver is not None:
                 retired.pop(str(peer), None)
             elif str(peer) in retired:
                 retired[str(peer)] += peer.retired
-        return list(retired.items())
+        self._found = rings, links, list(retired.items())
+        return self._found[2]
 
     def observe(self, database: Database) -> None:
         """Note the absences that have begun or ended."""

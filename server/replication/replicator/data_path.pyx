@@ -21,6 +21,7 @@ __all__ = ["DataPath"]
 
 cdef object Ack = messages.Ack, Batch = messages.Batch, Forward = messages.Forward, Forwarded = messages.Forwarded
 cdef object Acknowledged = effects.Acknowledged, PERSIST = effects.Persist(), DIRECT = messages.Route.DIRECT
+cdef double FULL_RATE_LINKS = 2.0, SPACING_MAX = 10.0
 cdef frozenset HEAVY = frozenset(messages.HEAVY)
 Resume, SendFrame, SetTimer = effects.Resume, effects.SendFrame, effects.SetTimer
 
@@ -31,6 +32,14 @@ cdef inline Session _session_of(link):
 
 cdef inline bint _has_held(link) except -1:
     return (<Sender>link).has_held() if type(link) is Sender else (<Receiver?>link).has_held()
+
+
+cdef _space_batches(DataPath path):
+    """With more links to other regions, each gets fewer and larger batches."""
+    cdef double factor = min(max(1.0, (len(path._senders) - path._near_senders) / FULL_RATE_LINKS), SPACING_MAX)
+    cdef Sender link
+    for link in path._senders:
+        link._limits.flush_interval = link.settings.flush_interval * factor
 
 
 @cython.final
@@ -105,6 +114,8 @@ cdef class DataPath:
             if not (self.steady and self._recovered):
                 self.steady = False
                 self._machine.note_commit(now)
+            if (hubs := self._machine.hub_routes) is not None:
+                hubs.committed(self.committed)
             self.wake_senders(now)
         return self._finish(now)
 
@@ -135,6 +146,7 @@ cdef class DataPath:
         if session.identity.region == self._region:
             (<Sender>link).near_node = session.identity.node
             self._near_senders += 1
+        _space_batches(self)
 
     def remove(self, link):
         """Forget a link."""
@@ -142,6 +154,7 @@ cdef class DataPath:
         self._near_senders -= type(link) is Sender and (<Sender>link).near_node is not None
         self._senders = tuple([each for each in self._senders if each is not link])
         self._receivers = tuple([each for each in self._receivers if each is not link])
+        _space_batches(self)
 
     cpdef drain(self, double now, link):
         """Handle what has arrived, up to and including one batch or pull: these take time, and pulls memory."""
@@ -179,6 +192,8 @@ cdef class DataPath:
             self._forwards.answered(session, message)
         elif kind is Batch and self.steady and (<Receiver?>link).arriving is DIRECT and not self._handlers:
             self.send(link, (<Receiver>link).handle(message))
+            if (hubs := self._machine.hub_routes) is not None and hubs.note_batch(link):
+                self.steady = False
         else:
             return self._machine.handle(now, link, message)
         self.messages += 1

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import math
 
+import msgspec
+
 from everwrite.api.database import Database
 from everwrite.bindings.expired_keys import count_expired, reap_created
-from everwrite.crdt.expiry_bound import ClockReport, ExpiryBound, decode_clock_report, expiry_bound
+from everwrite.crdt.expiry_bound import ExpiryBound, expiry_bound
 from everwrite.crdt.stability import report_name
 from everwrite.replica.store import clock_of
 from everwrite.server.replication.protocol.reports import Reporter
@@ -23,6 +25,20 @@ __all__ = ["Expiry"]
 _REPAIR_REQUEST_MS = 1000
 # With all members present, removal takes less.
 _OVERDUE_MS = 5000
+
+
+class _Clocks(msgspec.Struct):
+    """The times in a report, which decode much faster than its vectors."""
+
+    clock_ms: int = 0
+    wanted_ms: int = 0
+
+
+def _decode_clocks(report: bytes) -> _Clocks | None:
+    try:
+        return msgspec.msgpack.decode(report, type=_Clocks)
+    except msgspec.DecodeError:
+        return None
 
 
 class Expiry:
@@ -41,7 +57,7 @@ class Expiry:
         self._interval = interval
         self._next_at = -math.inf
         self._read_for: dict[int, int] = {}
-        self._reports: list[ClockReport] = []
+        self._reports: list[_Clocks] = []
         self._bound: ExpiryBound | None = None
         self._delay_ms = 0
         self._repairs = 0
@@ -96,7 +112,7 @@ class Expiry:
         clocks = {}
         for node, store in self._collection.reporters().items():
             written = None if store is None else database.system_write(report_name(store))
-            report = None if written is None else decode_clock_report(written[2])
+            report = None if written is None else _decode_clocks(written[2])
             clocks[node] = 0 if report is None else report.clock_ms
         return clocks
 
@@ -107,8 +123,8 @@ class Expiry:
 
     def _follow_absence(self, database: Database) -> None:
         self._absence.observe(database)
-        absent = self._absence.current()
-        if not absent or (database.next_expiry_ms(0) or math.inf) > database.wall_ms():
+        overdue = (database.next_expiry_ms(0) or math.inf) <= database.wall_ms()
+        if not overdue or not (absent := self._absence.current()):
             self._unseen, self._unseen_cursor = None, b""
             return
         self._unseen = self._absence.unseen(database, self._collection.reporters())
@@ -128,9 +144,11 @@ class Expiry:
         # Requests are answered also while this node's own bound is unknown.
         stores = {origin >> 16 for origin in applied} - {database.store_id} if members is None else members
         written = {store: database.system_write(report_name(store)) for store in stores}
-        decoded = (decode_clock_report(report[2]) for report in written.values() if report is not None)
+        decoded = (_decode_clocks(report[2]) for report in written.values() if report is not None)
         self._reports = [report for report in decoded if report is not None]
-        self._bound = None if members is None else expiry_bound(database.origin, applied, database.wall_ms(), written)
+        # Its cost is quadratic in the number of nodes.
+        needed = members is not None and (not members or due or database.may_have_ttls)
+        self._bound = expiry_bound(database.origin, applied, database.wall_ms(), written) if needed else None
 
     def _exchange_reports(self, database: Database, *, waiting: bool) -> None:
         reporter, now_ms = self._reporter, database.wall_ms()

@@ -25,7 +25,6 @@ from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import PeerTable
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.protocol.system_entries import ReportEntry
 
 __all__ = ["Collection"]
 
@@ -37,6 +36,12 @@ class _Candidate:
     epochs: Mapping[str, int]
     horizon: Mapping[int, int]
     positions: Mapping[int, int]
+
+
+class _Rings(msgspec.Struct):
+    """Of a report, without its vectors."""
+
+    rings: dict[str, int] = {}
 
 
 class Collection:
@@ -197,6 +202,6 @@ class Collection:
             return True
         written = self._store.system_get(report_name(store_id))
         try:
-            return written is not None and msgspec.msgpack.decode(written, type=ReportEntry).rings == epochs
+            return written is not None and msgspec.msgpack.decode(written, type=_Rings).rings == epochs
         except msgspec.DecodeError:
             return False  # of a later release

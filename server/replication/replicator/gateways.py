@@ -7,6 +7,7 @@ region whose keys are spread over its nodes; there a gateway passes on what it r
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -32,6 +33,9 @@ PASSED_SECONDS: Final = 3.0
 BEHIND: Final = "!"
 # How often this node looks into its log for who is who, and who was expelled.
 NAMES_INTERVAL: Final = 0.2
+# A new view rearranges every link. With more peers than this, changes are gathered for so long.
+PACED_PEERS: Final = 12
+PACE_SECONDS: Final = 0.25
 # The cause with which a node leaves a peer that another node of its region follows.
 STANDBY: Final = "standby"
 _NOBODY: Final[frozenset[str]] = frozenset()
@@ -69,6 +73,8 @@ class Gateways:
         # The region from which changes have come last, and the applied vector as of the last look.
         self._brings: str | None = None
         self._positions: dict[int, int] = {}
+        self._committed: Mapping[int, int] = {}
+        self._brought: frozenset[int] = frozenset()
         # The regions that this node reaches itself, and those to which its region can pass changes on.
         self._told_reach: tuple[tuple[str, ...], tuple[str, ...]] = (), ()
         # The stores that were expelled, and whether that is yet to be acted on.
@@ -86,7 +92,9 @@ class Gateways:
         # The links with the logs of other regions, by region, those of them that are far behind, and `_look_at_links`.
         self._far: list[tuple[str, Receiver]] = []
         self._late: list[str] = []
+        self.lagging = False  # one of them may become or cease to be far behind within a second
         self._linked: set[str] = set()
+        self._paced_until = -math.inf
         self._news = False  # a heartbeat has told something new, or the log may have
         self._shares: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
         # The results of `_partitions` under the current `_kept_by`, by region, node and wanted partitions.
@@ -113,9 +121,9 @@ class Gateways:
         return self._whole_by[1]
 
     @property
-    def steady(self) -> bool:
-        """Whether `look` ignores batches: it does unless changes pass through other regions."""
-        return not self._passes_on
+    def passes_on(self) -> bool:
+        """Whether changes pass through other regions, so that `note_batch` and `committed` have to be called."""
+        return self._passes_on
 
     def is_eager(self, link: Sender) -> bool:
         """Whether changes may leave on a link while the local fsync runs.
@@ -126,7 +134,7 @@ class Gateways:
         near = identity is not None and identity.region == self._own.region
         return near and self.whole and not self._membership.anywhere_sharded
 
-    def look(self, *, stirred: bool) -> bool:
+    def look(self, now: float, *, stirred: bool) -> bool:
         """Look who is there; True when it isn't as it was the last time.
 
         `stirred`: something may have happened to a link since.
@@ -143,7 +151,7 @@ class Gateways:
         if topology is not self._topology and topology != self._topology:
             # Others may do so a little earlier or later: see region_paths.py.
             self._topology, self._passes_on = topology, topology.passes_on
-            self._made_of, self._told_reach, anew = (), ((), ()), True
+            self._made_of, self._told_reach, self.lagging, anew = (), ((), ()), False, True
         self._unmet = self._membership.unmet
         if self._kept_by[0] is not ring or self._kept_by[1] != leaving:
             anew = True
@@ -155,11 +163,21 @@ class Gateways:
         self._news = False
         if not self._several or not (stirred or self._passes_on):
             return anew
+        if now < self._paced_until and not anew:
+            self._news = (self._passes_on and self._note_brought() != self._view.brought) or stirred
+            return False
         brought = self._view.brought
         if self._passes_on:
             stirred |= self._look_at_links(stirred)
             brought = self._note_brought()
-        return ((stirred or brought != self._view.brought) and self._renew_view(brought)) or anew
+        renewed = (stirred or brought != self._view.brought) and self._renew_view(brought)
+        if renewed and len(self._peers) > PACED_PEERS:
+            self._paced_until = now + PACE_SECONDS
+        return renewed or anew
+
+    def next_time(self) -> float | None:
+        """When a `look` that was put off is due; None if there is none."""
+        return self._paced_until if self._news and self._paced_until > -math.inf else None
 
     def _renew_view(self, brought: frozenset[int]) -> bool:
         """Whether it is another one."""
@@ -201,19 +219,23 @@ class Gateways:
         if link.session.identity is not None:
             self._brings = link.session.identity.region
 
+    def note_batch(self, link: Receiver) -> bool:
+        """A batch of this link has been applied. Returns whether `look` has to follow."""
+        self.note_source(link)
+        return self._note_brought() != self._view.brought
+
     def _note_brought(self) -> frozenset[int]:
         """The stores whose updates this node is the first of its region to have."""
-        brought, places = self._view.brought, self._view.places
-        if (applied := self._store.applied) == self._positions:
-            return brought
-        before, self._positions = self._positions, dict(applied)
+        brought, places = self._brought, self._view.places
+        before, self._positions = self._positions, self._store.applied_dict()
         far = self._brings != self._own.region
-        for origin, at in self._positions.items():
-            if at == before.get(origin) or ((store := origin >> 16) in brought) == far:
+        for origin, _ in self._positions.items() ^ before.items():
+            if ((store := origin >> 16) in brought) == far:
                 continue
             # Neighbours send their own updates themselves.
             if store not in places or places[store].region != self._own.region:
                 brought ^= {store}
+        self._brought = brought
         return brought
 
     def reaches(self, link: Receiver | Sender) -> tuple[str, ...]:
@@ -232,9 +254,12 @@ class Gateways:
     def committed(self, positions: Mapping[int, int]) -> None:
         """Tell those how far this node is whose changes have come by way of other regions."""
         for peer in self._peers if self._passes_on else ():
-            if peer.receiver is not None and peer.receiver.owes_position(positions):
-                frame = peer.receiver.remind(positions)
-                self._membership.send(peer.receiver, [frame] if frame is not None else [])
+            link, origin = peer.receiver, peer.origin or 0
+            if link is not None and positions.get(origin) != self._committed.get(origin):
+                # The other positions follow with the next heartbeat.
+                frame = link.remind({origin: positions.get(origin, 0)}) if link.session.hello is not None else None
+                self._membership.send(link, [frame] if frame is not None else [])
+        self._committed = positions
 
     def route(self, peer: Peer) -> tuple[bool, str | None]:
         """How this node's changes get to a peer: whether through another node of its region, and by way of which other
@@ -258,7 +283,8 @@ class Gateways:
         if stirred:
             links = [(peer.region, peer.receiver) for peer in self._peers if peer.region != self._own.region]
             self._far = [(name, link) for name, link in links if link is not None and link.session.hello is not None]
-        late = [region for region, link in self._far if link.lag_seconds() >= PASSED_SECONDS]
+        lags = [(region, lag) for region, link in self._far if (lag := link.lag_seconds()) >= PASSED_SECONDS - 1]
+        self.lagging, late = bool(lags), [region for region, lag in lags if lag >= PASSED_SECONDS]
         if not stirred and late == self._late:
             return False
         self._late, self._linked = late, {BEHIND + region if region in late else region for region, _ in self._far}

@@ -28,8 +28,11 @@ from everwrite.server.replication.replicator.gateways import STANDBY, Gateways
 from everwrite.server.replication.replicator.links import Links
 from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.relays import Relays
+from everwrite.server.replication.replicator.rests import Rests
 
 STALL_SECONDS: Final = 1.0
+# Of the region's heartbeat interval: how early a heartbeat to another region may leave.
+EARLY_PART: Final = 0.9
 
 
 @dataclass(eq=False, repr=False)
@@ -43,29 +46,46 @@ class LinkDriver:
     gateways: Gateways
     backfills: Backfills
     relays: Relays
+    rests: Rests
     tenures: Tenures | None
     clock: ClockWatch | None
     guard: Callable[..., Any]  # runs a step, and hands its errors to `Replicator.fail`
 
-    def check(self, now: float, link: Receiver | Sender, *, beat: bool, idle: bool = False) -> None:
-        """Run the timers of a link. `beat` sends a heartbeat early; `idle` skips rearranging a local link."""
+    def check_links(self, now: float, *, beat: bool, idle: bool = False) -> None:
+        """Run the timers of the links. `idle` skips rearranging the local ones.
+
+        `beat` sends the heartbeats of the region, and with them all that would be due before the next ones.
+        """
+        for link in self.rests.shortened(self.path.links.values()) if self.rests.changed else ():
+            self.heartbeat(now, link)
+        near, rests = self.links.near_settings, self.rests.agreed
+        soon = now + EARLY_PART * near.heartbeat_interval * beat
+        for connection, link in list(self.path.links.items()):
+            due_at = link.session.due_at(link.settings) + rests.get(connection, 0.0)
+            early = beat and (link.settings is near or due_at <= soon)
+            if early or due_at <= now or (link.flush_at if isinstance(link, Sender) else link.settle_at) <= now:
+                self._check(now, link, beat=early, idle=idle)
+
+    def _check(self, now: float, link: Receiver | Sender, *, beat: bool, idle: bool) -> None:
         session = link.session
         if session.connection not in self.path.links:
             return
         # If this node's own heartbeat is overdue, it was stalled, and those of the peer may be waiting in the socket.
-        stall = now - session.heartbeat_at - link.settings.heartbeat_interval
+        rest = self.rests.agreed.get(session.connection, 0.0)
+        stall = now - session.heartbeat_at - link.settings.heartbeat_interval - rest
         if self.settings.busy_timeout and session.hello is not None and stall > STALL_SECONDS:
             session.excuse(now, stall)
         # The sums are those of `due_at`, to the last bit: else a timer could come and find nothing due.
-        if session.heard_at + self.settings.dead_after <= now:
+        if session.heard_at + self.settings.dead_after + rest <= now:
             self.links.refuse(now, link, "timeout", f"{session.who} was silent for {now - session.heard_at:.1f} s")
             return
         if session.hello is None:
             return
-        if beat or session.heartbeat_at + link.settings.heartbeat_interval <= now:
+        if beat or session.heartbeat_at + link.settings.heartbeat_interval + rest <= now:
             session.heartbeat_at = now
-            # Failure detectors watch only the heartbeats of senders.
-            if isinstance(link, Sender) or session.heartbeat_sent_at + self.settings.heartbeat_interval <= now:
+            # Within a region, failure detectors watch only the heartbeats of senders.
+            watched = isinstance(link, Sender) or link.settings is not self.links.near_settings
+            if watched or session.heartbeat_sent_at + self.settings.heartbeat_interval <= now:
                 self.heartbeat(now, link)
             # Links to other regions have few beats, and these may never coincide with a review.
             if not (idle and link.settings is self.links.near_settings) and not self.arrange(now, link):
@@ -119,6 +139,8 @@ class LinkDriver:
         else:
             self.gateways.note_source(link)
             self.path.send(link, link.next_held())
+            if self.gateways.passes_on and self.gateways.note_batch(link):
+                self.path.steady = False
 
     def announce_complete(self, now: float) -> None:
         """Tell the peers at once that the completeness of this node has changed."""
@@ -140,7 +162,11 @@ class LinkDriver:
 
     def heartbeat_frame(self, link: Receiver | Sender) -> bytes:
         """The encoded heartbeat for a link."""
-        return link.heartbeat(self.region.complete, self.gateways.reaches(link), self.unconfirmed_ms())
+        pending = link.pending() if isinstance(link, Sender) else 0
+        rest_ms = 0 if link.settings is self.links.near_settings else self.rests.offer(link)
+        return link.session.heartbeat(
+            self.links.store, pending, self.region.complete, self.gateways.reaches(link), self.unconfirmed_ms(), rest_ms
+        )
 
     def unconfirmed_ms(self) -> int:
         """The step of the wall clock that awaits confirmation."""

@@ -60,6 +60,7 @@ from everwrite.server.replication.protocol.messages import (
     Reconcile,
     Reconciling,
     Refetch,
+    Relayed,
     RouteCounts,
     Subscriptions,
     SubscriptionsAck,
@@ -92,6 +93,7 @@ from everwrite.server.replication.replicator.reconciliations import Reconciliati
 from everwrite.server.replication.replicator.refetch import RefetchSource
 from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.relays import Relays
+from everwrite.server.replication.replicator.rests import Rests
 from everwrite.server.replication.replicator.state_gate import StateGate
 from everwrite.server.replication.replicator.timers import Idleness, Timers
 
@@ -162,6 +164,7 @@ class Replicator:
         self.waits = RegionWaits(lambda: self.peers.region_positions(store.origin, self.membership.ring_of), self._emit)
         self.region = Region(store, self.membership, self.settings, self._emit)
         self._gateways = Gateways(store, identity, self.peers, self._reporter, self.region, self.membership, topology)
+        self.hub_routes: Gateways | None = None  # for the data path, while changes pass through other regions
         self._backfills = Backfills(self._gateways, path.send)
         self._log_order = LogOrder(store, self._backfills, self._emit, self._unsteady)
         self._state_gate = StateGate(store, self.membership, self.region, self._backfills)
@@ -208,9 +211,10 @@ class Replicator:
             store, identity, self.settings, path, self.peers, peer_of, self._dialler, self.region, self.forwards,
             self._link_lost,
         )  # fmt: skip
+        self.rests = Rests(store, identity.region)
         self.driver = LinkDriver(
-            self.settings, path, self.links, self.region, self._gateways, self._backfills, self._relays, self.tenures,
-            clock, self._guard,
+            self.settings, path, self.links, self.region, self._gateways, self._backfills, self._relays, self.rests,
+            self.tenures, clock, self._guard,
         )  # fmt: skip
         self.handshake = Handshake(
             store, identity, software, self.settings, path, self.peers, self._dialler, self.links, self.driver,
@@ -218,8 +222,8 @@ class Replicator:
             self._fill_horizon, self.tenures, self.hello_checks, self._told,
         )  # fmt: skip
         sources = [part.next_time for part in (self.filling, self.membership, self._relays, self._log_order)]
-        sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
-        self._timers = Timers(self.path.links, self._dialler, self.region, self.leases, sources)
+        sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at, self._gateways.next_time]
+        self._timers = Timers(self.path.links, self.rests.agreed, self._dialler, self.region, self.leases, sources)
         self._idleness = Idleness()
         self._stirred = True  # anything may have changed but positions since `finish` has looked
         # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last.
@@ -330,10 +334,10 @@ class Replicator:
         if self._idleness.skips_review(now) and self._is_undisturbed() and self._timers.only_beat_due(now):
             return self._idle_beat(now, beat=beat)
         self._idleness.note_review(now)
+        timed = beat or self.rests.changed
         self.links.check_dials(now)
         self._gateways.read_names(now)
-        for link in list(self.path.links.values()):
-            self.driver.check(now, link, beat=beat and link.settings is self.links.near_settings)
+        self.driver.check_links(now, beat=beat)
         self.waits.expire(now)
         self.region.tick(now)
         if (at := self.leases.next_time()) is not None and at <= now:
@@ -347,15 +351,14 @@ class Replicator:
             self.path.wake_senders(now)
         self._guard(now, None, self._collection.tick, now)
         self._relays.tick(now)
-        return self.finish(now, stirred=False, timed=beat or self._timers.stirs(now))
+        return self.finish(now, stirred=False, timed=timed or self._timers.stirs(now))
 
     def _is_undisturbed(self) -> bool:
-        return self.path.steady and not self._stirred
+        return self.path.steady and not (self._stirred or self._gateways.lagging)
 
     def _idle_beat(self, now: float, *, beat: bool) -> list[Effect]:
         """The part of `review` that keeps links, leases and failure detection going."""
-        for link in list(self.path.links.values()):
-            self.driver.check(now, link, beat=beat and link.settings is self.links.near_settings, idle=True)
+        self.driver.check_links(now, beat=beat, idle=True)
         self.region.note_changes(now)
         if (at := self.leases.next_time()) is not None and at <= now:
             self.leases.tick(now)
@@ -429,6 +432,10 @@ class Replicator:
 
     # -- figures ----------------------------------------------------------------------------------
 
+    def is_quiet(self, now: float) -> bool:
+        """Whether the logs, links and parts have not changed for some seconds. Call it at least once a second."""
+        return self._idleness.is_quiet(now, self._store.applied_dict()) and self.path.steady
+
     def drained(self) -> bool:
         """Whether every connected peer has acknowledged the whole log."""
         return all(peer.sender.behind_since() is None for peer in self.peers if peer.sender is not None)
@@ -491,7 +498,6 @@ class Replicator:
 
     def note_commit(self, now: float) -> None:
         """A commit has ended while a part is not steady."""
-        self._gateways.committed(self.path.committed)
         self._check_recovered(now)
 
     def tell_watchers(self, now: float) -> bool:
@@ -507,6 +513,8 @@ class Replicator:
             return True
         if (kind is Heartbeat or kind is LeaseRequest) and link.settings is self.links.near_settings:
             self.path.review_wanted |= self._is_beat_near(now)
+        elif type(message) is Heartbeat:
+            self.path.review_wanted |= self.rests.heard(link, message.rest_ms)
         if kind is LeaseRequest or kind is LeaseGrant:
             self.leases.handle(now, link, message)
             if (at := self.leases.next_time()) is not None:
@@ -518,6 +526,10 @@ class Replicator:
             if kind is TenureNews:
                 self._stirred, self.path.steady = True, False
             return link.session.connection in self.path.links
+        if kind is Relayed:
+            self._relays.handle(now, link, message)
+            self.path.steady &= not (self.region.uncommitted or self._gateways.passes_on)
+            return True
         if not self._is_routine(link, message):
             self.path.steady = False
         self._stirred |= kind not in CALM
@@ -586,7 +598,7 @@ class Replicator:
             self.tenures.gate.link_lost(link)
         if self.pubsub is not None:
             self._effects += self.pubsub.link_lost(link)
-        for part in (self._relays, self._backfills, self._log_order, self.refetches):
+        for part in (self._relays, self._backfills, self._log_order, self.refetches, self.rests):
             part.link_lost(link.session.connection)
         self._state_gate.link_lost(link)
 
@@ -671,7 +683,7 @@ class Replicator:
         if self._stirred:
             self._idleness.note_activity(now)
         self._stirred |= timed
-        if self._gateways.look(stirred=self._stirred):
+        if self._gateways.look(now, stirred=self._stirred):
             self._stirred = True
             self._dialler.arrange(now)
             tells = self._gateways.tells_anew()
@@ -679,6 +691,7 @@ class Replicator:
                 if link.session.hello is not None and self.driver.arrange(now, link) and tells:
                     self.driver.heartbeat(now, link)
             self._effects += self.pubsub.reroute() if self.pubsub is not None else ()
+        self.hub_routes = self._gateways if self._gateways.passes_on else None
         over = self._stopping or self.path.failed
         if not over:
             self.path.housekeeping_at = self._timers.plan(now, stirred=self._stirred)
@@ -691,4 +704,4 @@ class Replicator:
             return False
         if not (self._log_order.steady and self._state_gate.steady):
             return False
-        return self.filling.steady and self.region.steady and self._gateways.steady
+        return self.filling.steady and self.region.steady

@@ -17,17 +17,22 @@ __all__ = ["Idleness", "Timers"]
 IDLE_AFTER_SECONDS: Final = 2.0
 # Just below a multiple of the heartbeat interval, so that jitter does not cost a beat.
 IDLE_REVIEW_SECONDS: Final = 0.9
+QUIET_REVIEW_SECONDS: Final = 4.9
+# Longer than it takes to find a stalled origin.
+QUIET_AFTER_SECONDS: Final = 4.0
 
 
 class Idleness:
     """Tells when a heartbeat needs no review of the other parts: no link or part has changed for a while.
 
     Writes do not count, as `DataPath` handles them. The parts are still reviewed about once a second, for what no event
-    announces.
+    announces, and less often once `is_quiet` has found for a while that nothing is written either.
     """
 
     def __init__(self) -> None:
-        self._idle_from = self._review_at = -math.inf
+        self._idle_from = self._reviewed_at = -math.inf
+        self._quiet_from = math.inf
+        self._applied: dict[int, int] = {}
 
     def note_activity(self, now: float) -> None:
         """Something other than a write, a heartbeat or a lease renewal has happened."""
@@ -35,11 +40,18 @@ class Idleness:
 
     def note_review(self, now: float) -> None:
         """All parts are being reviewed."""
-        self._review_at = now + IDLE_REVIEW_SECONDS
+        self._reviewed_at = now
+
+    def is_quiet(self, now: float, applied: dict[int, int]) -> bool:
+        """Whether the parts are idle, and the store's vector has been `applied` for as long."""
+        if applied != self._applied:
+            self._applied, self._quiet_from = applied, now + IDLE_AFTER_SECONDS
+        return now >= max(self._idle_from, self._quiet_from)
 
     def skips_review(self, now: float) -> bool:
         """Whether the parts are idle, and were reviewed recently."""
-        return self._idle_from <= now < self._review_at
+        quiet = now >= max(self._idle_from, self._quiet_from) + QUIET_AFTER_SECONDS
+        return self._idle_from <= now < self._reviewed_at + (QUIET_REVIEW_SECONDS if quiet else IDLE_REVIEW_SECONDS)
 
 
 class Timers:
@@ -52,12 +64,13 @@ class Timers:
     def __init__(
         self,
         links: dict[int, Receiver | Sender],
+        rests: dict[int, float],
         dialler: Dialler,
         region: Region,
         leases: Leases,
         sources: list[Callable[[], float | None]],
     ) -> None:
-        self._links = links
+        self._links, self._rests = links, rests
         self._dialler = dialler
         self._region = region
         self._leases = leases
@@ -89,7 +102,7 @@ class Timers:
     def plan_beat(self, now: float, *, stirred: bool) -> float:
         """As `plan`, when only links, leases and the region can have changed since."""
         if stirred:
-            dues = [link.session.due_at(link.settings) for link in self._links.values()]
+            dues = [link.session.due_at(link.settings) + self._rests.get(at, 0.0) for at, link in self._links.items()]
             self._calm_until = min([self._dial_at, *dues])
         first = min(self._calm_until, self._sources_at)
         for at in (self._region.next_time(now), self._leases.next_time()):

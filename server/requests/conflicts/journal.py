@@ -33,7 +33,7 @@ from everwrite.replica.store import clock_of
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-from everwrite.server.common.util.cadence import next_beat, poll_interval
+from everwrite.server.common.util.cadence import next_poll, poll_interval
 
 __all__ = ["Conflict", "Journal"]
 
@@ -161,7 +161,7 @@ class Journal:
         """Take notes now and then, until cancelled."""
         tidied_at, busy = trio.current_time(), True
         while self._entries is not None:
-            await next_beat(poll_interval(busy=busy))
+            await next_poll(poll_interval(busy=busy))
             if busy := notes_bytes(self._store) > 0:
                 await trio.to_thread.run_sync(self.take)
             if trio.current_time() >= tidied_at + TIDY_SECONDS:

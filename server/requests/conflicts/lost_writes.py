@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import trio
 
-from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.cadence import next_poll
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.util.quantities import plural
 
@@ -40,7 +40,7 @@ class LostWrites:
         """Alert on each loss, and resolve the alert when the problem ends, until cancelled."""
         alerted: list[str] = []
         while True:
-            await next_beat(POLL_SECONDS)
+            await next_poll(POLL_SECONDS)
             if (problems := self.problems()) == alerted:
                 continue
             alert = {

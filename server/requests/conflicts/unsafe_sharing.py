@@ -27,7 +27,7 @@ from everwrite.server.common.settings.global_settings import (
     shared_prefixes_in,
 )
 from everwrite.server.common.settings.presets.catalog import catalog
-from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.cadence import next_poll
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -127,7 +127,7 @@ class UnsafeSharing:
     async def run(self) -> None:
         """Collect races and send alerts, until cancelled."""
         while True:
-            await next_beat(POLL_SECONDS)
+            await next_poll(POLL_SECONDS)
             self.collect()
             await self.send_alerts()
 

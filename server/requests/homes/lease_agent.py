@@ -13,7 +13,7 @@ import trio
 
 from everwrite.errors import ConfigError, EverwriteError, Unavailable
 from everwrite.replica.store import take_timestamp
-from everwrite.server.common.util.cadence import beat_after, next_beat
+from everwrite.server.common.util.cadence import beat_after, next_poll
 from everwrite.server.requests.homes.broadcast import LEASES, Broadcast
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, LeaseRequest, Vote
 from everwrite.server.requests.homes.lease_holder import (
@@ -135,7 +135,7 @@ class LeaseAgent:
     async def _follow_regions(self) -> None:
         """Keep the voters of this region's homes equal to the cluster's regions."""
         while True:
-            await next_beat(VOTERS_SECONDS)
+            await next_poll(VOTERS_SECONDS)
             if not (outdated := self._outdated()):
                 continue
             # By then a poll that was won among earlier voters has become a claim, which `electorate` learns.

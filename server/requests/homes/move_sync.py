@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.requests.homes.broadcast import MOVES, Answers, Broadcast
 from everwrite.server.requests.homes.moves import Move
 
@@ -91,7 +91,10 @@ class MoveSync:
                     nursery.start_soon(self._sync, region)
                 self._review()
                 starting = trio.current_time() < self._began + BUCKET_PATIENCE_SECONDS
-                await next_beat(POLL_SOON_SECONDS if starting and self._table.awaits_confirmation() else POLL_SECONDS)
+                if self._table.awaits_confirmation():
+                    await next_beat(POLL_SOON_SECONDS if starting else POLL_SECONDS)
+                else:
+                    await next_poll(POLL_SECONDS)
 
     async def fetch(self, region: str) -> Answers | None:
         """Learn the moves that the nodes of a region know. None if the region does not answer."""

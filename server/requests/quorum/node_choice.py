@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = ["TIMED", "NodeChoice"]
 
-# Whose answers take about as long each time. Every node is asked for its health all the time, whatever clients do.
+# Whose answers take about as long each time. Nodes are asked for their health whatever clients do.
 TIMED: Final = frozenset((REGION, SERIAL, HOME, HEALTH))
 # Late is what takes so many times as long as 95 of 100 answers of the region's fastest node do, and at least this.
 LATE_FACTOR: Final = 3
@@ -106,7 +106,7 @@ class NodeChoice:
             if self._late.get(node, math.inf) <= now - seconds + AGAIN_SECONDS:
                 del self._late[node]
             return
-        if seconds > self.late_after(node, kind, size):
+        if seconds > LATE_SECONDS_MIN and seconds > self.late_after(node, kind, size):
             self.late(now, node)
         elif kind != HEALTH:
             # Who is well in general may still be slow at what counts: its disk may be.

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal
 import trio
 
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.control.region_health.health import LOOK_SECONDS
 from everwrite.server.control.region_health.listeners import Roster
 from everwrite.server.services.discovery.groups import Group, Member, redis_id, reported_roster, serving_region
@@ -86,7 +86,7 @@ class Locator:
 
     async def _next_look(self) -> None:
         undecided = not self.stranded and self._config.region not in self.leaders
-        await next_beat(LEADERLESS_LOOK_SECONDS if undecided else LOOK_SECONDS)
+        await (next_beat(LEADERLESS_LOOK_SECONDS) if undecided else next_poll(LOOK_SECONDS))
 
     async def _follow(self, wait: Callable[[], Awaitable[object]]) -> None:
         while True:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Final
 
-from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.cadence import next_poll
 
 if TYPE_CHECKING:
     from everwrite.server.replication.protocol.peer import PeerTable
@@ -26,7 +26,7 @@ class AddressLookup:
     async def run(self) -> None:
         """Look up addresses until cancelled."""
         while True:
-            await next_beat(LOOKUP_SECONDS)
+            await next_poll(LOOKUP_SECONDS)
             lost = [peer for peer in self._peers if peer.unreachable]
             if not (lost and (connected := self._inspector.connected())):
                 continue

@@ -124,7 +124,7 @@ class _Timer:
         self._setting = (ctypes.c_long * 4)()  # struct itimerspec
 
     def set(self, at: float) -> None:
-        self._setting[2:] = divmod(int(at * 1e9) + 1000, 1_000_000_000)
+        self._setting[2], self._setting[3] = divmod(int(at * 1e9) + 1000, 1_000_000_000)
         self._system.timerfd_settime(self.descriptor, 1, self._setting, None)  # TFD_TIMER_ABSTIME
 
 

@@ -20,7 +20,7 @@ from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.health import Finding, Health, Report, State
 from everwrite.server.control.region_health.health_agent import DiskProbe
 from everwrite.server.control.region_health.health_signals import LocalEvidence
-from everwrite.server.control.region_health.listeners import Listeners
+from everwrite.server.control.region_health.listeners import Listeners, Question
 from everwrite.server.control.traffic.health import UNHEARD, Hearing
 from tests.simulation.health_world import Cluster, storm
 from tests.support import eventually_async
@@ -385,8 +385,9 @@ def test_a_node_without_data_hears_of_other_regions_from_its_neighbours(tmp_path
             msgspec.msgpack.decode(report_of("eu", "eu-0", Listeners(clients="db2:7379")), type=Report),
         )
         near.look()
-        asks = near.addresses.announcement(stores=False)
+        asks = msgspec.msgpack.encode(Question("us", "api-0", Listeners(), stores=False))
         short, long = [msgspec.msgpack.decode(near.serve(each), type=Report) for each in (b"", asks)]
+        assert near.serve(b"\x93\x01\x02\x03") == near.serve(b"")
         assert (short.elsewhere, long.elsewhere) == ({}, {"eu": {"eu-0": "db2:7379"}})
         far = Health("us", "us-1", trio.current_time())
         far.heard(trio.current_time(), long)
@@ -537,7 +538,7 @@ def test_whose_clock_is_wrong_is_what_most_say(others: tuple[int, int], wrong: i
     replicator: Any = SimpleNamespace(
         filling=SimpleNamespace(catching_up=None),
         peers=peers,
-        region=SimpleNamespace(statistics=lambda: {"recovering": 0}),
+        region=SimpleNamespace(complete=True),
     )
     store: Any = SimpleNamespace(read_only_because=None)
     assert len(LocalEvidence(store, replicator).reasons()) == wrong

@@ -153,7 +153,7 @@ def test_a_neighbour_that_takes_nothing_is_left_out_and_gets_it_from_the_author(
     first = gateway(network, author, "us")
     slow = next(node for node in region(network, "us") if node is not first)
     network.heal(first.name, slow.name, 1.0)
-    written |= write(network, author, 200, b"much")
+    written |= write(network, author, 200, b"much", pause=0.01)
     assert messages(first, Relayed)
     assert first.replicator.statistics()["relays_left_out"] > 0
     network.run_until(lambda: exact(network, written), seconds=10.0)

@@ -16,7 +16,7 @@ from everwrite.errors import UnreachableError
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.control.region_health.agent_check import AgentCheck, line
 from everwrite.server.control.region_health.health import Finding, Report, State
-from everwrite.server.control.region_health.listeners import AddressBook, Listeners, listeners_of
+from everwrite.server.control.region_health.listeners import AddressBook, Listeners, Question, listeners_of
 from everwrite.server.tools.cmdline import haproxy
 from tests.cluster.processes import program
 from tests.server.services.web.test_app import call, error
@@ -152,29 +152,22 @@ def test_an_address_that_is_everywhere_has_no_host(host: str, agent_check: str, 
 
 
 def test_who_asks_says_where_he_takes_clients() -> None:
-    asked, asking = AddressBook("eu", "eu-0"), AddressBook("eu", "api-0")
-    asked.heard(asking.announcement())  # as nodes of earlier versions do, and those that are starting
-    assert asked.shown() == []
-    asked.own, asking.own = Listeners("h:1", "h:2"), Listeners("h:3", "h:4", "h:5")
-    asked.heard(asking.announcement(stores=False))
+    asked = AddressBook("eu", "eu-0")
+    asked.own = Listeners("h:1", "h:2")
+    asked.heard(Question("eu", "api-0", Listeners("h:3", "h:4", "h:5"), stores=False))
     assert asked.shown() == [
         {"region": "eu", "node": "api-0", "redis": "h:3", "http": "h:4", "agent_check": "h:5", "clients": ""},
         {"region": "eu", "node": "eu-0", "redis": "h:1", "http": "h:2", "agent_check": "", "clients": ""},
     ]
-    pretending = AddressBook("eu", "eu-0")
-    pretending.own = Listeners("h:6", "h:7")
-    asked.heard(pretending.announcement(stores=False))
+    asked.heard(Question("eu", "eu-0", Listeners("h:6", "h:7"), stores=False))
     assert asked.own == Listeners("h:1", "h:2")
-    with pytest.raises(msgspec.DecodeError):
-        asked.heard(b"\x93\x01\x02\x03")
 
 
 def test_who_still_runs_where_a_node_was_before_doesnt_say_where_it_is() -> None:
     """What comes with a question of a node with data: it is asked itself, over the link to where it is."""
-    asked, left_behind = AddressBook("eu", "eu-0"), AddressBook("eu", "eu-1")
-    left_behind.own = Listeners("old:1", "old:2")
+    asked = AddressBook("eu", "eu-0")
     asked.note(("eu", "eu-1"), Listeners("new:1", "new:2"))
-    assert asked.heard(left_behind.announcement())
+    asked.heard(Question("eu", "eu-1", Listeners("old:1", "old:2")))
     assert [each["redis"] for each in asked.shown()] == ["new:1"]
 
 

@@ -1,0 +1,79 @@
+"""Lets idle links between regions pause their heartbeats. Sans-I/O.
+
+Each heartbeat offers a rest. The smaller of both sides' offers is added to the link's heartbeat interval and to its
+timeout. A node that lowers its offer says so at once, and so finds a dead link as soon as without rests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from everwrite.crdt.clock import covers
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.sender import Sender
+
+__all__ = ["Rests"]
+
+
+class Rests:
+    """The rests of the links of a node of `region`. `changed`: `shortened` and the timers have to be looked at."""
+
+    def __init__(self, store: ReplicatedStore, region: str) -> None:
+        self.changed = False
+        self.agreed: dict[int, float] = {}  # seconds, by connection
+        self._store, self._region = store, region
+        self._allowed: dict[tuple[str, str], int] = {}
+        # Milliseconds, by connection.
+        self._ours: dict[int, int] = {}
+        self._theirs: dict[int, int] = {}
+
+    def allow(self, nodes: Collection[tuple[str, str]], seconds: float) -> None:
+        """Offer rests of so many seconds to these nodes, by region and name, and to no others."""
+        allowed = {name: int(seconds * 1000) for name in nodes if name[0] != self._region}
+        self.changed |= allowed != self._allowed
+        self._allowed = allowed
+
+    def seconds(self, link: Receiver | Sender) -> float:
+        """The rest on which both sides have agreed."""
+        return self.agreed.get(link.session.connection, 0.0)
+
+    def offer(self, link: Receiver | Sender) -> int:
+        """The offer, in milliseconds, for the heartbeat that is being sent on a link."""
+        session, offer = link.session, self._allowance(link)
+        if offer and isinstance(link, Sender) and session.hello is not None:
+            # Stalled origins are found on heartbeats.
+            offer *= covers({**link.acked, session.hello.origin: (1 << 64) - 1}, self._store.applied_dict())
+        if offer != self._ours.get(session.connection, 0):
+            self._ours[session.connection] = offer
+            if self._agree(session.connection):
+                session.heard_at = max(session.heard_at, session.heartbeat_at - link.settings.heartbeat_interval)
+        return offer
+
+    def heard(self, link: Receiver | Sender, offer: int) -> bool:
+        """Take the offer in the peer's heartbeat. Returns whether the rest has become shorter."""
+        if offer == self._theirs.get(link.session.connection, 0):
+            return False
+        self._theirs[link.session.connection] = offer
+        shorter = self._agree(link.session.connection)
+        self.changed |= shorter
+        return shorter
+
+    def shortened(self, links: Iterable[Receiver | Sender]) -> list[Receiver | Sender]:
+        """The links whose last offer is no longer allowed; they need a heartbeat now."""
+        self.changed = False
+        return [link for link in links if self._ours.get(link.session.connection, 0) > self._allowance(link)]
+
+    def link_lost(self, connection: int) -> None:
+        """Forget a connection."""
+        for of in (self.agreed, self._ours, self._theirs):
+            of.pop(connection, None)
+
+    def _allowance(self, link: Receiver | Sender) -> int:
+        identity = link.session.identity
+        return 0 if identity is None else self._allowed.get((identity.region, identity.node), 0)
+
+    def _agree(self, connection: int) -> bool:
+        before = self.agreed.get(connection, 0.0)
+        self.agreed[connection] = min(self._ours.get(connection, 0), self._theirs.get(connection, 0)) / 1000
+        return self.agreed[connection] < before

@@ -1,0 +1,86 @@
+"""Idle clusters are quiet at any size, and find failures as soon as if every node polled all others."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from everwrite.server.control.region_health.health import State
+from everwrite.server.control.region_health.polling import Polling
+from tests.simulation.growth import Cluster, settled
+from tests.support.sampling import seeds, sized
+
+
+def is_resting(cluster: Cluster, one: int, other: int) -> bool:
+    replicator, name = cluster.regions[one][0].replicator, cluster.regions[other][0].identity.region
+    return any(
+        peer.sender and replicator.rests.seconds(peer.sender) for peer in replicator.peers if peer.region == name
+    )
+
+
+@pytest.mark.slow
+def test_idle_traffic_is_linear_and_changes_cross_once() -> None:
+    per_region = []
+    for regions in (8, sized(11, 16)):
+        with settled(regions, sized(1, 3), hubs=True) as cluster:
+            cluster.run(10.0)  # until every report has been sampled
+            per_region.append(cluster.run(16.0)["far bytes"] / regions)
+            lag, crossings = cluster.write_everywhere(10)
+            assert lag < 1
+            assert crossings == pytest.approx(1, abs=0.01)
+    assert per_region[1] < 1.1 * per_region[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(5, 1))
+@pytest.mark.parametrize("failing", [(1,), (1, 2)])
+def test_failover_takes_as_long_as_with_earlier_releases(seed: int, failing: tuple[int, ...]) -> None:
+    seconds = []
+    for earlier in (True, False):
+        with settled(7, sized(1, 3), seed=seed) as cluster:
+            for node in cluster.regions[0]:
+                node.earlier_release = earlier
+            cluster.run(14.0)
+            assert is_resting(cluster, 4, 1) is not earlier
+            seconds.append(cluster.seconds_to_fail_over(*failing))
+            assert cluster.states(4) == {State.HEALTHY}
+    assert seconds[1] <= seconds[0] < 3
+
+
+@pytest.mark.slow
+def test_canary_without_suspects_failover_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Polling, "_is_suspect", lambda *_: False)
+    with settled(7, 1) as cluster:
+        assert cluster.seconds_to_fail_over(1) > 3
+
+
+@pytest.mark.soak
+def test_a_node_that_few_watch_degrades_its_region_everywhere() -> None:
+    with settled(4, 3) as cluster:
+        cluster.regions[2][1].pause(3600)
+        assert cluster.seconds_until(lambda: cluster.states(2) == {State.DEGRADED}) < 5.5
+
+
+def test_a_region_that_its_watchers_cannot_reach_stays_healthy() -> None:
+    with settled(6, 1) as cluster:
+        pairs = [(cluster.nodes[1], cluster.nodes[watcher]) for watcher in (0, 2)]
+        for pair in pairs:
+            cluster.network.cut(*pair)
+        cluster.run(8.0)
+        for pair in pairs:
+            cluster.network.heal(*pair)
+        cluster.seconds_until(lambda: is_resting(cluster, 1, 4))
+        assert not any(node.agent.events for node in cluster.nodes)
+
+
+def test_a_write_ends_a_rest_and_finds_a_dead_link_in_the_usual_time() -> None:
+    with settled(4, 1) as cluster:
+        cluster.run(12.0)
+        assert all(is_resting(cluster, a, b) == (b - a == 2) for a, b in itertools.combinations(range(4), 2))
+        assert not any("timeout" in node.errors for node in cluster.nodes)
+        writer, reader = cluster.nodes[0], cluster.nodes[2]
+        cluster.network.cut(writer, reader)
+        writer.write(b"key")
+        assert cluster.seconds_until(lambda: "timeout" in writer.errors) <= writer.settings.dead_after + 0.5
+        assert cluster.seconds_until(lambda: b"key" in reader.replica) < 3
