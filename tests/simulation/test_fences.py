@@ -339,3 +339,21 @@ def test_a_large_key_is_repaired_in_steps_while_clients_write_it(world, monkeypa
     world.settle()
     join_state(a.store, b.store, key)
     assert [dict(each.store.map(key)) for each in world.regions] == [expected] * 4
+
+
+@pytest.mark.soak
+def test_a_key_of_over_a_million_elements_is_repaired(world):
+    a, b = world.regions = world.regions[:2]
+    for first in range(0, 1_010_000, 10_000):
+        a.store.set(key := PREFIX + b"set").add(*(b"%07d" % number for number in range(first, first + 10_000)))
+    world.settle()
+    world.fail_over(b, [])
+    a.store.set(key).remove(b"0500000")
+    a.store.set(key).add(b"late")
+    world.settle()
+    assert (len(a.store.set(key)), b"late" in a.store.set(key), world.late(key)) == (
+        1_010_000,
+        False,
+        ((b"late", b""),),
+    )
+    assert a.store.digest() == b.store.digest()

@@ -124,13 +124,16 @@ class Transfers:
         writers = {self._region, former, paused.writer, *self._drained().values()}
         if (stopped := await self._databases.survey(only=writers)).silent or former in self.expelled():
             stopped = await self._databases.survey()
-        fenced = self._unheard(former, stopped) and order.to not in self.expelled()
+        fenced = self._unheard(former, stopped)
 
         def cut_at(applied: Mapping[int, int], *, fenced: bool) -> Move:
             begun = self._table.begin(paused.move_prefix, order.to, paused.epoch, fenced=fenced)
             if begun.epoch != paused.epoch:
                 raise refused(f"{paused} was moved concurrently: see `everwrite database list`")
-            return complete(begun, applied)
+            # An expelled region could neither adopt nor close a fence.
+            return complete(
+                msgspec.structs.replace(begun, fences=()) if order.to in self.expelled() else begun, applied
+            )
 
         move = cut_at(stopped.applied, fenced=fenced)
         deadline = trio.current_time() + CATCH_UP_SECONDS

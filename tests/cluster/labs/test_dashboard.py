@@ -5,6 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.cluster.consistency.test_regional_prefixes import make_regional
 from tests.cluster.processes import REGIONS, Lab, everwrite, running_lab
 from tests.support import eventually
 from tests.support.browser import browser_page, expect
@@ -60,6 +61,18 @@ def test_a_newcomer_sees_divergence_convergence_and_failover(tmp_path):
         lab.control("kill", "eu-west")
         page.locator("#banner").get_by_role("link", name="Open apac-0").click()
         expect(page.locator("#identity")).to_contain_text("apac-0")
+
+
+def test_owners_and_scrubs_are_shown(tmp_path):
+    with running_lab(tmp_path) as lab, browser_page(viewport={"width": 360, "height": 500}) as page:
+        make_regional(lab.port("us-east", "http"), "bull:")
+        lab.clients()[0].set("bull:id", 1)
+        page.goto(address(lab) + "#ownership")
+        row = page.locator("#owners tr").filter(has_text="of us-east")
+        expect(row.locator("td")).to_contain_text(["bull:", "regional", "us-east", "manual", "lww", "1"])
+        page.goto(address(lab) + "#nodes")
+        expect(page.locator('#nodes [data-region="apac"]')).to_contain_text(re.compile("(not yet|ago)0 repairs"))
+        expect(page.get_by_role("navigation").get_by_role("link", name="Conflicts")).to_be_in_viewport()
 
 
 def test_conflicts_are_compared_and_restored(tmp_path):

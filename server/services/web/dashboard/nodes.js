@@ -25,7 +25,7 @@ function partitions({ partitions: held, partitions_filled: filled }) {
 
 function scrub({ vitals, at_ms: now }) {
   if (!vitals) return DASH;
-  const age = vitals.scrubbed_at_ms ? `${duration(Math.max(0, now - vitals.scrubbed_at_ms) / 1000)} ago` : DASH;
+  const age = vitals.scrubbed_at_ms ? `${duration(Math.max(0, now - vitals.scrubbed_at_ms) / 1000)} ago` : "not yet";
   return [vitals.damage.length > 0 ? pill("bad", "damaged") : age, h("small", {}, plural(vitals.repaired_files, "repair"))];
 }
 
