@@ -3,23 +3,29 @@
 from everwrite.keys.claims cimport ClaimKind, Claims
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Reader, buffer_slice, get_slice, get_u8, get_u64, reader_left, reader_of
+from everwrite.util.coding cimport Reader, buffer_slice, get_slice, get_u64, get_u8, put_slice, reader_left, reader_of
 
 cdef dict RACE_KINDS = {
     ClaimKind.CLAIM_POP: "pop", ClaimKind.CLAIM_NX: "nx", ClaimKind.CLAIM_ABSENT: "nx",
     ClaimKind.CLAIM_PRESENT: "revive", ClaimKind.CLAIM_TAKE: "take", ClaimKind.CLAIM_UPDATE: "update",
-    ClaimKind.CLAIM_ID: "id", ClaimKind.CLAIM_TAIL: "tail",
+    ClaimKind.CLAIM_ID: "id", ClaimKind.CLAIM_TAIL: "tail", ClaimKind.CLAIM_DELETED: "take",
+    ClaimKind.CLAIM_TTL: "ttl", ClaimKind.CLAIM_HAS_TTL: "ttl", ClaimKind.CLAIM_TYPE: "type",
 }
 
 
-def watch_races(Store store not None):
-    """Have the store detect races from now on. Calling it again changes nothing."""
-    cdef Claims claims
-    if store.keyspace.claims is None:
-        claims = Claims()
-        with nogil:
-            store.lock()
-        store.keyspace.claims = claims
+def watch_races(Store store not None, strict=()):
+    """Have the store detect races from now on. Under the `strict` prefixes, the count of a removal is a claim."""
+    cdef Claims claims = store.keyspace.claims
+    if claims is not None and not (strict or claims.strict.size):
+        return
+    claims = claims or Claims()
+    with nogil:
+        store.lock()
+    try:
+        store.keyspace.claims, claims.strict.size = claims, 0
+        for prefix in strict:
+            store._check(put_slice(&claims.strict, bytes_slice(prefix)))
+    finally:
         store.unlock()
 
 
@@ -40,6 +46,10 @@ def take_races(Store store not None):
     r, found = reader_of(bytes_slice(data)), []
     while reader_left(&r):
         key = slice_bytes(get_slice(&r))
-        kind = RACE_KINDS[get_u8(&r)]
-        found.append((key, kind, get_u64(&r)))
+        kind = get_u8(&r)
+        origin = get_u64(&r)
+        if kind:
+            found.append((key, RACE_KINDS[kind], origin))
+        elif found[-1:] == [(key, "ttl", origin)]:
+            found.pop()     # kind 0: the other store has set the TTL that it had just removed
     return found

@@ -16,8 +16,8 @@ import threading
 from collections import namedtuple
 
 from everwrite.crdt.change cimport (
-    PART_CLEAR, PART_EDIT, PART_ELEMENT, PART_ELEMENT_STATE, PART_HEAD, PART_REPLACEMENT, Change, Part, change_parse,
-    part_next,
+    PART_CLEAR, PART_EDIT, PART_ELEMENT, PART_ELEMENT_STATE, PART_EXPIRY, PART_HEAD, PART_REPLACEMENT, Change, Part,
+    change_parse, part_next,
 )
 from everwrite.crdt.state cimport (
     KIND_MAP, KIND_STREAM, Element, Head, Row, element_decode, element_free, element_init, head_decode, head_free,
@@ -252,7 +252,7 @@ cdef bint _needs_version_2(Slice body) noexcept nogil:
         return True
     cdef Reader r = reader_of(change.parts)
     while part_next(&r, &part) == 1:
-        if part.tag == PART_EDIT or part.tag == PART_REPLACEMENT:
+        if part.tag == PART_EDIT or part.tag == PART_REPLACEMENT or (part.tag == PART_EXPIRY and part.flags):
             return True
         if part.fraction or (part.tag == PART_CLEAR and part.kind >> KIND_STREAM):
             return True
@@ -284,6 +284,7 @@ cdef bint _head_needs_version_2(Slice stored) noexcept nogil:
         or head.replacement.dot.timestamp != 0
         or head.deleted.timestamp != 0
         or head.rank != 0
+        or head.ttl_count != 0
         or (head.collection_count and head.collections[head.collection_count - 1].kind >= KIND_STREAM)
     )
     head_free(&head)

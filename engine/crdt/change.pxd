@@ -61,7 +61,7 @@ cdef struct Part:
     int tag
     uint8_t flags
     # Register, edit: the write that this one replaces; replacement: the newest that its writer had seen; deadline over:
-    # which one; bounded expiry: the update whose TTL it was compared with.
+    # which one; expiry with TTL_EVICTED: the TTL that it cuts short.
     Dot over
     uint64_t after
     Slice value                # of an edit: its patches
@@ -162,7 +162,7 @@ cdef int put_edit(Buffer* into, Dot over, const Patch* patches, size_t count) no
 cdef int put_replacement(Buffer* into, Dot over, uint64_t after) noexcept nogil
 cdef int put_counter(Buffer* into, int64_t total, uint64_t fraction) noexcept nogil
 cdef int put_expiry(Buffer* into, int64_t deadline) noexcept nogil
-cdef int put_bounded_expiry(Buffer* into, int64_t deadline, int bound, Dot over) noexcept nogil
+cdef int put_bounded_expiry(Buffer* into, int64_t deadline, int bound) noexcept nogil
 cdef int put_seen(Buffer* into, const Dot* dots, size_t count) noexcept nogil
 cdef int put_deadline_over(Buffer* into, Dot over) noexcept nogil
 cdef int put_floors(Buffer* into, const Row* rows, size_t size) noexcept nogil   # of the live rows; nothing when none

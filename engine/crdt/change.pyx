@@ -5,8 +5,8 @@ from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, ELEMENT_KINDS, IF_FIRST, IF_GREATER, KIND_JSON, KIND_MAP, MAX_VALUE, ContextWalk, Element, Head, Row,
-    context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode, head_find,
+    DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, KIND_JSON, KIND_MAP, MAX_VALUE, TTL_EVICTED, ContextWalk, Element, Head,
+    Row, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode, head_find,
     head_free, head_init, is_element_kind, row_live,
 )
 from everwrite.util.coding cimport (
@@ -66,9 +66,10 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
         part.deadline, part.flags = <int64_t>get_u64(r), 0
         if part.tag == PartTag.PART_BOUNDED_EXPIRY:
             part.tag, part.flags = PartTag.PART_EXPIRY, get_u8(r)
+            r.failed |= not IF_GREATER <= part.flags <= TTL_EVICTED or part.deadline == 0
+        if part.flags == TTL_EVICTED:
             part.over.origin = get_u64(r)
             part.over.timestamp = get_u64(r)
-            r.failed |= not IF_GREATER <= part.flags <= IF_FIRST
         if part.deadline < 0:
             return Status.ERR_DECODE
     elif part.tag == PartTag.PART_DEADLINE_OVER:
@@ -292,9 +293,9 @@ cdef int put_expiry(Buffer* into, int64_t deadline) noexcept nogil:
     return put_u8(into, PartTag.PART_EXPIRY) | put_u64(into, <uint64_t>deadline)
 
 
-cdef int put_bounded_expiry(Buffer* into, int64_t deadline, int bound, Dot over) noexcept nogil:
+cdef int put_bounded_expiry(Buffer* into, int64_t deadline, int bound) noexcept nogil:
     cdef int failed = put_u8(into, PartTag.PART_BOUNDED_EXPIRY) or put_u64(into, <uint64_t>deadline)
-    return failed or put_u8(into, <uint8_t>bound) or put_dot(into, over)
+    return failed or put_u8(into, <uint8_t>bound)
 
 
 cdef int put_seen(Buffer* into, const Dot* dots, size_t count) noexcept nogil:

@@ -173,7 +173,10 @@ cdef class Collector(CompactionFilter):
         cdef Dot deleted = self.head.deleted
         if self._is_settled():
             changed = self._drop_totals(self.head.rows, self.head.size) != 0
-            if self.head.has_expiry and head_deadline(&self.head) == 0:
+            # A condition that fails for a live register holds once that is removed.
+            if self.head.has_expiry and head_deadline(&self.head) == 0 and not (
+                self.head.ttl_count and self.head.has_register and not self.head.tombstone
+            ):
                 self.head.has_expiry = False
                 changed = True
             if self.head.has_register and self.head.tombstone:

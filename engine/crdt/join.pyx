@@ -3,8 +3,9 @@
 from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
-    Collection, Element, Head, Replacement, Row, element_add_dot, head_collection, rows_find, rows_insert,
+    Collection, Element, Head, Replacement, Row, TtlWrite, element_add_dot, head_collection, rows_find, rows_insert,
 )
+from everwrite.crdt.ttl_writes cimport join_ttl_write, join_ttl_writes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 
@@ -150,8 +151,10 @@ cdef int join_register(Head* mine, Dot dot, bint tombstone, Slice value, Dot ove
     return outcome
 
 
-cdef int join_expiry(Head* mine, Dot dot, long long deadline) noexcept nogil:
+cdef int join_expiry(Head* mine, Dot dot, long long deadline, int condition=0) noexcept nogil:
     """The newer dot wins. With the same dot, the side does that knows that the deadline was reached (0)."""
+    if condition or mine.ttl_count:
+        return join_ttl_write(mine, TtlWrite(dot, deadline, condition)) or <int>Outcome.CHANGED
     cdef int order = dot_compare(mine.expiry_dot, dot) if mine.has_expiry else -1
     if order > 0 or (order == 0 and (deadline or mine.deadline == 0)):
         return Outcome.UNCHANGED
@@ -199,6 +202,8 @@ cdef int _join_registers(Head* mine, const Head* theirs) noexcept nogil:
 
 cdef int _join_deadlines(Head* mine, const Head* theirs) noexcept nogil:
     """As of registers: a deadline that one side has seen and no longer has is over."""
+    if mine.ttl_count or theirs.ttl_count:
+        return join_ttl_writes(mine, theirs) or <int>Outcome.CHANGED
     if theirs.has_expiry:
         if mine.has_expiry and dot_compare(mine.expiry_dot, theirs.expiry_dot) == 0:
             return join_expiry(mine, theirs.expiry_dot, theirs.deadline)
@@ -218,7 +223,9 @@ cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
     cdef int status
     cdef int i
     outcome |= _join_registers(mine, theirs)
-    outcome |= _join_deadlines(mine, theirs)
+    if (status := _join_deadlines(mine, theirs)) < 0:
+        return status
+    outcome |= status
     for i in range(theirs.collection_count):
         held = head_collection(mine, theirs.collections[i].kind)
         if held == NULL:

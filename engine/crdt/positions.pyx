@@ -14,6 +14,8 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status
 
+from bisect import bisect
+
 cdef enum Side:
     LEFT = 0x40
     RIGHT = 0x80
@@ -34,6 +36,9 @@ cdef enum:
     RENUMBERED_PREFIX_MIN = 256
     RENUMBERED_GAIN_MIN = 1024
     RENUMBERED_BYTES_MAX = 32 << 20
+
+# How the segment above a renumbered item begins.
+RENUMBERED_MARK = b"\x80" + bytes(GROUP_SIZE) + b"\x04"
 
 
 # ---- the bytes ----
@@ -425,17 +430,40 @@ def renumbering(bytes path not None, bytes left not None, items_under):
 
 cdef dict _renumbered(bytes prefix, bytes left, list names):
     """Items count from the ends, so stores that have only inserted at the place agree on their common items."""
-    cdef Segment own
     cdef bytes name
     moves = {}
     for rank, name in enumerate(names):
-        if _last_segment(slice_of(<const uint8_t*>name, len(name)), &own) < 0:
-            raise ValueError(f"{name!r} is not a position")
         index = 0x01000000 + rank if name <= left else 0x7F000000 + rank - len(names)
-        moved = prefix + b"\x80" + bytes(GROUP_SIZE) + b"\x04" + index.to_bytes(4, "big") + name[own.start :]
+        moved = prefix + RENUMBERED_MARK + index.to_bytes(4, "big") + identity_of(name)
         if moved != name:
             moves[name] = moved
     return moves
+
+
+def identity_of(bytes name not None):
+    """The end of a position, which names its item also after a renumbering. Raises ValueError."""
+    cdef Segment own
+    if _last_segment(slice_of(<const uint8_t*>name, len(name)), &own) < 0:
+        raise ValueError(f"{name!r} is not a position")
+    return name[own.start :]
+
+
+def late_moves(dict moves not None, names):
+    """Extend a renumbering to those of the positions `names` that were inserted among its items concurrently."""
+    prefix, mark, _ = next(iter(moves.values())).rpartition(RENUMBERED_MARK)
+    # An earlier renumbering may have given an item its new position already.
+    size, late = len(prefix + mark) + 4, {}
+    unmoved = {name: name for name in names if name.startswith(prefix + mark) and name[size:] == identity_of(name)}
+    moves = unmoved | moves
+    sources = sorted(moves)
+    for rank, name in enumerate(sorted(names)):
+        if name.startswith(prefix) and name not in moves:
+            # Below the item before it, or else on the left of the first.
+            at = bisect(sources, name)
+            segment = RENUMBERED_MARK if at else b"\x40" + b"\xff" * GROUP_SIZE + b"\xfb"
+            index = (0x01000000 + rank).to_bytes(4, "big")
+            late[name] = moves[sources[max(at - 1, 0)]][:-1] + segment + index + identity_of(name)
+    return late
 
 
 def is_position(bytes name not None):

@@ -56,6 +56,9 @@ cdef enum WriteCondition:
     IF_GREATER = 1
     IF_LESS = 2
     IF_FIRST = 3
+    # Of a key's TTL only; see ttl_writes.pxd.
+    IF_SET = 4                # alone, or added to IF_LESS
+    TTL_EVICTED = 8           # alone
 
 cdef enum Limit:
     ELEMENT_KIND_COUNT = 14
@@ -66,6 +69,7 @@ cdef enum Limit:
     GIVEN_NAME = 32
     PACK_HEADER = 17          # bytes before the records of a pack
     RANK_LEVELS_MAX = 16
+    TTL_WRITES_MAX = 32
     LEVELS_CLEARED = 255      # in place of a collection's levels: it is being freed
     REGISTERS_BYTES = 48      # an element of a HyperLogLog: 64 registers of six bits
     SHOWN_BYTES = 40          # the text of a counter
@@ -133,6 +137,12 @@ cdef struct Pack:
     Slice bytes             # borrowed; empty without elements
 
 
+cdef struct TtlWrite:
+    Dot dot
+    int64_t deadline
+    int condition           # a WriteCondition, or 0
+
+
 cdef struct Head:
     # Invariants: rows are sorted by origin, collections by kind; the register's and expiry's dots lie inside
     # the context; a kind with an element entry has a collection.
@@ -144,6 +154,9 @@ cdef struct Head:
     bint has_expiry
     Dot expiry_dot
     int64_t deadline        # Unix ms; 0: no deadline
+    # The writes from which these two are derived, oldest first; none if the newest is unconditional.
+    TtlWrite* ttls          # room for TTL_WRITES_MAX, or NULL
+    int ttl_count
     Replacement replacement  # the newest; no element has a write of another one
     Dot deleted             # the newest winning delete; timestamp 0: there is none
     bint has_lost
@@ -212,6 +225,12 @@ cdef int head_kind(const Head* head) noexcept nogil              # a Kind; expir
 cdef bint head_expired(const Head* head, int64_t now_ms) noexcept nogil
 cdef int64_t head_deadline(const Head* head) noexcept nogil      # the effective one; 0: none
 cdef Dot head_ttl_dot(const Head* head) noexcept nogil           # the update that has set or cleared it
+cdef int head_reserve_ttls(Head* head) noexcept nogil            # OK, ERR_MEMORY
+
+
+cdef inline bint head_evicted(const Head* head) noexcept nogil:
+    """Whether the expiry time is that of an eviction."""
+    return head.ttl_count != 0 and head.ttls[0].condition == TTL_EVICTED and head.deadline == head.ttls[0].deadline
 
 
 cdef inline Dot head_write_dot(const Head* head) noexcept nogil:

@@ -230,6 +230,7 @@ cdef void head_init(Head* head) noexcept nogil:
 cdef void head_free(Head* head) noexcept nogil:
     free(head.rows)
     free(head.collections)
+    free(head.ttls)
     memset(head, 0, sizeof(Head))
 
 
@@ -237,8 +238,10 @@ cdef void head_clear(Head* head) noexcept nogil:
     cdef Row* rows = head.rows
     cdef size_t capacity = head.capacity
     cdef Collection* collections = head.collections
+    cdef TtlWrite* ttls = head.ttls
     memset(head, 0, sizeof(Head))
     head.collections = collections
+    head.ttls = ttls
     head.rows = rows
     head.capacity = capacity
 
@@ -382,6 +385,39 @@ cdef int _encode_collections(const Head* head, Buffer* into) noexcept nogil:
     return failed | put_u64(into, head.sum.low) | put_u64(into, head.sum.high)
 
 
+cdef int head_reserve_ttls(Head* head) noexcept nogil:
+    if head.ttls == NULL:
+        head.ttls = <TtlWrite*>calloc(TTL_WRITES_MAX, sizeof(TtlWrite))
+    return Status.OK if head.ttls != NULL else Status.ERR_MEMORY
+
+
+cdef int _decode_ttls(Head* head, Reader* r) noexcept nogil:
+    cdef int i, count = get_u8(r)
+    cdef TtlWrite* write
+    if not 0 < count <= TTL_WRITES_MAX:
+        return Status.ERR_DECODE
+    if head_reserve_ttls(head) < 0:
+        return Status.ERR_MEMORY
+    for i in range(count):
+        write = &head.ttls[i]
+        write.dot = _get_dot(r) if i + 1 < count else head.expiry_dot
+        write.deadline = <int64_t>get_varint(r)
+        write.condition = get_u8(r)
+        r.failed |= write.deadline < 0 or write.condition > TTL_EVICTED
+        r.failed |= i != 0 and dot_compare(head.ttls[i - 1].dot, write.dot) >= 0
+    head.deadline, head.ttl_count = head.deadline & INT64_MAX, count
+    return Status.OK
+
+
+cdef int _encode_ttls(const Head* head, Buffer* into) noexcept nogil:
+    cdef int i, failed = put_u64(into, <uint64_t>(head.deadline | INT64_MIN)) or put_u8(into, <uint8_t>head.ttl_count)
+    for i in range(head.ttl_count):
+        if i + 1 < head.ttl_count:
+            failed |= _put_dot(into, head.ttls[i].dot)
+        failed |= put_varint(into, <uint64_t>head.ttls[i].deadline) or put_u8(into, <uint8_t>head.ttls[i].condition)
+    return failed
+
+
 cdef int head_decode(Head* head, Slice stored) noexcept nogil:
     cdef Reader r = reader_of(stored)
     cdef uint8_t flags = get_u8(&r)
@@ -403,6 +439,8 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
         head.has_expiry = True
         head.expiry_dot = _get_dot(&r)
         head.deadline = <int64_t>get_u64(&r)
+        if head.deadline < 0 and (status := _decode_ttls(head, &r)) < 0:
+            return status
     if flags & HeadFlag.HAS_LOST:
         head.has_lost = True
         head.lost = _get_dot(&r)
@@ -465,7 +503,7 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
             failed |= put_u64(into, head.rank)
     if head.has_expiry:
         failed |= _put_dot(into, head.expiry_dot)
-        failed |= put_u64(into, <uint64_t>head.deadline)
+        failed |= _encode_ttls(head, into) if head.ttl_count else put_u64(into, <uint64_t>head.deadline)
     if head.has_lost:
         failed |= _put_dot(into, head.lost)
     if flags & HeadFlag.HAS_REPLACEMENT:

@@ -1,7 +1,8 @@
 """Writes of single bits of a string, which merge across regions. keyspace.pxd has the conventions of `op_*` functions.
 
 A bit write is an element of KIND_BITS, and the string shows its register with all of them applied in the order of their
-dots. Writers *fold* stable ones into the register, which bounds their number.
+dots. Writers *fold* stable ones into the register, which bounds their number. A bitmap with many is also queued, by a
+write or a read, to be folded once it is idle.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
@@ -17,6 +18,8 @@ cdef enum:
 
 # Load a string, and give its value without the bit writes: empty for a missing key. Otherwise as `op_get`.
 cdef int op_bits_begin(Keyspace keys, Slice key, Slice* base) noexcept nogil
+# Look at the next queued bitmaps, and fold those whose updates are all stable. Returns how many it has folded.
+cdef int op_fold_idle(Keyspace keys) noexcept nogil
 
 # The others work on the loaded key.
 cdef bint takes_bit_writes(Keyspace keys) noexcept nogil
@@ -31,3 +34,7 @@ cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil
 cdef int op_fold_bits(Keyspace keys) noexcept nogil
 # Write a value that extends the string. Unstable bit writes stay, because this write may lose to one without them.
 cdef int op_extend_bits(Keyspace keys, Slice value) noexcept nogil
+# Write a plain string again if another region may be evicting it, and unless it is 0 the expiry time, which that ends.
+cdef int op_outlast_eviction(Keyspace keys, int64_t deadline) noexcept nogil
+# The `element_bytes` of the bit writes plus an overhead for each word, or an error.
+cdef int64_t bit_write_bytes(Keyspace keys, size_t word_overhead) noexcept nogil

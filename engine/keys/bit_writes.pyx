@@ -1,22 +1,23 @@
 """Reading, writing and folding bit writes; see bit_writes.pxd."""
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
-from libc.string cimport memcpy, memset
+from libc.string cimport memcpy, memmove, memset
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_FOLD, Patch, put_expiry, put_floors, put_register
-from everwrite.crdt.clock cimport Dot, Vector, vector_covers
+from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_get
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport (
     BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, element_free, element_init, head_count,
-    head_deadline, head_write_dot, rows_sum, show, wide_t,
+    head_deadline, head_expired, head_write_dot, rows_sum, show, wide_t,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals, takes_updates
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.size_log cimport element_bytes
 from everwrite.keys.strings cimport load_string
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_reserve, buffer_slice, empty_slice, load_u32_big, load_u64, put_bytes, put_u64, put_u8,
-    slice_of, store_u32_big, store_u64,
+    Buffer, Reader, Slice, buffer_reserve, buffer_slice, empty_slice, get_slice, load_u32_big, load_u64, put_bytes,
+    put_slice, put_u64, put_u8, reader_left, reader_of, slice_of, store_u32_big, store_u64,
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status, fault_corrupt
@@ -26,6 +27,11 @@ cdef enum:
     FOLD_BYTES_PER_WRITE = 256      # a fold logs the whole string, and waits for enough writes to share that cost
     FOLD_REMOVALS_BYTES = 16 << 20
     FOLD_LOOK_PERIOD_MIN = 32
+    IDLE_FOLD_WRITES_MIN = 32
+    IDLE_FOLD_LIFE_MS = 60000       # a bitmap that expires sooner is not worth a fold
+    IDLE_FOLD_WORK_MAX = 4096       # of one step, in words; a key counts as IDLE_FOLD_KEY_WORK
+    IDLE_FOLD_KEY_WORK = 16
+    FOLD_QUEUE_BYTES_MAX = 1 << 20
     LOOKED_UP_BYTES_MAX = 32        # a longer range is walked
 
 
@@ -139,7 +145,7 @@ cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil:
     cdef Element word   # `keys.element` may hold the caller's siblings
     cdef Walk walk
     cdef Slice name
-    cdef uint64_t end
+    cdef uint64_t end, writes = 0
     cdef int status = _show_base(keys, value)
     if head_count(&keys.head, KIND_BITS) == 0:
         return status
@@ -150,7 +156,7 @@ cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil:
         status = _next_word(keys, &walk, &name, &word)
         if status <= 0:
             break
-        end = _word_end(name, &word)
+        end, writes = _word_end(name, &word), writes + word.size
         if end > shown.size:
             if buffer_reserve(shown, end - shown.size) < 0:
                 status = Status.ERR_MEMORY
@@ -160,8 +166,23 @@ cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil:
         _apply_word(&word, <uint64_t>load_u32_big(name.data) * BITS_WORD, 0, shown.size, shown.data)
     walk_free(&walk, keys.lsm)
     element_free(&word)
+    if writes >= max(shown.size // FOLD_BYTES_PER_WRITE, <size_t>IDLE_FOLD_WRITES_MIN):
+        _queue_fold(keys)
     value[0] = buffer_slice(shown)
     return status or 1
+
+
+cdef int64_t bit_write_bytes(Keyspace keys, size_t word_overhead) noexcept nogil:
+    cdef Walk walk
+    cdef Slice name
+    cdef int64_t total = 0
+    if not _needs_bits(keys):
+        return 0
+    cdef int status = keys.walk_elements(KIND_BITS, &walk)
+    while status >= 0 and (status := _next_word(keys, &walk, &name, &keys.element)) > 0:
+        total += element_bytes(&keys.element, name) + <int64_t>word_overhead
+    walk_free(&walk, keys.lsm)
+    return status or total
 
 
 # ---- writing ----
@@ -243,22 +264,32 @@ cdef int64_t _foldable_writes(Keyspace keys, bint removes, bint stable_only) noe
 
 cdef int _fold_if_due(Keyspace keys) noexcept nogil:
     cdef uint64_t period = max(head_count(&keys.head, KIND_BITS) // 2, <uint64_t>FOLD_LOOK_PERIOD_MIN)
-    cdef int64_t stable, size
+    if not _needs_bits(keys):
+        return op_outlast_eviction(keys, head_deadline(&keys.head))
+    # Counting reads every word, so only a sample of the writes does it.
+    if hash64(slice_of(&keys.local_changes, sizeof(uint64_t)), 0) % period:
+        return Status.OK
+    _queue_fold(keys)
+    return min(_fold_stable(keys, FOLD_WRITES_MIN), 0)
+
+
+cdef int _fold_stable(Keyspace keys, int64_t writes_min) noexcept nogil:
+    """Fold the stable writes if there are enough: 1, 0, or an error."""
     cdef wide_t total
     cdef Dot newest
-    if not keys.absent and keys.evictions_win(keys.loaded_key()) and not takes_updates(keys):
-        # The eviction of a plain string spares concurrent writes, so the first bits must come with the rest.
-        # It also ends the TTL.
-        return _fold_writes(keys, True, head_deadline(&keys.head))
-    # Counting reads every word, so only a sample of the writes does it.
-    if not _needs_bits(keys) or hash64(slice_of(&keys.local_changes, sizeof(uint64_t)), 0) % period:
-        return Status.OK
     if rows_sum(keys.head.rows, keys.head.size, &total, &newest):
-        return Status.OK    # a fold that loses would still reset these increments
-    stable, size = _foldable_writes(keys, False, True), size_with_bits(keys, keys.head.value)
-    if size < 0 or stable < max(size // FOLD_BYTES_PER_WRITE, <int64_t>FOLD_WRITES_MIN):
+        return 0    # a fold that loses would still reset these increments
+    cdef int64_t stable = _foldable_writes(keys, False, True), size = size_with_bits(keys, keys.head.value)
+    if size < 0 or stable < max(size // FOLD_BYTES_PER_WRITE, writes_min):
         return <int>min(stable, size, 0)
-    return _fold_writes(keys, True, 0)
+    return _fold_writes(keys, True, 0) or 1
+
+
+cdef int op_outlast_eviction(Keyspace keys, int64_t deadline) noexcept nogil:
+    # The eviction of a plain string removes only the write that it has seen.
+    if keys.absent or not keys.is_shared_in(keys.evicting_databases, keys.loaded_key()) or takes_updates(keys):
+        return Status.OK
+    return _fold_writes(keys, True, deadline) if takes_bit_writes(keys) else Status.OK
 
 
 cdef int op_fold_bits(Keyspace keys) noexcept nogil:
@@ -282,7 +313,7 @@ cdef uint64_t _fold_rank(Keyspace keys) noexcept nogil:
     for i in range(horizon.size):
         rank = max(rank, horizon.dots[i].timestamp)
     if head_deadline(&keys.head):
-        rank = min(rank, keys.head.expiry_dot.timestamp)
+        rank = min(rank, keys.head.ttls[0].dot.timestamp if keys.head.ttl_count else keys.head.expiry_dot.timestamp)
     return max(rank, head_write_dot(&keys.head).timestamp)
 
 
@@ -299,3 +330,58 @@ cdef int _fold_writes(Keyspace keys, bint stable_only, int64_t restated_ttl) noe
     keys.bitmap.size, value = 0, keys.loaded_key()
     status = status or put_bytes(&keys.bitmap, value.data, value.size)
     return status or min(keys.begin(buffer_slice(&keys.bitmap)), 0)
+
+
+# ---- idle bitmaps ----
+
+
+cdef bint _mark_queued(Keyspace keys, Slice key, bint queued) noexcept nogil:
+    """Returns whether the key was marked before."""
+    cdef uint64_t key_hash = hash64(key, 0)
+    cdef uint32_t* slot = &keys.unfolded.queued[key_hash % (sizeof(keys.unfolded.queued) // sizeof(uint32_t))]
+    cdef uint32_t before = slot[0], tag = <uint32_t>(key_hash >> 32) | 1
+    slot[0] = tag * queued
+    return before == tag
+
+
+cdef void _queue_fold(Keyspace keys) noexcept nogil:
+    cdef size_t size = keys.unfolded.keys.size
+    if size < FOLD_QUEUE_BYTES_MAX and not _mark_queued(keys, keys.loaded_key(), True):
+        if put_slice(&keys.unfolded.keys, keys.loaded_key()):
+            keys.unfolded.keys.size = size
+
+
+cdef int _fold_if_idle(Keyspace keys, uint64_t* work) noexcept nogil:
+    cdef size_t i
+    if not _needs_bits(keys) or keys.has_older_peers or keys.keeps_siblings(keys.loaded_key()):
+        return 0
+    if head_expired(&keys.head, keys.clock.now_ms() + IDLE_FOLD_LIFE_MS):
+        return 0
+    # The fold is no ordered write, so it must not repeat an update that a takeover could void.
+    for i in range(keys.head.size):
+        if keys.head.rows[i].context > vector_get(keys.background(), keys.head.rows[i].origin):
+            _queue_fold(keys)
+            return 0
+    work[0] += head_count(&keys.head, KIND_BITS)
+    return _fold_stable(keys, IDLE_FOLD_WRITES_MIN)
+
+
+cdef int op_fold_idle(Keyspace keys) noexcept nogil:
+    cdef Buffer* queue = &keys.unfolded.keys
+    cdef size_t taken = 0, end = queue.size
+    cdef uint64_t work = 0
+    cdef int status = keys.errors.failed, folded = 0
+    cdef Reader r
+    cdef Slice key
+    while status >= 0 and taken < end and work < IDLE_FOLD_WORK_MAX:
+        r = reader_of(slice_of(queue.data + taken, end - taken))
+        key = get_slice(&r)
+        taken, work = end - reader_left(&r), work + IDLE_FOLD_KEY_WORK
+        _mark_queued(keys, key, False)
+        if (status := keys.begin(key)) == KIND_STRING:
+            status = _fold_if_idle(keys, &work)
+            folded += status
+    if taken:
+        queue.size -= taken
+        memmove(queue.data, queue.data + taken, queue.size)
+    return status if status < 0 else folded

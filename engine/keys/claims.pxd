@@ -20,9 +20,13 @@ cdef enum ClaimKind:
     CLAIM_TAKE = 5      # its value was returned, and deleted or replaced
     CLAIM_UPDATE = 6    # a write was computed from its value
     CLAIM_ID = 7        # it is a counter that has issued an id
+    CLAIM_DELETED = 8   # the count of a delete was relied on
+    CLAIM_TTL = 9       # a write has kept its TTL, or needed it to have none
+    CLAIM_HAS_TTL = 10  # a write needed a field to have one
+    CLAIM_TYPE = 11     # only reported: writes of different types need no claim to be found
     # In place of times, the two halves of the highest stream ID that XREAD has returned.
-    CLAIM_TAIL = 8
-    CLAIM_TAIL_SEQUENCE = 9
+    CLAIM_TAIL = 12
+    CLAIM_TAIL_SEQUENCE = 13
 
 
 cdef struct ClaimSlot:
@@ -46,6 +50,7 @@ cdef class Claims:
     cdef bint counts_ttl_changes
     cdef uint64_t ttl_changes   # this store's changes that left the value as it was, while they are counted
     cdef void* command_state    # of the server's dispatcher; freed with this object
+    cdef Buffer strict          # slices: the prefixes under which every count is relied on
     cdef Buffer races           # of each: the key (a slice), its ClaimKind (1 byte), the other origin (8 bytes)
 
     cdef void put(self, int kind, uint64_t cell, uint64_t timestamp) noexcept nogil

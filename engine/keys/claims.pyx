@@ -18,12 +18,14 @@ cdef class Claims:
 
     def __cinit__(self):
         buffer_init(&self.races)
+        buffer_init(&self.strict)
         self.slots = <ClaimSlot*>calloc(CLAIM_SLOTS, sizeof(ClaimSlot))
         if self.slots == NULL:
             raise MemoryError
 
     def __dealloc__(self):
         buffer_free(&self.races)
+        buffer_free(&self.strict)
         free(self.slots)
         free(self.command_state)
 

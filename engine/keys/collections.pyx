@@ -9,11 +9,10 @@ from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_element, put_element_total,
     put_removals, sum_checked,
 )
-from everwrite.keys.field_ttls cimport begin_fields, load_field, put_field_ttl
+from everwrite.keys.field_ttls cimport begin_fields, load_field, put_field_removal, put_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice, empty_slice
 from everwrite.util.decimals cimport parse_integer
-from everwrite.util.fixed_point cimport fixed_t, parse_fixed
 from everwrite.util.status cimport Status, fault_key
 
 
@@ -50,12 +49,6 @@ cdef int _put_elements(
     return status
 
 
-cdef bint _is_number(Keyspace keys) noexcept nogil:
-    cdef Slice shown
-    cdef fixed_t number
-    return _shown_element(keys, &shown) == 1 and parse_fixed(shown, &number)
-
-
 cdef int op_remove_elements(
     Keyspace keys, Slice key, int kind, const Slice* names, size_t count, int64_t* removed
 ) noexcept nogil:
@@ -86,10 +79,10 @@ cdef int op_remove_elements(
                 status = keys.load_element(kind, names[i])
             if status < 0:
                 return status
-        status = put_element(keys, kind, names[i], 0, empty_slice(), 0, True)
-        # Concurrent increments survive the removal, and must still expire.
-        if status >= 0 and kind == Kind.KIND_MAP and keys.head.field_deadline and not _is_number(keys):
-            status = put_field_ttl(keys, names[i], 0)
+        if kind == Kind.KIND_MAP and keys.head.field_deadline:
+            status = put_field_removal(keys, names[i])
+        else:
+            status = put_element(keys, kind, names[i], 0, empty_slice(), 0, True)
         if status < 0:
             return status
     if not begun:

@@ -101,11 +101,17 @@ cdef int records_count(
     return min(status, 0)
 
 
-cdef int _stage_name(ConsumerGroup* group, uint8_t tag, Slice rest, bint writes) noexcept nogil:
-    """A staged change is the tag, `rest` as a slice, whether it writes, and if so the value as a slice."""
+cdef enum StagedAction:
+    STAGED_REMOVAL
+    STAGED_WRITE
+    STAGED_MENTION
+
+
+cdef int _stage_name(ConsumerGroup* group, uint8_t tag, Slice rest, uint8_t action) noexcept nogil:
+    """A staged change is the tag, `rest` as a slice, the action, and a write's value as a slice."""
     group.staged_count += 1
-    group.writes |= writes
-    return put_u8(&group.staged, tag) or put_slice(&group.staged, rest) or put_u8(&group.staged, writes)
+    group.writes |= action == STAGED_WRITE
+    return put_u8(&group.staged, tag) or put_slice(&group.staged, rest) or put_u8(&group.staged, action)
 
 
 cdef int record_stage(
@@ -114,7 +120,7 @@ cdef int record_stage(
     # A record that survives a concurrent destroy needs its group.
     group.moved = True
     return (
-        _stage_name(group, tag, rest, True)
+        _stage_name(group, tag, rest, STAGED_WRITE)
         or put_varint(&group.staged, TWO_NUMBERS_BYTES + tail.size)
         or put_u64(&group.staged, <uint64_t>first)
         or put_u64(&group.staged, <uint64_t>second)
@@ -123,11 +129,15 @@ cdef int record_stage(
 
 
 cdef int record_stage_empty(ConsumerGroup* group, uint8_t tag, Slice rest) noexcept nogil:
-    return _stage_name(group, tag, rest, True) or put_varint(&group.staged, 0)
+    return _stage_name(group, tag, rest, STAGED_WRITE) or put_varint(&group.staged, 0)
+
+
+cdef int record_stage_mention(ConsumerGroup* group, uint8_t tag, Slice rest) noexcept nogil:
+    return _stage_name(group, tag, rest, STAGED_MENTION)
 
 
 cdef int record_stage_removal(ConsumerGroup* group, uint8_t tag, Slice rest) noexcept nogil:
-    return _stage_name(group, tag, rest, False)
+    return _stage_name(group, tag, rest, STAGED_REMOVAL)
 
 
 cdef int group_has_acknowledgements(Keyspace keys, ConsumerGroup* group) noexcept nogil:
@@ -348,7 +358,7 @@ cdef int _collect_acknowledgements(Keyspace keys, ConsumerGroup* group) noexcept
 cdef int group_save(Keyspace keys, ConsumerGroup* group) noexcept nogil:
     cdef Reader r = reader_of(buffer_slice(&group.staged))
     cdef Slice rest, value
-    cdef uint8_t tag
+    cdef uint8_t tag, action
     cdef int status
     if not group_changed(group):
         return Status.OK
@@ -362,7 +372,12 @@ cdef int group_save(Keyspace keys, ConsumerGroup* group) noexcept nogil:
     while status == Status.OK and reader_left(&r):
         tag = get_u8(&r)
         rest = get_slice(&r)
-        if get_u8(&r):
+        action = get_u8(&r)
+        if action == STAGED_MENTION:
+            status = min(record_load(keys, group, tag, rest), 0)
+            if status == Status.OK and group.record.size <= <size_t>MAX_KEY:
+                status = put_element(keys, KIND_STREAM, buffer_slice(&group.record), 0, empty_slice(), 0, False)
+        elif action == STAGED_WRITE:
             value = get_slice(&r)
             status = _put_record(keys, group, tag, rest, &value)
         else:

@@ -6,6 +6,8 @@ whose basis is below the key's newest such delete is *defeated*, and none of its
 Thread safety: needs the lock. All functions work on the loaded key.
 """
 
+from libc.stdint cimport uint64_t
+
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport Head
@@ -19,6 +21,7 @@ cdef inline bint is_defeated(const Head* head, const Change* change) noexcept no
 # Drop a stable delete from the loaded head, as a compaction may have done on other replicas.
 cdef void forget_stable_delete(Keyspace keys) noexcept nogil
 cdef bint stamps_writes(Keyspace keys) noexcept nogil
+cdef uint64_t stamp_basis(Keyspace keys, bint creates) noexcept nogil   # the least of a local update, of any key
 # Stamp the local update `dot`, of which `keys.delta` holds only the header.
 cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil
 

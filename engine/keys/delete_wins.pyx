@@ -1,6 +1,6 @@
 """Stamping updates, and removing those that a winning delete has defeated; see delete_wins.pxd."""
 
-from libc.stdint cimport uint64_t
+from libc.stdint cimport UINT64_MAX, uint64_t
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, PART_REGISTER, Change, Part, dot_at, is_eviction, part_next, put_dot, put_stamp,
@@ -9,6 +9,7 @@ from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.state cimport (
     ELEMENT_KINDS, SPACE_USER, Head, Replacement, Row, head_context, head_row, reset_row, rows_find,
 )
+from everwrite.crdt.ttl_writes cimport prune_ttl_writes
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.replacements cimport discard_writes
@@ -40,19 +41,22 @@ cdef bint stamps_writes(Keyspace keys) noexcept nogil:
     )
 
 
-cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil:
-    cdef Dot deleted = keys.head.deleted
-    cdef uint64_t basis = max(deleted.timestamp, <uint64_t>1)
+cdef uint64_t stamp_basis(Keyspace keys, bint creates) noexcept nogil:
+    cdef uint64_t basis = 1
     cdef size_t i
     # Every member has reported after any stable update, so all older deletes have arrived, collected ones included.
     for i in range(keys.horizon.size):
         basis = max(basis, keys.horizon.dots[i].timestamp)
+    # The deletes from before a new store was opened are not concurrent with the keys that it creates.
+    return max(basis, keys.policies_since) if creates and keys.horizon.size == 0 else basis
+
+
+cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil:
+    cdef Dot deleted = keys.head.deleted
+    cdef uint64_t basis = max(deleted.timestamp, stamp_basis(keys, keys.head.size == 0))
     cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
     if own != NULL:
         basis = max(basis, own.basis)
-    elif keys.horizon.size == 0 and keys.head.size == 0:
-        # A new store creates the key. The deletes from before it was opened were not concurrent with that.
-        basis = max(basis, keys.policies_since)
     # A takeover could void an uncommitted delete, and keep an unordered update that spreads it.
     if not _has_unstable_delete(keys) or (
         not keys.clock.ordering and keys.uncommitted.has(keys.placement, deleted, buffer_slice(&keys.key))
@@ -72,8 +76,7 @@ cdef int _defeat_origin(Keyspace keys, Head* head, Row* row, Dot winner, bint jo
             status = note_defeated_register(keys, head, winner)
         head.has_register = head.tombstone = False
         head.dot, head.rank, head.value.size = Dot(0, 0), 0, 0
-    if head.has_expiry and head.expiry_dot.origin == row.origin:
-        head.has_expiry, head.expiry_dot = False, Dot(0, 0)
+    status = status or prune_ttl_writes(head, Dot(row.origin, UINT64_MAX))
     if head.replacement.dot.origin == row.origin:
         head.replacement.dot = Dot(0, 0)
     reset_row(row)

@@ -1,19 +1,19 @@
 """Local updates; see deltas.pxd."""
 
-from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint32_t, uint64_t, uint8_t
 
 from everwrite.crdt.change cimport (
     ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_EXPIRED, REGISTER_TOMBSTONE,
-    Change, change_parse, put_change, put_clear, put_deadline_over, put_dot, put_element_reset, put_expiry,
-    put_floor_fraction, put_floor_list, put_floors, put_register, put_seen, put_stamp,
+    Change, change_parse, put_bounded_expiry, put_change, put_clear, put_deadline_over, put_dot, put_element_reset,
+    put_expiry, put_floor_fraction, put_floor_list, put_floors, put_register, put_seen, put_stamp,
 )
 from everwrite.crdt.clock cimport Dot, vector_get, vector_raise
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, Kind, Row, element_has_increments, head_context, head_deadline, head_kind, head_live_kinds,
-    head_string_live, row_live, rows_find,
+    DECIMAL_ROW, TTL_EVICTED, Kind, Row, element_has_increments, head_context, head_deadline, head_kind,
+    head_live_kinds, head_string_live, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
@@ -290,6 +290,8 @@ cdef int put_eviction(Keyspace keys) noexcept nogil:
     # A concurrent update would survive as a part of the key. Other strings are only written whole, and may survive.
     cdef bint has_parts = takes_updates(keys) and head_kind(&keys.head) != Kind.KIND_MULTI
     cdef bint wins = has_parts and not keys.absent and keys.evictions_win(keys.loaded_key())
+    cdef uint32_t volatile_databases = keys.evicting_databases & keys.volatile_databases
+    cdef int64_t deadline
     cdef int status = _begin_update(keys, wins) or put_seen(&keys.delta, NULL, 0)
     if wins:
         status = status or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
@@ -297,6 +299,11 @@ cdef int put_eviction(Keyspace keys) noexcept nogil:
         status = status or _put_clears(keys, head_live_kinds(&keys.head), False)
     elif keys.absent:
         status = status or put_removals(keys, Kind.KIND_NONE)
+    elif takes_updates(keys) and head_deadline(&keys.head) and keys.is_shared_in(volatile_databases, keys.loaded_key()):
+        # An early expiry hides concurrent updates too, and loses to a concurrent PERSIST. Every clock is past it.
+        deadline = max(keys.clock.now_ms() - <int64_t>keys.clock.max_drift_ms, <int64_t>1)
+        status = status or put_bounded_expiry(&keys.delta, deadline, TTL_EVICTED)
+        status = status or put_dot(&keys.delta, keys.head.expiry_dot)
     elif status == Status.OK:
         if head_deadline(&keys.head) and not takes_updates(keys):
             # No concurrent update can need this TTL, and it would keep the tombstone until its time.
@@ -304,11 +311,6 @@ cdef int put_eviction(Keyspace keys) noexcept nogil:
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register(&keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, keys.head.dot, empty_slice())
         status = status or put_resets(keys)
-        if has_parts and head_deadline(&keys.head) and keys.uses_merge_rules(keys.loaded_key()):
-            # A concurrent writer undoes the eviction. It reads the floor in a state, and a clear's vector in a delta.
-            status = status or _put_lifetime_floor(keys)
-            if not head_live_kinds(&keys.head):
-                status = status or _put_clears(keys, 1 << Kind.KIND_BITS, False)
     status = status or delta_end(keys)
     return status if status < 0 else 1
 

@@ -2,7 +2,7 @@
 
 from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
-from everwrite.crdt.clock cimport Dot, vector_covers
+from everwrite.crdt.clock cimport Dot, vector_covers, vector_get
 from everwrite.crdt.field_expiry cimport next_indexed, walk_field_index
 from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_key
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
@@ -42,6 +42,11 @@ cdef Slice indexed_key(Slice stored) noexcept nogil:
 
 cdef bint _is_stable(Keyspace keys, const ReapBound* bound, Dot ttl) noexcept nogil:
     """Whether every replica knew a TTL of the loaded key when it reported, and this store has their updates of it."""
+    cdef size_t i
+    # After an eviction or a condition, the newest dot alone does not determine the TTL.
+    for i in range(keys.head.size if bound.seen != NULL and keys.expired and keys.head.ttl_count else 0):
+        if keys.head.rows[i].context > vector_get(bound.seen, keys.head.rows[i].origin):
+            return False
     return keys.background() == &keys.horizon and (
         bound.seen == NULL or vector_covers(bound.seen, ttl.origin, ttl.timestamp)
     )

@@ -27,6 +27,7 @@ cdef struct Plain:
     Dot dot                      # of the register, tombstone, or last increment; 0, 0: there is none
     int64_t total                # of the increments
     uint64_t anew                # the timestamp under which they began anew with a floor of 0; 0: they didn't
+    uint64_t basis               # of its stamp, and then of the new one; 0: none
 
 
 # `key_hash` is what `prefetch` answered; 0: unknown. All of them answer WOULD_BLOCK for keys that

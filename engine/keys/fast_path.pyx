@@ -4,7 +4,7 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint32_t, uint6
 from libc.string cimport memcmp, memcpy
 
 from everwrite.crdt.change cimport (
-    PART_COUNTER, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE, Change, Part, part_next,
+    CHANGE_STAMPED, PART_COUNTER, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE, Change, Part, part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
 from everwrite.crdt.databases cimport count_reserved
@@ -14,6 +14,7 @@ from everwrite.crdt.state cimport (
     PLAIN_TOMBSTONE, SPACE_USER, Sum, head_count, head_decode, head_expired, head_is_plain, head_plain_value,
 )
 from everwrite.keys.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
+from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.race_checks cimport check_plain_races
@@ -22,6 +23,7 @@ from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, load_u64, reader_left, reader_of, slice_of, store_u64,
 )
+from everwrite.util.fixed_point cimport fixed_t, parse_fixed
 from everwrite.util.hashing cimport hash64
 from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.status cimport Status, fault_corrupt, fault_key, last_fault
@@ -34,6 +36,10 @@ cdef enum:
     REGISTER_HEAD = 18           # tag, flags, dot
     COUNTER_PART = 9             # tag, total
     ANEW_PART = 26               # tag, one floor: origin, timestamp, total
+    STAMP_BYTES = 9              # basis, no delete
+    STAMPED_REGISTER = 9         # head flags: a register and rows
+    STAMPED_BYTES = 43           # flags, dot, one row: origin, flags, context, basis
+    STAMPED_ROW = 32             # row flags
 
 
 cdef inline uint8_t* _put_varint(uint8_t* at, uint64_t value) noexcept nogil:
@@ -99,7 +105,7 @@ cdef int _find_plain(
 ) noexcept nogil:
     """Fill in what stands there. 1; WOULD_BLOCK: it isn't plain, that origin's, in memory, and to be written."""
     cdef Slice stored
-    cdef int found
+    cdef int found, row_flags
     if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY or keys.delete_wins(key):
         return Status.WOULD_BLOCK
     room[0] = <uint8_t>SPACE_USER
@@ -121,12 +127,25 @@ cdef int _find_plain(
     plain.dot.timestamp = 0
     plain.total = 0
     plain.anew = 0
+    plain.basis = 0
     if found <= 0:
         return 1 if found == 0 else Status.WOULD_BLOCK
     if stored.size < PLAIN_BYTES:
         return Status.WOULD_BLOCK
     plain.form = stored.data[0]
+    if plain.form == STAMPED_REGISTER:
+        # One row, which repeats the register's dot.
+        if (
+            stored.size < STAMPED_BYTES or stored.data[17] != 1 or stored.data[26] != STAMPED_ROW
+            or memcmp(stored.data + 1, stored.data + 18, 8) != 0 or memcmp(stored.data + 9, stored.data + 27, 8) != 0
+        ):
+            return Status.WOULD_BLOCK
+        plain.form, plain.basis = PLAIN_REGISTER, load_u64(stored.data + 35)
     if plain.form == PLAIN_COUNTER:
+        row_flags = stored.data[10] & ~STAMPED_ROW
+        if stored.data[10] & STAMPED_ROW:
+            stored.size -= 8
+            plain.basis = load_u64(stored.data + stored.size)
         # One row that has nothing but a counter, as of its context, and perhaps the floor that it began anew with.
         if (
             stored.size < PLAIN_COUNTER_BYTES
@@ -134,11 +153,11 @@ cdef int _find_plain(
             or memcmp(stored.data + 11, stored.data + 19, 8) != 0
         ):
             return Status.WOULD_BLOCK
-        if stored.size == ANEW_COUNTER_BYTES and stored.data[10] == 3 and load_u64(stored.data + 43) == 0:
+        if stored.size == ANEW_COUNTER_BYTES and row_flags == 3 and load_u64(stored.data + 43) == 0:
             plain.anew = load_u64(stored.data + 35)
             if plain.anew >= load_u64(stored.data + 19):
                 return Status.WOULD_BLOCK
-        elif stored.size != PLAIN_COUNTER_BYTES or stored.data[10] != 1:
+        elif stored.size != PLAIN_COUNTER_BYTES or row_flags != 1:
             return Status.WOULD_BLOCK
         plain.dot.origin = load_u64(stored.data + 2)
         plain.dot.timestamp = load_u64(stored.data + 19)
@@ -156,9 +175,7 @@ cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noe
     cdef Plain plain
     cdef int status = Status.WOULD_BLOCK
     cdef size_t i
-    # What may be a number needs a stamp. Other values may survive an eviction.
-    if keys.evictions_win(key) and value.size and c'+' <= value.data[0] <= c'9':
-        return Status.WOULD_BLOCK
+    cdef fixed_t number
     if value.size <= SHORT_VALUE and not keys.keeps_siblings(key):
         # It arrives while the key is looked for.
         for i in range(0, min(value.size, <size_t>AWAITED), 64):
@@ -166,13 +183,20 @@ cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noe
         status = _find_plain(keys, &plain, room, key, key_hash, keys.own_origin)
     if status != 1 or plain.form == PLAIN_COUNTER:
         return Status.WOULD_BLOCK
+    # A number takes increments, so it needs a stamp. Other values may survive an eviction.
+    if keys.evictions_win(key) and (plain.basis or parse_fixed(value, &number)):
+        _stamp_plain(keys, &plain)
+    elif plain.basis:
+        return Status.WOULD_BLOCK
     return _write_register(keys, &plain, _next_dot(keys), value, False)
 
 
 cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogil:
     cdef uint8_t room[SHORT_KEY + 1]
     cdef Plain plain
-    if _find_plain(keys, &plain, room, key, key_hash, keys.own_origin) != 1 or plain.form == PLAIN_COUNTER:
+    if _find_plain(keys, &plain, room, key, key_hash, keys.own_origin) != 1:
+        return Status.WOULD_BLOCK
+    if plain.form == PLAIN_COUNTER or plain.basis:
         return Status.WOULD_BLOCK
     if plain.form != PLAIN_REGISTER:
         return 0
@@ -186,10 +210,10 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
     cdef Plain plain
     cdef Part part
     if (
-        change.flags or change.basis or change.key.data[0] != SPACE_USER or change.previous >= change.dot.timestamp
+        change.flags or change.key.data[0] != SPACE_USER or change.previous >= change.dot.timestamp
         or change.dot.origin == keys.own_origin or part_next(&r, &part) != 1 or reader_left(&r)
-        or part.tag != PART_REGISTER or part.value.size > SHORT_VALUE
-        or not (part.flags == 0 or (part.flags == REGISTER_TOMBSTONE and part.value.size == 0))
+        or part.tag != PART_REGISTER or part.value.size > SHORT_VALUE or change.deleted.timestamp
+        or not (part.flags == 0 or (part.flags == REGISTER_TOMBSTONE and part.value.size == 0 and not change.basis))
         or vector_covers(&keys.horizon, change.dot.origin, change.dot.timestamp)
     ):
         return Status.WOULD_BLOCK
@@ -200,22 +224,25 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
         return Status.WOULD_BLOCK
     if keys.claims is not None and part.flags == 0:
         check_plain_races(keys, change)
+    plain.basis = change.basis
     return _write_register(keys, &plain, change.dot, part.value, part.flags == REGISTER_TOMBSTONE)
 
 
 cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:
     cdef uint8_t room[SHORT_KEY + 1]
-    cdef uint8_t head[ANEW_COUNTER_BYTES]
+    cdef uint8_t head[ANEW_COUNTER_BYTES + 8]
     cdef uint8_t part[COUNTER_PART + ANEW_PART]
     cdef size_t head_size = PLAIN_COUNTER_BYTES
     cdef size_t part_size = COUNTER_PART
     cdef Plain plain
     cdef Dot dot
-    if keys.evictions_win(key):
-        return Status.WOULD_BLOCK
     if _find_plain(keys, &plain, room, key, 0, keys.own_origin) != 1 or plain.form not in (PLAIN_COUNTER, 0):
         return Status.WOULD_BLOCK
     if (amount > 0 and plain.total > INT64_MAX - amount) or (amount < 0 and plain.total < INT64_MIN - amount):
+        return Status.WOULD_BLOCK
+    if keys.evictions_win(key):
+        _stamp_plain(keys, &plain)
+    elif plain.basis:
         return Status.WOULD_BLOCK
     result[0] = plain.total + amount
     dot.origin = keys.own_origin
@@ -242,6 +269,11 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
         store_u64(&head[35], plain.anew)
         store_u64(&head[43], 0)
         head_size = ANEW_COUNTER_BYTES
+    if plain.basis:
+        plain.basis = min(plain.basis, dot.timestamp)
+        head[10] |= STAMPED_ROW
+        store_u64(&head[head_size], plain.basis)
+        head_size += 8
     part[0] = <uint8_t>PART_COUNTER
     store_u64(&part[1], <uint64_t>result[0])
     return _write_plain(
@@ -249,24 +281,35 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
     )
 
 
+cdef inline void _stamp_plain(Keyspace keys, Plain* plain) noexcept nogil:
+    plain.basis = max(plain.basis, stamp_basis(keys, plain.form == 0))
+
+
 cdef inline Dot _next_dot(Keyspace keys) noexcept nogil:
     return Dot(keys.own_origin, keys.clock.tick())
 
 
 cdef int _write_register(Keyspace keys, Plain* plain, Dot dot, Slice value, bint tombstone) noexcept nogil:
-    cdef uint8_t head[PLAIN_BYTES + SHORT_VALUE]
+    cdef uint8_t head[STAMPED_BYTES + SHORT_VALUE]
+    cdef size_t head_size = PLAIN_BYTES
     cdef uint8_t part[REGISTER_HEAD + 3]
     head[0] = <uint8_t>(PLAIN_TOMBSTONE if tombstone else PLAIN_REGISTER)
     _put_dot(&head[1], dot)
+    if plain.basis:
+        plain.basis = min(plain.basis, dot.timestamp)
+        head[0], head[17], head[26], head_size = STAMPED_REGISTER, 1, STAMPED_ROW, STAMPED_BYTES
+        store_u64(&head[18], dot.origin)
+        store_u64(&head[27], dot.timestamp)
+        store_u64(&head[35], plain.basis)
     if value.size:
-        memcpy(&head[<size_t>PLAIN_BYTES], value.data, value.size)
+        memcpy(&head[head_size], value.data, value.size)
     part[0] = <uint8_t>PART_REGISTER
     part[1] = <uint8_t>(REGISTER_TOMBSTONE if tombstone else 0)
     _put_varint(_put_dot(&part[2], plain.dot), value.size)
     return _write_plain(
         keys, plain,
         dot,
-        slice_of(head, PLAIN_BYTES + value.size),
+        slice_of(head, head_size + value.size),
         slice_of(part, REGISTER_HEAD + _varint_size(value.size)),
         value,
         not tombstone,
@@ -282,6 +325,8 @@ cdef int _write_plain(
     cdef bint live_before = plain.form != 0 and plain.form != PLAIN_TOMBSTONE
     cdef uint8_t* at
     cdef int status
+    if plain.basis:
+        size += STAMP_BYTES
     # What other stores could not take in one batch must not get into the log.
     if group.size + keys.log.borrowed_bytes + size > GROUP_BYTES_LIMIT:
         last_fault().offset = GROUP_BYTES_LIMIT     # as in `delta_end`
@@ -302,12 +347,15 @@ cdef int _write_plain(
         at[0] = <uint8_t>FRAME_CHANGES
         at += 1
     at = _put_varint(at, size)
-    at[0] = 0
+    at[0] = <uint8_t>(CHANGE_STAMPED if plain.basis else 0)
     at = _put_dot(at + 1, dot)
     store_u64(at, plain.dot.timestamp)
     at = _put_varint(at + 8, plain.name.size)
     memcpy(at, plain.name.data, plain.name.size)
     at += plain.name.size
+    if plain.basis:
+        store_u64(at, plain.basis)
+        at = _put_varint(at + 8, 0)
     memcpy(at, part.data, part.size)
     at += part.size
     # memcpy takes no NULL, not even for no bytes.
@@ -348,7 +396,7 @@ cdef void _replace_item(Keyspace keys, const Plain* plain, Dot dot, Slice head) 
         before = register_item(plain.dot, place)
     elif plain.form == PLAIN_COUNTER:
         before = counter_item(plain.dot, <uint64_t>plain.total, place)
-    if head.data[0] == PLAIN_REGISTER:
+    if head.data[0] == PLAIN_REGISTER or head.data[0] == STAMPED_REGISTER:
         after = register_item(dot, place)
     elif head.data[0] == PLAIN_COUNTER:
         after = counter_item(dot, load_u64(head.data + 27), place)

@@ -23,3 +23,5 @@ cdef int begin_fields(
 cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int bound=*) noexcept nogil
 # The parts that remove a TTL that has run out, and the field if the TTL applies to it. Overwrites `keys.element`.
 cdef int put_field_end(Keyspace keys, Slice field) noexcept nogil
+# The parts that delete the loaded field. The TTL of a number stays until the delete is stable.
+cdef int put_field_removal(Keyspace keys, Slice field) noexcept nogil

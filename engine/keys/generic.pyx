@@ -3,7 +3,10 @@
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.change cimport put_bounded_expiry, put_expiry
-from everwrite.crdt.state cimport head_deadline, head_kind, head_ttl_dot
+from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.state cimport TtlWrite, head_deadline, head_kind
+from everwrite.crdt.ttl_writes cimport ttl_write_fits
+from everwrite.keys.bit_writes cimport op_outlast_eviction
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_eviction, put_tombstone, reset_increments
 from everwrite.keys.fast_path cimport delete_quick
 from everwrite.keys.keyspace cimport Keyspace
@@ -60,12 +63,13 @@ cdef int op_expire_at(Keyspace keys, Slice key, int64_t deadline_ms, int bound=0
     status = keys.begin(key)
     if status <= 0:
         return status
-    if bound and keys.uses_merge_rules(key):
-        status = delta_begin(keys) or put_bounded_expiry(&keys.delta, deadline_ms, bound, head_ttl_dot(&keys.head))
+    status = delta_begin(keys)
+    cdef TtlWrite write = TtlWrite(Dot(keys.own_origin, keys.clock.last), deadline_ms, bound)
+    if bound and keys.uses_merge_rules(key) and ttl_write_fits(&keys.head, write):
+        status = status or put_bounded_expiry(&keys.delta, deadline_ms, bound)
     else:
-        status = delta_begin(keys) | put_expiry(&keys.delta, deadline_ms)
-    if status == Status.OK:
-        status = delta_end(keys)
+        status = status or put_expiry(&keys.delta, deadline_ms)
+    status = status or delta_end(keys)
     return status if status < 0 else 1
 
 
@@ -75,7 +79,7 @@ cdef int op_persist(Keyspace keys, Slice key) noexcept nogil:
         return status
     if head_deadline(&keys.head) == 0:
         return 0
-    status = delta_begin(keys) | put_expiry(&keys.delta, 0)
+    status = op_outlast_eviction(keys, 0) or delta_begin(keys) or put_expiry(&keys.delta, 0)
     if status == Status.OK:
         status = delta_end(keys)
     return status if status < 0 else 1

@@ -327,13 +327,11 @@ cdef dict _renumber_array(JsonDocument document, JsonNode array, bytes path, byt
     """Use the begun change to shorten the positions around a place; see `renumbering`. Without moves it stays open."""
     cdef JsonNode item
     items = {item.step[1:]: item for item in document.load_children(array, INT64_MAX, False)}
-    values = {}
 
     def items_under(prefix):
         for position in items:
             if position.startswith(prefix):
-                values[position] = document.read(items[position])
-                text = dump_json(values[position])
+                text = dump_json(document.read(items[position]))
                 elements = 1 + sum(map(text.count, b",[{"))     # at most
                 yield position, len(text) + elements * (2 * len(array.path) + len(position) + len(prefix))
 
@@ -343,11 +341,23 @@ cdef dict _renumber_array(JsonDocument document, JsonNode array, bytes path, byt
         document.check(document.keys.load_element(KIND_JSON, bytes_slice(item.name)))
         document.put_removal(bytes_slice(item.name), None)
         document.remove_below(item, None)
-        element_clear(&document.keys.element)
-        document.put_value(item.depth, array.path, b"[" + new, 0, values[old])
+        _put_copy(document, item, array.below(b"[" + new))
     if moves:
         document.end_edit()
     return moves
+
+
+cdef int _put_copy(JsonDocument document, JsonNode source, JsonNode target) except -1:
+    """Nested items keep their positions, by which a concurrent edit of them is found again."""
+    cdef JsonNode child
+    text = dump_json(document.read(source)) if not source.container else b"{}"
+    cdef bytes write = _json_write(source.order, b"[]" if source.container == JSON_ARRAY else text)
+    document.check(
+        put_element(document.keys, KIND_JSON, bytes_slice(target.name), ELEMENT_WRITE, bytes_slice(write), 0, False)
+    )
+    for child in document.load_children(source, INT64_MAX, False) if source.container else ():
+        _put_copy(document, child, target.below(child.step))
+    return 0
 
 
 cdef JsonNode _moved_item(JsonNode item, dict moves):

@@ -102,6 +102,12 @@ cdef struct SizeLog:
     bint cleared
 
 
+cdef struct FoldQueue:
+    # The bitmaps to fold once they are idle; see bit_writes.pxd.
+    Buffer keys            # slices, oldest first
+    uint32_t queued[1024]  # a direct-mapped cache of their hashes
+
+
 cdef struct OrderState:
     # Buffers and counters of the indexes in order_index.pyx, ranks.pyx and pending_index.pyx.
     Buffer order_key
@@ -153,6 +159,7 @@ cdef class Keyspace:
     cdef Buckets policies
     cdef bint has_policies
     cdef uint32_t evicting_databases    # bit n: database n has an eviction policy
+    cdef uint32_t volatile_databases    # ... which evicts only keys with a TTL
     cdef bint has_other_regions
     cdef uint64_t policies_since        # the timestamp at which they were first set after opening
     cdef bint has_older_peers           # which cannot decode stamps, bit writes and conditions
@@ -219,6 +226,7 @@ cdef class Keyspace:
     cdef Claims claims                  # None: races are not detected
     cdef OrderState order
     cdef SizeLog sizes
+    cdef FoldQueue unfolded
     cdef ExpiredTally tally
     cdef bint atomic                   # a group is open
     cdef Undo undo
@@ -295,11 +303,14 @@ cdef class Keyspace:
         """Whether updates of the key record their bits and conditions, so that concurrent ones can merge."""
         return self.is_shared(key) and not self.has_older_peers
 
+    cdef inline bint is_shared_in(self, uint32_t databases, Slice key) noexcept nogil:
+        # The range 0 holds the records of EW.ONCE, and -1 is database 0.
+        cdef int number = reserved_range_of(key) if databases else 0
+        return number != 0 and databases >> max(number, 0) & 1 and self.uses_merge_rules(key)
+
     cdef inline bint evictions_win(self, Slice key) noexcept nogil:
         """Whether another region may evict the key with a winning delete; see `put_eviction`."""
-        # The range 0 holds the records of EW.ONCE, and -1 is database 0.
-        cdef int number = reserved_range_of(key) if self.evicting_databases else 0
-        return number != 0 and self.evicting_databases >> max(number, 0) & 1 and self.uses_merge_rules(key)
+        return self.is_shared_in(self.evicting_databases & ~self.volatile_databases, key)
 
     cdef inline int begin_as(self, Slice key, int kind) noexcept nogil:
         """As `begin`, but ERR_WRONG_TYPE when the key holds something else than a `kind`."""

@@ -198,6 +198,7 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.increment_hints)
     action(&keys.stream_record)
     action(&keys.bitmap)
+    action(&keys.unfolded.keys)
     action(&keys.defeated)
     action(&keys.sizes.records)
     action(&keys.sizes.unmeasured)

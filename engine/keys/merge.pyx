@@ -15,10 +15,12 @@ from everwrite.crdt.field_expiry cimport first_indexed
 from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_replacement, join_rows
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_SORTED_SET, SPACE_USER, Collection, Replacement,
-    Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
-    head_decode, head_encode, head_kind, head_row, head_write_dot, put_expiry_key, reset_row,
+    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_SORTED_SET, SPACE_USER, TTL_EVICTED, Collection,
+    Replacement, Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count,
+    head_deadline, head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot, put_expiry_key,
+    reset_row,
 )
+from everwrite.crdt.ttl_writes cimport prune_ttl_writes
 from everwrite.keys.conflicts cimport (
     RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
@@ -33,7 +35,7 @@ from everwrite.keys.json_conflicts cimport note_json_losers
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
 from everwrite.keys.packing cimport choose_packing, own_pack
-from everwrite.keys.race_checks cimport check_nx_race, check_pop_race, check_races, check_state_races
+from everwrite.keys.race_checks cimport check_element_race, check_nx_race, check_races, check_state_races
 from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.size_log cimport SizeFlag, SizeRecord, describe_head, log_size
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
@@ -110,7 +112,7 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef int64_t deadline_before = head_deadline(&keys.head)
     cdef int64_t field_deadline_before = keys.head.field_deadline
     cdef int alive_before = kinds_alive(&keys.head)
-    cdef bint known
+    cdef bint known, evicted = head_evicted(&keys.head)
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))
     cdef Sum item = head_item(&keys.head, place), sum_before = keys.head.sum
     cdef uint64_t hinted_before = hinted_elements(keys), created = 0
@@ -127,6 +129,8 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
         status = (defeat_before_delta(keys, change) if change.basis else Status.OK) or _merge_delta(keys, change)
     if status >= 0:
         status = defeat_after(keys, change)
+    if status >= 0 and keys.head.ttl_count:
+        status = prune_ttl_writes(&keys.head, Dot(0, 0))
     if status >= 0 and keys.notes.json_losers.size:
         status = note_json_losers(keys, change)
     if status >= 0 and keys.head.collection_count:
@@ -151,6 +155,8 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
             check_races(keys, change)
         if keys.sizes.databases:
             _log_merged_size(keys, change, kind_before != 0)
+        if deadline_before and kind_before and not evicted:
+            _count_expired(keys, deadline_before)
     status = _find_field_deadline(keys) if keys.order.earliest_removed else Status.OK
     if keys.head.has_expiry:
         tally_head(keys, 1)
@@ -161,6 +167,11 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if status >= 0 and keys.head.field_deadline != field_deadline_before and keys.key.data[0] == SPACE_USER:
         status = _move_expiry(keys, field_deadline_before, keys.head.field_deadline, head_deadline(&keys.head), 0)
     return keys.errors.fail(status) if status < 0 else Status.OK
+
+
+cdef void _count_expired(Keyspace keys, int64_t deadline_before) noexcept nogil:
+    if head_deadline(&keys.head) != deadline_before or not head_kind(&keys.head):
+        keys.expired_keys += deadline_before <= keys.clock.now_ms() and reserved_range_of(keys.loaded_key()) != 0
 
 
 cdef void _log_merged_size(Keyspace keys, const Change* change, bint was_live) noexcept nogil:
@@ -234,7 +245,8 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                 if status < 0:
                     break
         elif part.tag == PART_EXPIRY:
-            status = join_expiry(&keys.head, change.dot, part.deadline)
+            dot = part.over if part.flags == TTL_EVICTED else change.dot
+            status = join_expiry(&keys.head, dot, part.deadline, part.flags)
         elif part.tag == PART_SEEN:
             for i in range(part.dot_count):
                 dot = dot_at(part.dots, i)
@@ -349,8 +361,8 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     status = keys.load_element(part.kind, part.name)
     if status < 0:
         return status
-    if keys.claims is not None and not part.flags and part.dot_count and (status == 0 or keys.element.size == 0):
-        check_pop_race(keys, change.dot, dot_at(part.dots, 0))
+    if keys.claims is not None and change.dot.origin != keys.own_origin:
+        check_element_race(keys, change, part)
     status = merge_element(keys, part.kind, status == 1, seen)
     if status == Status.OK and part.kind == KIND_BOUNDED and part.name.size == CREATION_NAME:
         if keys.element.size == 0:
@@ -441,8 +453,6 @@ cdef int _store_head(
         keys.live_keys += 1 if kind else -1
         count_reserved(keys.reserved_keys, keys.loaded_key(), 1 if kind else -1)
     deadline = head_deadline(&keys.head)
-    if deadline_before and kind_before and (deadline != deadline_before or not kind):
-        keys.expired_keys += deadline_before <= keys.clock.now_ms() and reserved_range_of(keys.loaded_key()) != 0
     # Empty keys are indexed, too, so that their TTL is removed in the end. Release 0.1.0 left them out.
     if deadline != deadline_before or (deadline and kind and not kind_before):
         return _move_expiry(keys, deadline_before, deadline, keys.head.field_deadline, created)

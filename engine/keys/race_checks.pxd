@@ -2,12 +2,12 @@
 
 The test is that of timestamp ordering: a change that arrives after a claim on its cell, but is older, was missed by
 the claiming command. Of two racing commands, the store of the later one finds that. A pop and a SET NX name what they
-replace, so both stores find theirs.
+replace, so both stores find theirs. A write that survives a removal is found by its own store, in either order.
 
 All functions need `keys.claims`. Thread safety: needs the lock.
 """
 
-from everwrite.crdt.change cimport Change
+from everwrite.crdt.change cimport Change, Part
 from everwrite.crdt.clock cimport Dot
 from everwrite.keys.keyspace cimport Keyspace
 
@@ -17,7 +17,7 @@ cdef void check_races(Keyspace keys, const Change* change) noexcept nogil
 cdef void check_state_races(Keyspace keys) noexcept nogil
 # For a change that writes a plain register, whose key need not be loaded.
 cdef void check_plain_races(Keyspace keys, const Change* change) noexcept nogil
-# Before a change removes an element that is gone already.
-cdef void check_pop_race(Keyspace keys, Dot removal, Dot removed) noexcept nogil
+# Before another store's part is joined into the loaded element.
+cdef void check_element_race(Keyspace keys, const Change* change, const Part* part) noexcept nogil
 # Before a change writes a value in place of `over`.
 cdef void check_nx_race(Keyspace keys, Dot write, Dot over) noexcept nogil

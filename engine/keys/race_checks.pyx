@@ -1,20 +1,33 @@
 """Comparing changes with claims; see race_checks.pxd."""
 
-from libc.stdint cimport uint64_t
+from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 
 from everwrite.crdt.change cimport (
-    ELEMENT_TOTAL, ELEMENT_WRITE, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_REGISTER, REGISTER_EXPIRED, REGISTER_FOLD,
-    REGISTER_TOMBSTONE, Change, Part, is_eviction, part_next,
+    ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_EXPIRY, PART_FLOORS,
+    PART_REGISTER, REGISTER_EXPIRED, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, dot_at, floor_at, is_eviction,
+    part_next,
 )
-from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_STREAM, head_count, head_expired, head_kind
-from everwrite.crdt.stream_format cimport STREAM_ENTRY, STREAM_PENDING, StreamId, id_less, load_id, stream_id
+from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.field_expiry cimport field_deadline
+from everwrite.crdt.join cimport Seen, seen_covers
+from everwrite.crdt.json_format cimport JSON_ARRAY, json_is_trace
+from everwrite.crdt.state cimport (
+    IF_GREATER, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE, KIND_STREAM, KIND_STRING,
+    Element, Head, Row, element_live, head_context, head_count, head_deadline, head_expired, head_kind, head_ttl_dot,
+    row_live, rows_find,
+)
+from everwrite.crdt.stream_format cimport (
+    STREAM_ENTRY, STREAM_GROUP, STREAM_PENDING, StreamId, id_less, load_id, stream_id,
+)
 from everwrite.keys.claims cimport (
-    CLAIM_ABSENT, CLAIM_ID, CLAIM_NX, CLAIM_POP, CLAIM_PRESENT, CLAIM_TAIL, CLAIM_TAIL_SEQUENCE, CLAIM_TAKE,
-    CLAIM_UPDATE, element_cell, key_cell,
+    CLAIM_ABSENT, CLAIM_DELETED, CLAIM_HAS_TTL, CLAIM_ID, CLAIM_NX, CLAIM_POP, CLAIM_PRESENT, CLAIM_TAIL,
+    CLAIM_TAIL_SEQUENCE, CLAIM_TAKE, CLAIM_TTL, CLAIM_TYPE, CLAIM_UPDATE, element_cell, key_cell,
 )
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.util.coding cimport Reader, Slice, load_u64, reader_of, slice_of
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, load_u64, reader_of, slice_of
+from everwrite.util.fixed_point cimport fixed_t, parse_fixed
 
 cdef enum:
     # The kinds of claims that an effect contradicts.
@@ -25,12 +38,86 @@ cdef enum:
 
 
 cdef void check_races(Keyspace keys, const Change* change) noexcept nogil:
+    cdef uint64_t seen
     if change.dot.origin == keys.own_origin:
         if keys.claims.of_elements or keys.claims.counts_ttl_changes:
             _claim_own_parts(keys, change)
-    elif change.dot.timestamp <= keys.claims.newest or head_count(&keys.head, KIND_STREAM):
-        if not is_eviction(change):
+    elif not is_eviction(change):
+        if change.dot.timestamp <= keys.claims.newest or head_count(&keys.head, KIND_STREAM):
             _check_foreign_parts(keys, change)
+        if keys.head.has_register and dot_compare(keys.head.dot, change.dot) == 0:
+            _report_race(keys, _check_survivors(keys, change), keys.loaded_key(), change.dot)
+        elif head_count(&keys.head, KIND_JSON) and (seen := _cleared_upto(keys, change)) != UINT64_MAX:
+            _report_race(keys, _check_new_document(keys, seen), keys.loaded_key(), change.dot)
+
+
+cdef bint _counts_from_text(Keyspace keys, const Row* rows, size_t size, Slice value, Dot write) noexcept nogil:
+    """Whether this store has incremented after a concurrent write of text, which one Redis refuses."""
+    cdef const Row* own = rows_find(rows, size, keys.own_origin)
+    cdef fixed_t number
+    return own != NULL and row_live(own) and own.counter > write.timestamp and not parse_fixed(value, &number)
+
+
+cdef int _check_survivors(Keyspace keys, const Change* change) noexcept nogil:
+    """The kind of the race between a SET or DEL that has won the register and this store's other updates, or 0."""
+    cdef const Head* head = &keys.head
+    if not head_context(head, keys.own_origin) or not head_kind(head):
+        return 0
+    if not head.tombstone:
+        return CLAIM_TYPE * (
+            head_kind(head) not in (KIND_STRING, KIND_MULTI)
+            or _counts_from_text(keys, head.rows, head.size, head.value, change.dot)
+        )
+    return CLAIM_PRESENT * (_cleared_upto(keys, change) != UINT64_MAX)
+
+
+cdef uint64_t _cleared_upto(Keyspace keys, const Change* change) noexcept nogil:
+    """How far a clear has seen this store's updates, if it has missed one that needed the key; else UINT64_MAX."""
+    cdef uint64_t seen = 0, needed = keys.claims.get(CLAIM_PRESENT, key_cell(keys.loaded_key()))
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    cdef size_t i
+    while needed and part_next(&r, &part) == 1:
+        if part.tag == PART_CLEAR:
+            for i in range(part.dot_count):
+                if dot_at(part.dots, i).origin == keys.own_origin:
+                    seen = dot_at(part.dots, i).timestamp
+            if seen < min(needed, head_context(&keys.head, keys.own_origin)):
+                return seen
+    return UINT64_MAX
+
+
+cdef int _check_new_document(Keyspace keys, uint64_t seen) noexcept nogil:
+    """It is a race if the edits that survive a write of the root could not have been made to the new document."""
+    cdef const Element* element = &keys.element
+    cdef uint64_t key = key_cell(keys.loaded_key())
+    cdef bint written, orphaned = False
+    cdef Walk walk
+    cdef Slice name, value
+    cdef size_t i
+    cdef int status = keys.walk_elements(KIND_JSON, &walk)
+    while status >= 0 and not orphaned and walk_next(&walk, keys.lsm, &name) > 0:
+        status, written = walk_element(&walk, keys.lsm, &keys.element), False
+        for i in range(element.size):
+            value = element.dots[i].value
+            written |= not json_is_trace(value)
+            # The items of a new array have other positions.
+            orphaned |= element.dots[i].dot.origin == keys.own_origin and value.data[value.size - 1] == JSON_ARRAY
+        orphaned |= element_live(element) and not written
+        orphaned |= keys.claims.get(CLAIM_UPDATE, element_cell(key, name)) > seen
+    walk_free(&walk, keys.lsm)
+    return CLAIM_UPDATE * orphaned
+
+
+cdef bint _cannot_be_recreated(const Part* part) noexcept nogil:
+    """Whether only an update that needs the element writes it again: an item, or a consumer group."""
+    cdef Reader r = reader_of(part.name)
+    cdef int _parent, first = get_u8(&r)
+    if part.kind != KIND_JSON:
+        return part.kind == KIND_SEQUENCE or (part.kind == KIND_STREAM and first == STREAM_GROUP)
+    for _parent in range(first - 1):
+        get_slice(&r)
+    return get_u8(&r) == JSON_ARRAY
 
 
 cdef inline bint _changes_value(const Part* part) noexcept nogil:
@@ -38,14 +125,15 @@ cdef inline bint _changes_value(const Part* part) noexcept nogil:
     if part.tag == PART_ELEMENT:
         if part.kind == KIND_JSON and part.flags & ELEMENT_WRITE and part.value.size:
             return part.value.data[part.value.size - 1] not in b"{["    # a trace of an edit further down
-        return part.kind != KIND_FIELD_TTL and (part.flags != 0 or part.dot_count != 0)
+        return part.kind != KIND_FIELD_TTL and (part.flags != 0 or part.dot_count != 0 or _is_delivery(part))
     if part.tag == PART_REGISTER:
         return not part.flags & (REGISTER_EXPIRED | REGISTER_FOLD)
     return part.tag == PART_COUNTER or part.tag == PART_EDIT
 
 
 cdef inline bint _is_delivery(const Part* part) noexcept nogil:
-    return part.kind == KIND_STREAM and part.flags != 0 and part.name.data[0] == STREAM_PENDING
+    """A delivery without acknowledgement names its pending entry, and neither writes nor removes it."""
+    return part.kind == KIND_STREAM and part.name.data[0] == STREAM_PENDING and (part.flags != 0 or part.dot_count == 0)
 
 
 cdef uint64_t _cell_of(uint64_t key, const Part* part) noexcept nogil:
@@ -62,6 +150,8 @@ cdef void _claim_own_parts(Keyspace keys, const Change* change) noexcept nogil:
     cdef bint changed = False
     cdef Part part
     while part_next(&r, &part) == 1:
+        if part.tag == PART_ELEMENT and part.flags and keys.claims.of_elements in (CLAIM_TTL, CLAIM_HAS_TTL):
+            keys.claims.put(keys.claims.of_elements, _cell_of(cell, &part), change.dot.timestamp)
         if not _changes_value(&part):
             continue
         changed = True
@@ -75,8 +165,15 @@ cdef void _check_foreign_parts(Keyspace keys, const Change* change) noexcept nog
     cdef Slice key = keys.loaded_key()
     cdef uint64_t cell = key_cell(key)
     cdef int of_key = 0, found = 0
+    cdef int64_t deadline = -1      # that the change sets
+    cdef bint deletes = False, removes = False
     cdef Part part
     while part_next(&r, &part) == 1:
+        removes |= part.tag in (PART_CLEAR, PART_FLOORS) or (part.tag == PART_REGISTER and part.over.timestamp != 0)
+        if part.tag == PART_EXPIRY:
+            deadline = part.deadline
+        elif part.tag == PART_ELEMENT and part.kind == KIND_FIELD_TTL:
+            found = _check_field_ttl(keys, cell, &part, change.dot) or found
         if not _changes_value(&part):
             continue
         if part.tag == PART_ELEMENT:
@@ -87,8 +184,14 @@ cdef void _check_foreign_parts(Keyspace keys, const Change* change) noexcept nog
         elif part.tag == PART_REGISTER and part.flags & REGISTER_TOMBSTONE:
             # A delete that has ended the key counts as the later command.
             of_key |= 1 << CLAIM_TAKE | (head_kind(&keys.head) != 0) << CLAIM_PRESENT
+            deletes = True
         else:
-            of_key |= BY_OVERWRITE
+            of_key, deadline = of_key | BY_OVERWRITE, 0
+    if deletes:
+        of_key |= removes << CLAIM_DELETED
+    elif 0 <= deadline != head_deadline(&keys.head):
+        # Unless a later command has set the TTL anyway.
+        of_key |= (head_ttl_dot(&keys.head).timestamp <= keys.claims.get(CLAIM_TTL, cell)) << CLAIM_TTL
     _report_race(keys, _missed_by(keys, cell, of_key, change.dot) or found, key, change.dot)
 
 
@@ -104,6 +207,24 @@ cdef int _check_element(Keyspace keys, uint64_t key, const Part* part, Dot write
     found = _missed_by(keys, _cell_of(key, part), kinds, write)
     # No policy lets the removal of one element win.
     return <int>CLAIM_UPDATE if found == CLAIM_PRESENT else found
+
+
+cdef int _check_field_ttl(Keyspace keys, uint64_t key, const Part* part, Dot write) noexcept nogil:
+    cdef uint64_t cell = _cell_of(key, part)
+    if max(keys.claims.get(CLAIM_TTL, cell), keys.claims.get(CLAIM_HAS_TTL, cell)) < write.timestamp:
+        return 0
+    if keys.load_element(KIND_MAP, part.name) <= 0:
+        return 0
+    cdef int64_t given = <int64_t>load_u64(part.value.data) if part.flags else 0
+    cdef int64_t shown = field_deadline(keys.lsm, keys.loaded_key(), part.name, &keys.element)
+    if given == 0:
+        return CLAIM_TTL * (shown > 0)
+    if part.dot_count == 0:
+        # HSETEX removes the TTL before it sets one.
+        keys.claims.report(0, keys.loaded_key(), write.origin)
+    if shown == given or (part.value.size > 8 and part.value.data[8] == IF_GREATER and shown > given):
+        return 0
+    return _missed_by(keys, cell, 1 << CLAIM_TTL, write)
 
 
 cdef int _check_tail(Keyspace keys, uint64_t key, StreamId entry) noexcept nogil:
@@ -147,11 +268,50 @@ cdef void check_state_races(Keyspace keys) noexcept nogil:
         _check_overwrite(keys, keys.loaded_key(), write)
 
 
-cdef void check_pop_race(Keyspace keys, Dot removal, Dot removed) noexcept nogil:
-    """It is a race if this store has popped since the element's write."""
-    cdef Slice key = keys.loaded_key()
-    if removal.origin != keys.own_origin and keys.claims.get(CLAIM_POP, key_cell(key)) > removed.timestamp:
-        keys.claims.report(CLAIM_POP, key, removal.origin)
+cdef void check_element_race(Keyspace keys, const Change* change, const Part* part) noexcept nogil:
+    cdef const Element* element = &keys.element
+    cdef int found = 0
+    if part.flags & ELEMENT_WRITE and part.kind == KIND_MAP:
+        found = CLAIM_TYPE * _counts_from_text(keys, element.rows, element.row_count, part.value, change.dot)
+    elif part.flags or not part.dot_count or part.kind == KIND_BITS:
+        return
+    elif element.size == 0 and keys.claims.get(CLAIM_POP, key_cell(keys.loaded_key())) > dot_at(part.dots, 0).timestamp:
+        found = CLAIM_POP   # it is gone already, and this store has popped since its write
+    else:
+        found = _check_undone_removal(keys, change, part)
+    _report_race(keys, found, keys.loaded_key(), change.dot)
+
+
+cdef int _check_undone_removal(Keyspace keys, const Change* change, const Part* part) noexcept nogil:
+    """The kind of the race if an update of this store survives the removal of the element that it needed, or 0."""
+    cdef const Element* element = &keys.element
+    cdef const Row* own = rows_find(element.rows, element.row_count, keys.own_origin)
+    cdef Seen removed = Seen(NULL, 0, part.dots, part.dot_count, False, change.dot)
+    cdef Dot survivor = Dot(keys.own_origin, own.counter if own != NULL and row_live(own) else 0)
+    cdef bint needed = False
+    cdef Reader r = reader_of(change.parts)
+    cdef Part first
+    cdef Row floor
+    cdef size_t i
+    for i in range(part.floor_count):
+        floor_at(part.floors, i, &floor)
+        if floor.origin == survivor.origin and floor.floor >= survivor.timestamp:
+            survivor.timestamp = 0
+    for i in range(element.size):
+        if element.dots[i].dot.origin == keys.own_origin and not seen_covers(&removed, element.dots[i].dot):
+            survivor = element.dots[i].dot
+            needed |= part.kind == KIND_JSON and json_is_trace(element.dots[i].value)
+    if survivor.timestamp == 0:
+        return 0
+    if _cannot_be_recreated(part):
+        return CLAIM_UPDATE
+    # Otherwise the removal is a part of a write, or of a field's delete.
+    if part_next(&r, &first) != 1 or first.tag != PART_ELEMENT or first.flags or first.kind != part.kind:
+        return 0
+    cdef uint64_t cell = _cell_of(key_cell(keys.loaded_key()), part)
+    if part.kind == KIND_FIELD_TTL:
+        return _missed_by(keys, cell, 1 << CLAIM_TTL | 1 << CLAIM_HAS_TTL, survivor)
+    return CLAIM_UPDATE * (needed or _missed_by(keys, cell, 1 << CLAIM_UPDATE | 1 << CLAIM_PRESENT, survivor) != 0)
 
 
 cdef void check_nx_race(Keyspace keys, Dot write, Dot over) noexcept nogil:

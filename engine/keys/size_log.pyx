@@ -4,7 +4,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
 from everwrite.crdt.databases cimport reserved_range_of
-from everwrite.crdt.state cimport Head, head_deadline, head_kind
+from everwrite.crdt.state cimport Head, head_deadline, head_evicted, head_kind
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, buffer_slice, get_slice, get_u8, put_slice, put_u8, reader_of, slice_compare,
@@ -27,7 +27,7 @@ cdef uint64_t head_written_at(const Head* head) noexcept nogil:
 
 cdef void describe_head(const Head* head, SizeRecord* record) noexcept nogil:
     cdef int i
-    record.deadline = head_deadline(head)
+    record.deadline = 1 if head_evicted(head) else head_deadline(head)
     record.value_bytes = <uint32_t>head.value.size if head.has_register and not head.tombstone else 0
     record.elements = 0
     for i in range(head.collection_count):

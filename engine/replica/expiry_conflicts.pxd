@@ -8,7 +8,7 @@ change arrives here, this store may have to repair the result:
 
 A delete replaces the TTL, too. If this store's updates survive it and had another TTL, they get that one back.
 The second rule also holds for increments of a field with a TTL of its own.
-An EXPIRE GT or LT that replaces this store's concurrent TTL against its condition is undone.
+The repairs of renumbering_repairs.pxd use the same queue.
 
 Only the store that made the extension or the updates repairs, with ordinary changes of its own. Content waits in memory
 until the writer's backlog has arrived, so that it does not override the later writes in it.
@@ -47,7 +47,7 @@ cdef class ExpiryConflicts:
     cdef int _unwatch_stable(self) except -1
     cdef int _forget_removed(self, const Change* change) noexcept with gil
     cdef int _queue_lost_ttl(self, int64_t deadline) noexcept with gil
-    cdef int _queue_unmet_bound(self, Dot bounded, int bound) noexcept with gil
+    cdef int _merge_renumbering(self, const Change* change) noexcept with gil
     cdef int _queue_leftovers(self, Dot ended) noexcept with gil
     cdef bint _caught_up(self, origin, int64_t since_ms) except -1
 

@@ -1,28 +1,29 @@
 """Finding expiry conflicts, and scheduling their repairs; see expiry_conflicts.pxd."""
 
-from libc.stdint cimport INT64_MAX, int64_t, uint64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_BOUNDED_EXPIRY, PART_CLEAR, PART_DEADLINE_OVER, PART_ELEMENT, PART_HEAD,
-    Change, Part, change_parse, dot_at, is_eviction, part_next,
+    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_DEADLINE_OVER, PART_ELEMENT, PART_HEAD, Change, Part, change_parse,
+    part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.field_expiry cimport field_deadline, fields_due
 from everwrite.crdt.json_format cimport json_is_trace
 from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.state cimport (
-    IF_FIRST, IF_LESS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SPACE_USER, Element,
-    Head, Row, element_decode, head_context, head_deadline, head_decode, head_kind, head_ttl_dot, head_write_dot,
-    row_live, rows_find,
+    KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SPACE_USER, Element, Head, Row,
+    element_decode, head_context, head_deadline, head_decode, head_kind, head_write_dot, row_live, rows_find,
 )
+from everwrite.crdt.ttl_writes cimport ttl_setter
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.json_view cimport json_shown_entries
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.replica.expiry_repairs cimport (
-    Extension, Leftovers, LostTtl, Repair, UnmetBound, checked, copied, entries_of, field_deadlines_of, is_own,
+    Extension, Leftovers, LostTtl, Repair, checked, copied, entries_of, field_deadlines_of, is_own,
     own_increment_removals, own_removals, removed_values,
 )
+from everwrite.replica.renumbering_repairs cimport may_renumber, renumbering_repair
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status
@@ -32,15 +33,6 @@ from everwrite.errors import ReadOnlyError, TooLargeError
 cdef enum:
     QUIET_MS = 10000             # a repair stops waiting for an origin that has sent nothing for so long
     WATCHED_MAX = 10000          # bounds the memory of a store that never raises its horizon
-
-
-cdef class _EvictedContent(Extension):
-    """Writes back what an eviction removed without knowing this store's updates of the key."""
-
-    cdef int run(self, Keyspace keys) except -1:
-        if head_deadline(&keys.head) and not head_kind(&keys.head):
-            self.content = {}   # the rest has gone, too
-        return Extension.run(self, keys)
 
 
 cdef class ExpiryConflicts:
@@ -70,9 +62,8 @@ cdef class ExpiryConflicts:
             return status
         if is_defeated(&self.keys.head, &change):
             return merge_change(self.keys, &change)
-        cdef int bound = _unmet_bound(self.keys, &change) if self.enabled else 0
-        if bound:
-            return self._queue_unmet_bound(change.dot, bound) or merge_change(self.keys, &change)
+        if self.enabled and may_renumber(&change):
+            return self._merge_renumbering(&change)
         if self.keys.head.field_deadline and self.enabled and not is_own(self.keys, change.dot.origin):
             deadline = max(self.keys.clock.now_ms(), <int64_t>(change.dot.timestamp >> 16))
             if fields_due(&self.keys.head, deadline) and _only_ends_fields(&change):
@@ -85,13 +76,11 @@ cdef class ExpiryConflicts:
                 status = merge_change(self.keys, &change)
                 return status if status < 0 or not head_kind(&self.keys.head) else self._queue_leftovers(ended)
         elif change.flags & CHANGE_FULL_STATE:
-            if _state_missed_update(self.keys, &change, &ended):
+            if _state_missed_ttl(self.keys, &change, &ended):
                 return self._merge_extended(&change, ended)
         elif _ended_by(&change, &ended):
-            if self.watching or (_has_own_ttl(self.keys) and dot_compare(ended, self.keys.head.expiry_dot) < 0):
+            if self.watching or (_has_own_ttl(self.keys) and _outlives(&self.keys.head, ended)):
                 return self._merge_extended(&change, ended)
-        elif _eviction_missed_update(self.keys, &change):
-            return self._merge_extended(&change, Dot(0, 0))
         elif self.watching and self._forget_removed(&change) < 0:
             return Status.ERR_FAILED
         return self._merge_watching_deletes(&change)
@@ -150,26 +139,20 @@ cdef class ExpiryConflicts:
         """Merge a change that ends a lifetime, and keep what it removes if this store has extended that lifetime.
 
         `ended`: of a delta, the update that set the ended TTL; of a state, the floor that marks the end.
-        It is zero for an eviction that has missed an update of this store.
         """
         cdef Keyspace keys = self.keys
         cdef Extension repair
         cdef bint state = change.flags & CHANGE_FULL_STATE
-        cdef bint restores = True, evicted = ended.timestamp == 0 or (state and not _has_own_ttl(keys))
+        cdef bint restores = True
         cdef int64_t deadline = head_deadline(&keys.head)
         cdef int status
         try:
             repair = self.watched.get(copied(keys.loaded_key()))
-            if evicted:
-                if not head_kind(&keys.head):
-                    return merge_change(keys, change)
-                if repair is None or repair.is_replaced(keys) or repair.kind != head_kind(&keys.head):
-                    repair = _begin_extension(keys, _EvictedContent())
-            elif repair is None or repair.is_replaced(keys) or not (state or dot_compare(ended, repair.ttl) < 0):
-                newer = state or dot_compare(ended, keys.head.expiry_dot) < 0
+            if repair is None or repair.is_replaced(keys) or not (state or dot_compare(ended, repair.ttl) < 0):
+                newer = state or _outlives(&keys.head, ended)
                 if not (newer and _has_own_ttl(keys) and head_kind(&keys.head)):
                     return merge_change(keys, change)
-                repair = _begin_extension(keys, Extension())
+                repair = _begin_extension(keys)
                 # If the lifetime has ended here, too, only the TTL is at stake.
                 restores = state or not _has_ended(&keys.head, ended)
             before = []
@@ -255,16 +238,12 @@ cdef class ExpiryConflicts:
             self.keys.errors.stop_writing(error)
             return Status.ERR_FAILED
 
-    cdef int _queue_unmet_bound(self, Dot bounded, int bound) noexcept with gil:
-        cdef UnmetBound repair
+    cdef int _merge_renumbering(self, const Change* change) noexcept with gil:
         try:
-            repair = UnmetBound()
-            repair.key = copied(self.keys.loaded_key())
-            repair.deadline, repair.own = head_deadline(&self.keys.head), head_ttl_dot(&self.keys.head)
-            repair.bounded, repair.bound = bounded, bound
-            self.urgent.append(repair)
-            self.has_urgent = True
-            return Status.OK
+            if (repair := renumbering_repair(self.keys, change)) is not None:
+                self.urgent.append(repair)
+                self.has_urgent = True
+            return merge_change(self.keys, change)
         except BaseException as error:
             # As above.
             self.keys.errors.stop_writing(error)
@@ -280,6 +259,8 @@ cdef class ExpiryConflicts:
                     repair.run(self.keys)
                 except ReadOnlyError:
                     self.pending.append(repair)
+                except TooLargeError:
+                    pass    # as in `repair`
             return Status.OK
         except BaseException as error:
             # As above.
@@ -363,7 +344,8 @@ cdef class ExpiryConflicts:
         return abs(now - self.progress[origin][1]) >= QUIET_MS
 
 
-cdef Extension _begin_extension(Keyspace keys, Extension repair):
+cdef Extension _begin_extension(Keyspace keys):
+    cdef Extension repair = Extension()
     repair.key = copied(keys.loaded_key())
     repair.kind = head_kind(&keys.head)
     repair.ttl = keys.head.expiry_dot
@@ -378,25 +360,15 @@ cdef Extension _begin_extension(Keyspace keys, Extension repair):
 
 cdef bint _has_own_ttl(Keyspace keys) noexcept nogil:
     """Whether this store has made the loaded key's newest EXPIRE or PERSIST, and no SET has replaced it."""
-    return is_own(keys, keys.head.expiry_dot.origin) and not (
+    return is_own(keys, ttl_setter(&keys.head).origin) and not (
         keys.head.has_register and dot_compare(keys.head.expiry_dot, head_write_dot(&keys.head)) < 0
     )
 
 
-cdef int _unmet_bound(Keyspace keys, const Change* change) noexcept nogil:
-    """The bound of an EXPIRE GT, LT or NX that has not seen this store's TTL, and would have left it alone; else 0."""
-    cdef Reader r = reader_of(change.parts)
-    cdef Part part
-    if change.parts.size == 0 or change.parts.data[0] != PART_BOUNDED_EXPIRY or part_next(&r, &part) != 1:
-        return 0
-    cdef Dot ttl = head_ttl_dot(&keys.head)
-    cdef int64_t held = head_deadline(&keys.head) or INT64_MAX, given = part.deadline or INT64_MAX
-    if not is_own(keys, ttl.origin) or dot_compare(ttl, part.over) <= 0 or not head_kind(&keys.head):
-        return 0
-    if held == INT64_MAX and (part.flags == IF_FIRST or (keys.head.tombstone and dot_compare(ttl, keys.head.dot) == 0)):
-        return 0    # NX applies, and what has survived a delete must still expire
-    # Of two NX either could have been first. The longer TTL is right also if a GT has followed.
-    return part.flags if (given > held if part.flags == IF_LESS else given < held) else 0
+cdef bint _outlives(const Head* head, Dot ended) noexcept nogil:
+    """Whether the TTL is newer than the one that has ended, or has made its condition fail."""
+    cdef int order = dot_compare(ended, head.expiry_dot)
+    return order < 0 or (order == 0 and dot_compare(ttl_setter(head), ended) != 0)
 
 
 cdef bint _ended_by(const Change* change, Dot* ended) noexcept nogil:
@@ -407,34 +379,6 @@ cdef bint _ended_by(const Change* change, Dot* ended) noexcept nogil:
         if part.tag == PART_DEADLINE_OVER:
             ended[0] = part.over
             return True
-    return False
-
-
-cdef bint _eviction_missed_update(Keyspace keys, const Change* change) noexcept nogil:
-    """Whether a delta is an eviction that is no winning delete, and has not seen one of this store's updates."""
-    cdef Reader r = reader_of(change.parts)
-    cdef Part part
-    cdef size_t i
-    if not is_eviction(change) or not keys.uses_merge_rules(keys.loaded_key()):
-        return False
-    if change.basis and dot_compare(change.deleted, change.dot) == 0:
-        return False
-    while part_next(&r, &part) == 1:
-        for i in range(keys.head.size if part.tag == PART_CLEAR else 0):
-            if _is_own_unstable(keys, &keys.head.rows[i]) and not _clear_covers(&part, &keys.head.rows[i]):
-                return True
-    return False
-
-
-cdef inline bint _is_own_unstable(Keyspace keys, const Row* row) noexcept nogil:
-    return row.context != 0 and is_own(keys, row.origin) and not vector_covers(&keys.horizon, row.origin, row.context)
-
-
-cdef bint _clear_covers(const Part* clear, const Row* row) noexcept nogil:
-    cdef size_t i
-    for i in range(clear.dot_count):
-        if dot_at(clear.dots, i).origin == row.origin:
-            return dot_at(clear.dots, i).timestamp >= row.context
     return False
 
 
@@ -482,19 +426,16 @@ cdef bint _is_reset(const Head* mine, const Row* theirs) noexcept nogil:
     return not row_live(theirs) or (row != NULL and row_live(row))
 
 
-cdef bint _state_missed_update(Keyspace keys, const Change* change, Dot* floor) noexcept nogil:
-    """Whether a full state shows that a replica ended the key's lifetime without seeing this store's TTL, or evicted
-    the key without seeing one of this store's updates.
+cdef bint _state_missed_ttl(Keyspace keys, const Change* change, Dot* floor) noexcept nogil:
+    """Whether a full state shows that a replica ended the key's lifetime without seeing this store's TTL.
 
     A state does not say why content is missing, but only SET, DEL, an eviction and the end of a lifetime raise a
     floor. *floor is the newest floor that is new here.
     """
     cdef const Head* theirs = &keys.theirs
-    cdef Dot ttl = keys.head.expiry_dot
+    cdef Dot ttl = ttl_setter(&keys.head)
     cdef size_t i
-    cdef const Row* row
-    cdef bint extended = _has_own_ttl(keys), evicts = keys.evictions_win(keys.loaded_key())
-    if not (extended or evicts) or not _load_theirs(keys, change) or not theirs.has_expiry:
+    if not _has_own_ttl(keys) or not _load_theirs(keys, change) or not theirs.has_expiry:
         return False
     if theirs.has_register and keys.key_context(theirs.dot.origin) < theirs.dot.timestamp:
         return False
@@ -505,13 +446,7 @@ cdef bint _state_missed_update(Keyspace keys, const Change* change, Dot* floor) 
     if floor.timestamp == 0:
         return False
     # The sender may have merged the update after the end.
-    if extended and min(floor.timestamp, head_context(theirs, ttl.origin)) < ttl.timestamp:
-        return True
-    for i in range(keys.head.size if evicts and head_deadline(theirs) else 0):
-        row = &keys.head.rows[i]
-        if _is_own_unstable(keys, row) and head_context(theirs, row.origin) < row.context:
-            return True
-    return False
+    return min(floor.timestamp, head_context(theirs, ttl.origin)) < ttl.timestamp
 
 
 cdef bint _began_by(Keyspace keys, list entries, uint64_t timestamp) except -1:

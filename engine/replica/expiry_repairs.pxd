@@ -26,13 +26,6 @@ cdef class LostTtl(Repair):
     cdef Dot deleted
 
 
-cdef class UnmetBound(Repair):
-    cdef int64_t deadline        # 0: none
-    cdef Dot own                 # the update that had set it
-    cdef Dot bounded             # the EXPIRE GT or LT that has replaced it
-    cdef int bound
-
-
 cdef class Extension(Repair):
     cdef int kind
     cdef Dot ttl                 # the extension

@@ -3,8 +3,7 @@
 from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.change cimport (
-    ELEMENT_WRITE, REGISTER_EXPIRED, REGISTER_TOMBSTONE, put_bounded_expiry, put_deadline_over, put_expiry, put_floors,
-    put_register,
+    ELEMENT_WRITE, REGISTER_EXPIRED, REGISTER_TOMBSTONE, put_deadline_over, put_expiry, put_floors, put_register,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport walk_element
@@ -14,7 +13,7 @@ from everwrite.crdt.kind_traits cimport JOINED_KINDS, element_counts
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, PLAIN_BYTES, PLAIN_REGISTER,
     SHOWN_BYTES, Element, Head, Row, element_decode, element_encode, element_live, head_count, head_deadline,
-    head_decode, head_kind, head_ttl_dot, head_write_dot, rows_find, show,
+    head_decode, head_kind, head_write_dot, rows_find, show,
 )
 from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
@@ -59,17 +58,6 @@ cdef class LostTtl(Repair):
         if dot_compare(head_write_dot(&keys.head), self.deleted) > 0:
             return 0
         return _set_deadline(keys, self.deadline)
-
-
-cdef class UnmetBound(Repair):
-    """Restores this store's TTL after a concurrent EXPIRE GT or LT whose condition does not hold for it."""
-
-    cdef int run(self, Keyspace keys) except -1:
-        if dot_compare(head_ttl_dot(&keys.head), self.bounded) != 0:
-            return 0
-        checked(keys, delta_begin(keys))
-        checked(keys, put_bounded_expiry(&keys.delta, self.deadline, self.bound, self.own))
-        return 1 + checked(keys, delta_end(keys))
 
 
 cdef class Extension(Repair):

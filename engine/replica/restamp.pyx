@@ -247,6 +247,10 @@ cdef class Restamper:
             if head.deadline and head.expiry_dot.timestamp > self.cutoff and self.replacements is not None:
                 head.deadline = self.new_deadline(head.expiry_dot.timestamp, head.deadline)
             self._dot(&head.expiry_dot)
+        for i in range(head.ttl_count):
+            if head.ttls[i].deadline and head.ttls[i].dot.timestamp > self.cutoff and self.replacements is not None:
+                head.ttls[i].deadline = self.new_deadline(head.ttls[i].dot.timestamp, head.ttls[i].deadline)
+            self._dot(&head.ttls[i].dot)
         if head.has_lost:
             self._dot(&head.lost)
         head.replacement.after = self._timestamp(head.replacement.dot.origin, head.replacement.after)

@@ -81,10 +81,10 @@ def _load() -> dict[Row, str]:
     found = {row: group for family, group in FAMILIES.items() for row in _rows_of(family)}
     # A family may add subcommands to a container of another.
     groups = {row: found[row] for row in sorted(found, key=lambda row: "|" in row.name)}
-    claims = importlib.import_module("everwrite.server.commands.table.claims").CLAIMS
+    claims = importlib.import_module("everwrite.server.commands.table.claims")
     for row in groups:
         index = dispatch.define(row, _handler_of(row))
-        claiming.define_claims(index, row, claims.get(row.name, ()))
+        claiming.define_claims(index, row, claims.CLAIMS.get(row.name, ()), claims.COUNT_USES.get(row.name, ""))
         if callable(row.run):
             store_calls.HANDLERS[index] = row.run
     return groups

@@ -4,15 +4,15 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport strlen, strncasecmp
 
-from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, IF_LESS, Kind
+from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, IF_LESS, IF_SET, Kind
 from everwrite.keys.atomic cimport atomic_begin, atomic_end
+from everwrite.keys.bit_writes cimport bit_write_bytes, op_bits_begin
 from everwrite.keys.collections cimport op_cardinality
 from everwrite.keys.generic cimport (
     op_clear, op_deadline, op_delete, op_delete_unseen, op_expire_at, op_persist, op_type,
 )
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
 from everwrite.keys.size_log cimport head_written_at
-from everwrite.keys.strings cimport op_get
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.noop_writes cimport NoopProbe, noop_probe, noop_record
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup
@@ -224,8 +224,13 @@ cdef void _expire(Store store, Call* call, const char* name, bint seconds, bint 
     cdef int bound = IF_GREATER if flags & EXPIRE_GT else IF_LESS if flags & EXPIRE_LT else 0
     if flags & EXPIRE_NX:
         bound = IF_FIRST
-    # The store takes positive times; whatever is before 1970 is past all the same.
-    status = op_expire_at(store.keyspace, call.args[1], deadline if deadline > 0 else 1, bound)
+    elif flags & EXPIRE_XX and not flags & EXPIRE_GT:
+        bound |= IF_SET
+    if call.internal and deadline <= store.clock.now_ms():
+        status = op_clear(store.keyspace, call.args[1])     # as in `run_del`
+    else:
+        # The store takes positive times; whatever is before 1970 is past all the same.
+        status = op_expire_at(store.keyspace, call.args[1], deadline if deadline > 0 else 1, bound)
     if status == 0 and deadline <= store.clock.now_ms():
         status = delete_unseen(store, call, call.args[1])
     reply_count(call.reply, status, status)
@@ -280,9 +285,9 @@ cdef int64_t stored_key_bytes(Store store, Slice key, int kind, int64_t samples)
     cdef Slice value
     cdef int64_t size
     if kind == Kind.KIND_STRING:
-        size = op_get(store.keyspace, key, &value)
-        if size > 0:
-            size = <int64_t>value.size
+        size = op_bits_begin(store.keyspace, key, &value)
+        if size > 0 and (size := bit_write_bytes(store.keyspace, key.size + ENTRY_OVERHEAD_BYTES)) >= 0:
+            size += <int64_t>value.size
     else:
         size = _elements_bytes(store, key, kind, samples)
     return size if size < 0 else size + <int64_t>key.size + ENTRY_OVERHEAD_BYTES

@@ -11,7 +11,6 @@ class Outcome(enum.Enum):
 
     COMMUTES = "The data is what one Redis gives in either order."
     ORDERED = "The data is what one Redis gives in one of the two orders."
-    LOCAL = "The command selects by position or name in its region's data, so the result may fit neither order."
     RACE = "The replies or the data may fit neither order. A home region or a regional scope prevents that."
     SIBLINGS = "Both values are kept for the client to merge."
     ENCLOSED = "Each enclosed command merges by its own rule."
@@ -43,7 +42,7 @@ INCREMENTS_ADD: Final = Merge(Outcome.COMMUTES, "Increments add up; two regions 
 FLOATS_ADD: Final = Merge(Outcome.COMMUTES, "Increments add up. A result beyond 64-bit integers is a plain value.")
 ADD_WINS: Final = Merge(Outcome.COMMUTES, "An add wins over a concurrent remove.")
 REMOVES_SEEN: Final = Merge(Outcome.COMMUTES, "Removes the writes that it has seen; concurrent writes survive.")
-REMOVES_RANGE: Final = Merge(Outcome.LOCAL, "Removes the elements that it finds there; concurrent writes survive.")
+REMOVES_RANGE: Final = Merge(Outcome.RACE, "Two regions can remove the same elements; concurrent writes survive.")
 INSERTS: Final = Merge(Outcome.ORDERED, "All inserted items survive, each between its neighbours.")
 GREATEST: Final = Merge(Outcome.COMMUTES, "The greatest wins.")
 LEAST: Final = Merge(Outcome.COMMUTES, "The least wins.")
@@ -60,7 +59,7 @@ REPLACES: Final = Merge(
     "The newest replacement wins; the conflict journal keeps the loser. Other concurrent writes survive.",
 )
 MOVES_KEY: Final = Merge(Outcome.RACE, "Deletes the source and replaces the target; two regions can both do so.")
-SWAPS: Final = Merge(Outcome.LOCAL, "As a MOVE of each key: concurrent writes stay in the database that took them.")
+SWAPS: Final = Merge(Outcome.RACE, "As a MOVE of each key: concurrent writes stay in the database that took them.")
 LAST_TTL: Final = Merge(Outcome.ORDERED, "The last change of the TTL wins.")
 EXPIRE: Final = LAST_TTL.but("GT", GREATEST).but("LT", LEAST)
 

@@ -3,9 +3,12 @@
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint64_t
 from libc.stdlib cimport qsort
 
-from everwrite.crdt.stream_format cimport StreamId, id_equal, id_increment, id_less, id_max, stream_id
+from everwrite.crdt.stream_format cimport (
+    REFERENCE_BYTES, STREAM_PENDING, StreamId, id_equal, id_increment, id_less, id_max, stream_id,
+)
 from everwrite.keys.consumer_groups cimport (
     ConsumerGroup, Delivery, delivery_close, delivery_next, delivery_open, group_load_stream, group_save, group_select,
+    record_stage_mention,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.pending_entries cimport (
@@ -24,9 +27,12 @@ from everwrite.server.commands.resp.replies cimport is_word
 from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_integer
 from everwrite.server.commands.resp.values cimport integer_argument, reply_null_array
 from everwrite.storage.walk cimport walk_free
-from everwrite.util.coding cimport Slice, put_bytes, slice_compare, slice_equal
+from everwrite.util.coding cimport Slice, put_bytes, slice_compare, slice_equal, slice_of
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
+
+cdef enum:
+    MENTIONED_MAX = 64      # entries of a read with NOACK that other regions compare with their own deliveries
 
 
 cdef struct GroupRead:
@@ -195,6 +201,7 @@ cdef int64_t _read_idle(Keyspace keys, Call* call, ConsumerGroup* group, const G
 cdef int64_t _read_new(Keyspace keys, Call* call, ConsumerGroup* group, const GroupRead* read) noexcept nogil:
     """Reply with the entries to claim and the undelivered ones. Returns how many, or an error."""
     cdef Delivery delivery
+    cdef Slice reference
     cdef int64_t now = keys.clock.now_ms()
     cdef int64_t claimed = _read_idle(keys, call, group, read) if read.min_idle_ms >= 0 else 0
     if claimed < 0:
@@ -214,6 +221,9 @@ cdef int64_t _read_new(Keyspace keys, Call* call, ConsumerGroup* group, const Gr
         if not read.no_ack:
             activity = ACTIVITY_SERVED
             status = status or pending_stage(keys, group, delivery.entries.name.data + 1, read.consumer, now, 1)
+        elif keys.uses_merge_rules(group.key) and delivery.count <= MENTIONED_MAX:
+            reference = slice_of(delivery.entries.name.data + 1, REFERENCE_BYTES)
+            status = status or record_stage_mention(group, STREAM_PENDING, reference)
     delivery_close(keys, group, &delivery)
     status = status or save_with_consumer(keys, call, group, read.consumer, activity)
     return status if status < 0 else claimed + <int64_t>delivery.count

@@ -95,6 +95,7 @@ TYPES: Final = (
 BY_NAME: Final = {each.name: each for each in TYPES}
 BY_KIND: Final = {kind: each for each in TYPES for kind in each.kinds}
 _BY_HOLDER: Final = {each.holder: each for each in TYPES}
+_EMPTY_STRING: Final = payloads.dump(b"")
 
 
 def type_of(value: Value) -> ValueType:
@@ -111,4 +112,6 @@ def commands_of(key: bytes, value: Value, expiry_ms: int = 0, *, replace: bool =
     written = [*type_of(value).write(key, value)]
     if isinstance(value, bytes):
         return [(*written[0], b"PXAT", expiry)] if expiry_ms else written
-    return [*[(b"DEL", key)] * replace, *written, *[(b"PEXPIREAT", key, expiry)] * bool(expiry_ms)]
+    # Restoring an expired value clears the key. DEL would count as a winning delete, and so undo a concurrent one.
+    clear = (b"RESTORE", key, b"1", _EMPTY_STRING, b"REPLACE", b"ABSTTL")
+    return [*[clear] * replace, *written, *[(b"PEXPIREAT", key, expiry)] * bool(expiry_ms)]

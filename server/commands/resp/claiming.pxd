@@ -1,6 +1,8 @@
 """Records what commands rely on as the store's claims (keys/claims.pxd), by the rules of table/claims.py.
 
 A read in a script becomes a claim when the script goes on to change the value of the same key.
+The count that a removal returns is a claim where something shows that the client acts on it: the member is then
+pushed to a list, the key is polled for due members, a script goes on to push or count, or the prefix is strict.
 Thread safety: needs the store's lock.
 """
 

@@ -11,12 +11,14 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command, Family, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.id_counters cimport IdCounter, IdCounters, note_increment, note_written_name
 from everwrite.server.commands.resp.replies cimport is_word
-from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, get_slice, reader_left, reader_of, slice_equal, slice_of
 from everwrite.util.decimals cimport parse_integer
 
 cdef enum:
     CLAIM_RULES_MAX = 8
     SCRIPT_READS_MAX = 64
+    QUEUE_HINTS = 256
+    QUEUE_HINT_MS = 2000
 
 
 cdef enum ClaimTarget:
@@ -28,11 +30,26 @@ cdef enum ClaimTarget:
     ON_EXISTENCE = 5
 
 
+cdef enum ClaimCondition:
+    WHEN_ALWAYS = 0
+    WHEN_COUNTED = 1
+    WHEN_TRIMMED = 2
+    WHEN_RANKED = 3
+    WHEN_NESTED = 4
+
+
+cdef enum CountUse:
+    USE_POLL = 1
+    USE_PUSH = 2
+    USE_ACT = 3
+
+
 cdef struct ClaimRule:
     # See table/claims.py.
     int kind
     int target
-    char option[8]
+    int when
+    char option[12]
     size_t first, last
     bint unless
 
@@ -40,6 +57,7 @@ cdef struct ClaimRule:
 cdef struct ClaimRules:
     ClaimRule each[CLAIM_RULES_MAX]
     int count
+    int use                 # a CountUse, or 0
     bint is_leaf, is_script
 
 
@@ -50,10 +68,19 @@ cdef struct ScriptRead:
     bint existed
 
 
+cdef struct QueueHint:
+    uint64_t tag            # the hash of a member that was removed, or of a key that was polled
+    uint64_t key
+    int64_t at_ms
+
+
 cdef struct ClaimingState:
     bint in_script
     ScriptRead reads[SCRIPT_READS_MAX]      # the latest ones
     size_t read_count
+    ScriptRead counted      # the script's last count, unless its kind is 0
+    QueueHint hints[QUEUE_HINTS]
+    int64_t removed_ms      # when the last member was noted there
     IdCounters counters
 
 
@@ -61,16 +88,20 @@ cdef ClaimRules claim_rules[COMMANDS_MAX]
 cdef dict CLAIM_KINDS = {
     "pop": ClaimKind.CLAIM_POP, "nx": ClaimKind.CLAIM_ABSENT, "revive": ClaimKind.CLAIM_PRESENT,
     "take": ClaimKind.CLAIM_TAKE, "update": ClaimKind.CLAIM_UPDATE, "id": ClaimKind.CLAIM_ID,
+    "deleted": ClaimKind.CLAIM_DELETED, "ttl": ClaimKind.CLAIM_TTL, "has ttl": ClaimKind.CLAIM_HAS_TTL,
 }
 cdef tuple CLAIM_TARGETS = ("keys", "first key", "last key", "changed", "named", "existence")
+cdef tuple CLAIM_CONDITIONS = ("always", "counted", "trimmed", "ranked", "nested")
+cdef tuple COUNT_USES = ("", "poll", "push", "act")
 
 
-def define_claims(int index, row, claims):
+def define_claims(int index, row, claims, str count_use):
     """Take the claims of the `rows.Row` at an index of the command table. Raises ValueError if they do not fit."""
     cdef ClaimRules* rules = &claim_rules[index]
     cdef ClaimRule* rule
     cdef bytes option
     rules.is_leaf, rules.is_script = row.is_leaf, "@scripting" in row.categories and row.writes
+    rules.use = COUNT_USES.index(count_use)
     for claim in claims:
         for option in claim.options.encode().split() or [b""]:
             if rules.count == CLAIM_RULES_MAX or <size_t>len(option) >= sizeof(rule.option):
@@ -78,6 +109,7 @@ def define_claims(int index, row, claims):
             rule = &rules.each[rules.count]
             rule.kind, rule.target = CLAIM_KINDS[claim.kind], CLAIM_TARGETS.index(claim.on)
             rule.first, rule.last, rule.unless = claim.first, claim.last, claim.unless
+            rule.when = CLAIM_CONDITIONS.index(claim.when)
             memcpy(rule.option, <const char*>option, len(option))
             rules.count += 1
 
@@ -93,19 +125,35 @@ cdef void run_claiming(Store store, const Command* command, Call* call) noexcept
         state.in_script = True
         command.run(store, call)
         state.in_script = store.keyspace.claims.counts_ttl_changes = False
-        state.read_count = 0
+        state.read_count = state.counted.kind = 0
     elif call.internal or not rules.is_leaf:
         command.run(store, call)
     elif command.family == Family.FAMILY_WRITE:
         _run_write(store, command, call, state)
     else:
+        if rules.use == USE_POLL and (is_word(call.args[2], b"-INF") or _is_score_zero(call)):
+            _put_hint(store.keyspace, state, ~key_cell(call.args[1]), key_cell(call.args[1]))
         if state.in_script:
             _note_reads(store.keyspace, call, rules.each[0].target, state)
         command.run(store, call)
 
 
+cdef bint _consumes(const Call* call, bint keeps) noexcept nogil:
+    """Whether a range, which is kept or removed, takes a number of elements. Otherwise it caps the size."""
+    cdef int64_t start = 0, stop = 0
+    if not (parse_integer(call.args[call.count - 2], &start) and parse_integer(call.args[call.count - 1], &stop)):
+        return False
+    if keeps:
+        return (start > 0 or stop < -1) and not ((start < 0) == (stop < 0) and start > stop)
+    return (start < 0) == (stop < 0)
+
+
 cdef bint _rule_applies(const ClaimRule* rule, const Call* call) noexcept nogil:
     cdef size_t i
+    if rule.when == WHEN_NESTED:
+        return not (is_word(call.args[2], b"$") or is_word(call.args[2], b"."))
+    if rule.when >= WHEN_TRIMMED:
+        return _consumes(call, rule.when == WHEN_TRIMMED)
     if not rule.option[0]:
         return True
     for i in range(rule.first, min(rule.last + 1, call.count) if rule.last else call.count):
@@ -124,6 +172,8 @@ cdef void _run_write(Store store, const Command* command, Call* call, ClaimingSt
             continue
         if rules.each[i].target == ON_CHANGED:
             store.keyspace.claims.of_elements = rules.each[i].kind
+        elif rules.each[i].when == WHEN_COUNTED:
+            applying |= 1 << i
         # The delete of an absent key can be a change, but takes nothing.
         elif rules.each[i].kind != ClaimKind.CLAIM_TAKE or command.creates or store.keyspace.begin(call.args[1]) > 0:
             applying |= 1 << i
@@ -133,11 +183,16 @@ cdef void _run_write(Store store, const Command* command, Call* call, ClaimingSt
         return
     if state.read_count:
         _claim_reads(store.keyspace, command, call, state, store.keyspace.live_keys < live)
+    if rules.use:
+        _claim_used_counts(store.keyspace, call, rules.use == USE_PUSH, state)
     for i in range(rules.count if applying else 0):
         if rules.each[i].kind == ClaimKind.CLAIM_ID:
             _claim_issued_id(store.keyspace, call, rules.each[i].target == ON_NAMED, reply_start, &state.counters)
             return
-        if applying >> i & 1:
+        if rules.each[i].when == WHEN_COUNTED:
+            if call.reply.out.size > reply_start + 1 and call.reply.out.data[reply_start + 1] != c'0':
+                _note_count(store.keyspace, call, &rules.each[i], state)
+        elif applying >> i & 1:
             _claim_keys(store.keyspace, command, call, &rules.each[i])
     if store.keyspace.live_keys > live and command.only_key:
         _claim_used_id(store.keyspace, call.args[command.only_key], &state.counters)
@@ -154,6 +209,63 @@ cdef void _claim_keys(Keyspace keys, const Command* command, const Call* call, c
             keys.claims.add(rule.kind, walk.key, keys.clock.last)
     if rule.target == ON_LAST_KEY:
         keys.claims.add(rule.kind, walk.key, keys.clock.last)
+
+
+# -- counts
+
+cdef inline bint _is_score_zero(const Call* call) noexcept nogil:
+    return is_word(call.args[2], b"0") and (
+        is_word(call.args[0], b"ZRANGEBYSCORE") or (call.count > 4 and is_word(call.args[4], b"BYSCORE"))
+    )
+
+
+cdef void _put_hint(Keyspace keys, ClaimingState* state, uint64_t tag, uint64_t key) noexcept nogil:
+    state.hints[tag % QUEUE_HINTS] = QueueHint(tag, key, keys.clock.now_ms())
+
+
+cdef void _claim_hinted(Keyspace keys, const ClaimingState* state, uint64_t tag) noexcept nogil:
+    cdef const QueueHint* hint = &state.hints[tag % QUEUE_HINTS]
+    if hint.tag == tag and keys.clock.now_ms() <= hint.at_ms + QUEUE_HINT_MS:
+        keys.claims.put(ClaimKind.CLAIM_POP, hint.key, keys.clock.last)
+
+
+cdef bint _is_strict(Keyspace keys, Slice key) noexcept nogil:
+    cdef Reader r = reader_of(buffer_slice(&keys.claims.strict))
+    cdef Slice prefix, name = without_database(key)
+    while reader_left(&r) and not r.failed:
+        prefix = get_slice(&r)
+        if slice_equal(prefix, slice_of(name.data, min(name.size, prefix.size))):
+            return True
+    return False
+
+
+cdef void _note_count(Keyspace keys, const Call* call, const ClaimRule* rule, ClaimingState* state) noexcept nogil:
+    """A command has returned a positive count for its arguments from `rule.first` on, which are keys or members."""
+    cdef bint of_keys = rule.first == 1, removes_member = not of_keys and rule.kind != ClaimKind.CLAIM_ABSENT
+    cdef uint64_t key, cell
+    cdef Slice name
+    cdef size_t i
+    if removes_member:
+        key, state.removed_ms = key_cell(call.args[1]), <int64_t>(keys.clock.last >> 16)
+        _claim_hinted(keys, state, ~key)
+        _put_hint(keys, state, key_cell(call.args[rule.first]), key)
+    for i in range(rule.first, call.count if state.in_script or keys.claims.strict.size else 0):
+        name = call.args[i if of_keys else 1]
+        key = key_cell(name)
+        cell = element_cell(key, call.args[i]) if rule.target == ON_NAMED else key
+        if _is_strict(keys, name):
+            keys.claims.put(rule.kind, cell, keys.clock.last)
+        elif state.in_script:
+            state.counted = ScriptRead(key, cell, rule.kind, True)
+
+
+cdef void _claim_used_counts(Keyspace keys, const Call* call, bint pushes, ClaimingState* state) noexcept nogil:
+    cdef size_t i
+    if state.counted.kind and state.counted.key != key_cell(call.args[1]):
+        keys.claims.put(state.counted.kind, state.counted.cell, keys.clock.last)
+    if pushes and <int64_t>(keys.clock.last >> 16) <= state.removed_ms + QUEUE_HINT_MS:
+        for i in range(2, call.count):
+            _claim_hinted(keys, state, key_cell(call.args[i]))
 
 
 # -- ids

@@ -90,6 +90,15 @@ class Paths:
             self._found[source, target] = way
         return way
 
+    def first_hub(self, source: str, target: str) -> str | None:
+        """The hub to which `source` sends messages for `target`, or None if they go directly."""
+        way = self.way(source, target)
+        if not self._is_open(way):
+            # Without a link to the second hub, the source does not hear whom that reaches. The first hub does.
+            unheard = (each for each in self._ways(source, target) if len(each) > 3 and not self.reach.get(each[2]))
+            way = next((each for each in unheard if self._is_open(each[:3])), way)
+        return way[1] if len(way) > 2 else None
+
     def passes(self, own: str, source: str, target: str) -> bool:
         """Whether `target` gets from `own` what `source` has written."""
         return source != target and self.way(source, target)[-2] == own

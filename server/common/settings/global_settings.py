@@ -150,8 +150,9 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         "maximum age of a cached reply to a read at the default level; 0: no caching",
     ),
     ("buckets", "sharing"): _Kind(
-        "report or allow", _word("report", "allow"), "report",
-        "`allow`: races between regions on these keys are not reported",
+        "report, allow or strict", _word("report", "allow", "strict"), "report",
+        "`allow`: races between regions on these keys are not reported. `strict`: it is also a race when two regions "
+        "count the same key or member in the reply to DEL, ZREM, SADD and the like",
     ),
     ("buckets", "scope"): _Kind(
         "global or regional", _word("global", "regional"), "global",
@@ -434,9 +435,9 @@ def max_ages_in(settings: Settings) -> dict[bytes, int]:
     return {prefix: parse_duration(age, "ms") for prefix, age in named.items() if isinstance(age, str)}
 
 
-def shared_prefixes_in(settings: Settings) -> tuple[bytes, ...]:
-    """The prefixes whose unsafe sharing is allowed."""
-    return tuple(prefix for prefix, bucket in _buckets(settings).items() if bucket.get("sharing") == "allow")
+def shared_prefixes_in(settings: Settings, sharing: str = "allow") -> tuple[bytes, ...]:
+    """The prefixes with this value of `sharing`."""
+    return tuple(prefix for prefix, bucket in _buckets(settings).items() if bucket.get("sharing") == sharing)
 
 
 def _buckets(settings: Settings) -> dict[bytes, dict[str, Value]]:

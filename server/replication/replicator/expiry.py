@@ -13,6 +13,7 @@ import msgspec
 
 from everwrite.api.database import Database
 from everwrite.bindings.expired_keys import count_expired, reap_created
+from everwrite.bindings.idle_bitmaps import fold_idle_bitmaps
 from everwrite.crdt.expiry_bound import ExpiryBound, expiry_bound
 from everwrite.crdt.stability import report_name
 from everwrite.replica.store import clock_of
@@ -42,7 +43,7 @@ def _decode_clocks(report: bytes) -> _Clocks | None:
 
 
 class Expiry:
-    """Removes expired keys and repairs expiry conflicts, and exchanges the reports that removal needs.
+    """Removes expired keys, repairs expiry conflicts, folds idle bitmaps, and exchanges the reports that removal needs.
 
     Reports are read every `interval` seconds.
     """
@@ -100,7 +101,9 @@ class Expiry:
             removed += self._reap_unseen(database, self._unseen, limit, until_ms)
         # Ahead of DBSIZE, which counts only a few keys itself.
         uncounted = self._delay_ms >= _OVERDUE_MS and count_expired(database, limit)[2]
-        return repairs + removed + limit * uncounted
+        folded = fold_idle_bitmaps(database) > 0
+        self.uncommitted |= folded
+        return repairs + removed + limit * (uncounted or folded)
 
     def _reap_unseen(self, database: Database, unseen: Unseen, limit: int, until_ms: float) -> int:
         bound = unseen.bound._replace(before_ms=int(min(unseen.bound.before_ms, until_ms)))

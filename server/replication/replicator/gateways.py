@@ -274,8 +274,7 @@ class Gateways:
             return {}
         own, paths = self._own.region, self._view.paths
         regions = {*self._topology.regions, *(name for names in paths.reach.values() for name in names)} - {own}
-        ways = {region: paths.way(own, region) for region in sorted(regions)}
-        return {region: way[1] for region, way in ways.items() if len(way) > 2}
+        return {region: hub for region in sorted(regions) if (hub := paths.first_hub(own, region))}
 
     def _look_at_links(self, stirred: bool) -> bool:
         """Note the other regions whose logs this node receives, with BEHIND before those of which it is far behind

@@ -52,6 +52,8 @@ _RACES: Final = {
     "update": ("read and then write", "A regional scope would multiply a rate limit by the number of regions"),
     "id": ("issue the same ids from", "Or add the region's name to each id: a regional scope would still repeat them"),
     "tail": ("add entries that XREAD has passed to", "Or read with a consumer group, which gets late entries too"),
+    "ttl": ("undo each other's TTL changes on", "Or set the TTL with each write, instead of keeping it"),
+    "type": ("write different types to", "Or use one type for each key and field"),
     "revive": ("undo deletes by conditional writes to", "Concurrent writes then lose to the delete"),
 }
 
@@ -139,7 +141,7 @@ class UnsafeSharing:
     def collect(self) -> None:
         """Take the store's races."""
         if self._has_regions():
-            watch_races(self._store)
+            watch_races(self._store, shared_prefixes_in(self._settings(), "strict"))
         if not (races := Counter(take_races(self._store))):
             return
         neighbours = {origin >> 16 for origin, (region, _) in self._names().items() if region == self._region}

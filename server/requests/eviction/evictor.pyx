@@ -85,7 +85,7 @@ cdef class Evictor(MemoryLimits):
         cdef Usage usage = self.usage
         cdef Pool* pool
         cdef bint regrouped = False
-        cdef int i, evicting = 0
+        cdef int i, evicting = 0, needing_ttl = 0
         limits = {
             number: (size, RANKINGS[policy.partition("-")[2]], policy.startswith("volatile"))
             for number, (size, policy) in {**own, SHARED_POOL: shared}.items() if size or policy != "noeviction"
@@ -114,7 +114,8 @@ cdef class Evictor(MemoryLimits):
             regrouped |= pool != usage.by_number[i]
             usage.by_number[i] = pool
             evicting |= (pool != NULL and pool.limit != 0 and pool.ranking != Ranking.RANK_NONE) << i
-        self.store.keyspace.evicting_databases = evicting
+            needing_ttl |= (pool != NULL and pool.needs_ttl) << i
+        self.store.keyspace.evicting_databases, self.store.keyspace.volatile_databases = evicting, needing_ttl
         self.active = bool(limits)
         self.call.memory = <void*>self if self.active else NULL
         self.due &= self.active
@@ -415,8 +416,8 @@ cdef class Evictor(MemoryLimits):
         if leased:
             # An ordered write, as in `Executor._call`.
             self.store.clock.manual_ms, self.store.clock.ordering = self.leaders.wall_ms, True
-        if pool.needs_ttl or (self.levels.home_count and self.levels.homes.level(key)):
-            # This eviction must not win: the key may have no TTL in another region, or have a later home.
+        if self.levels.home_count and self.levels.homes.level(key):
+            # No other region writes the key, except a later home, which this eviction must not defeat.
             self.store.keyspace.evicting_databases = 0
         status = op_evict(self.store.keyspace, key)
         self.store.keyspace.evicting_databases = evicting

@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport strcmp
 
-from everwrite.crdt.state cimport SPACE_EXPIRY, SPACE_USER, head_deadline, head_kind, put_expiry_key
+from everwrite.crdt.state cimport SPACE_EXPIRY, SPACE_USER, head_deadline, head_evicted, head_kind, put_expiry_key
 from everwrite.keys.expiry cimport reap_due
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
@@ -472,4 +472,6 @@ cdef int64_t _indexed_expiry(Slice stored) noexcept nogil:
 
 cdef bint _expires_at(Keyspace keys, Slice key, int64_t deadline) noexcept nogil:
     """Whether a key holds a value with this expiry time. The index also has entries of deleted keys and older TTLs."""
-    return keys.load(SPACE_USER, key) > 0 and head_deadline(&keys.head) == deadline and head_kind(&keys.head) != 0
+    if keys.load(SPACE_USER, key) <= 0 or head_evicted(&keys.head):
+        return False
+    return head_deadline(&keys.head) == deadline and head_kind(&keys.head) != 0

@@ -4,12 +4,13 @@ import json
 
 import pytest
 
-from tests.cluster.processes import HOST, everwrite, http_get, running_lab, running_node
+from tests.cluster.processes import HOST, Lab, everwrite, http_get, running_lab, running_node
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow
 
-LOGIN = ":1:django.contrib.sessions.cacheabc"
+LOGINS = ":1:django.contrib.sessions"
+LOGIN = f"{LOGINS}.cacheabc"
 
 
 def test_suggest_apply_and_import(tmp_path):
@@ -50,3 +51,40 @@ def test_a_node_applies_its_configured_presets(tmp_path):
         eventually(lambda: [(each["prefix"], each["region"]) for each in get("/v1/homes")] == [("LIMITS:", "local")])
         assert get("/v1/config")["settings"]["buckets"] == {"rq:": {"scope": "regional", "keeper": "local"}}
         eventually(lambda: not any(each["preset_problem"] for each in get("/v1/cluster")["nodes"]))
+
+
+@pytest.mark.soak
+def test_a_cluster_applies_its_configured_presets_once(tmp_path):
+    lab = Lab(tmp_path, regions=2, nodes=3, options=["--set=presets=rq,limits-strict,django-sessions"])
+    ports = [lab.port(region, "http", node) for region in lab.regions for node in range(3)]
+
+    def everywhere(path):
+        return [json.loads(http_get(port, path)[1]) for port in ports]
+
+    def is_applied():
+        nodes = json.loads(http_get(ports[0], "/v1/cluster")[1])["nodes"]
+        return [each["preset_problem"] for each in nodes] == [""] * 6
+
+    def policies():
+        return {each["settings"]["buckets"][LOGINS]["policy"] for each in everywhere("/v1/config")}
+
+    try:
+        lab.start()
+        eventually(is_applied, seconds=90)
+        eventually(lambda: len({each["version"] for each in everywhere("/v1/config")}) == 1)
+        assert policies() == {"delete-wins"}
+        assert len({(home["prefix"], home["region"]) for (home,) in everywhere("/v1/homes")}) == 1
+        here, there = lab.client("us-east", 1), lab.client("eu-west", 2)
+        here.rpush("rq:queue", "job")
+        here.set("pushed", 1)
+        eventually(lambda: there.exists("pushed"))
+        assert (here.llen("rq:queue"), there.llen("rq:queue")) == (1, 0)
+
+        everwrite("config", "set", f"buckets.{LOGINS}.policy=lww", f"--node={HOST}:{ports[0]}", cwd=tmp_path)
+        eventually(lambda: policies() == {"lww"})
+        lab.stop()
+        lab.start()
+        eventually(is_applied, seconds=90)
+        assert policies() == {"lww"}
+    finally:
+        lab.end()

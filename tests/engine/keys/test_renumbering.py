@@ -7,7 +7,7 @@ import pytest
 from everwrite.crdt.batch import CHANGES, encode_batch
 from everwrite.crdt.positions import between, is_position, renumbering
 from tests.reference.positions import RIGHT, Segment, encode
-from tests.support.stores import open_store, send_changes
+from tests.support.stores import exchange, open_store, send_changes
 
 KEY = b"k"
 # It leaves little room for positions.
@@ -40,6 +40,9 @@ class Items:
     def pop(self, index):
         return int(self.items.pop(index))
 
+    def write(self, index, number):
+        self.items[index] = b"%d" % number
+
     def read(self):
         return [int(item) for item in self.items]
 
@@ -56,6 +59,9 @@ class Array:
 
     def pop(self, index):
         return self.document.pop("$.*", index)[0]["n"]
+
+    def write(self, index, number):
+        self.document.increment(f"$.*[{index}].n", number - self.read()[index])
 
     def read(self):
         return [item["n"] for item in self.document.get()[MEMBER]]
@@ -81,6 +87,52 @@ def test_no_insert_is_refused_and_no_item_is_lost(kind, grows):
         assert db.verify().ok
         send_changes(db, replica)
         assert kind(replica).read() == model
+
+
+def split_middle(kind, db, number):
+    """Insert a pair, and return whether that has renumbered the items."""
+    items, logged = kind(db), db.statistics()["log_end"]
+    items.insert(len(items.read()) // 2, [number, number + 1])
+    return db.statistics()["log_end"] - logged > len(db.key_state(b"\x02" + KEY))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [Items, pytest.param(Array, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("concurrent", ["pop", "delete", "write", "insert", "renumber"])
+def test_a_renumbering_undoes_no_concurrent_update(kind, concurrent):
+    stores = ours, theirs, follower = [open_store(number, memtable_bytes=1 << 30) for number in (1, 2, 3)]
+    kind(ours).create([-1, -2, -3, -4, -5, -6])
+    for number in range(0, 200, 2):
+        exchange(*stores)
+        if split_middle(kind, ours, number):
+            break
+        kind(ours).pop(0), kind(ours).pop(-1)
+    else:
+        pytest.fail("no renumbering")
+    model, items = kind(ours).read(), kind(theirs)
+    if concurrent in ("pop", "renumber"):
+        assert [items.pop(0), items.pop(-1)] == [model.pop(0), model.pop(-1)]
+    if concurrent == "delete":
+        theirs.delete(KEY)
+        model = [number, number + 1]
+    elif concurrent == "write":
+        items.write(1, 777)
+        model[1] = 777
+    elif concurrent == "insert":
+        items.insert(1, [777, 778])
+        model[1:1] = 777, 778
+    elif concurrent == "renumber":
+        for number in range(1000, 1040, 2):
+            model += number, number + 1
+            if split_middle(kind, theirs, number):
+                break
+    send_changes(theirs, follower)
+    send_changes(ours, follower)
+    for _ in range(3):
+        exchange(*stores)
+    assert ours.digest() == theirs.digest() == follower.digest()
+    arranged = sorted if concurrent == "renumber" else list
+    assert arranged(kind(ours).read()) == arranged(model)
 
 
 def nested(names, origin, timestamps):

@@ -77,6 +77,8 @@ WORKLOADS = {
     "hash": window("hset k NAME v", "hdel k NAME", "hgetall k"),
     "hash of counters": window("hincrby k NAME 1", "hdel k NAME", "hgetall k"),
     "hash with TTLs": window("hset k NAME v", "hdel k NAME", "hexpire k 9999 fields 1 NAME"),
+    "hash of numbers with TTLs": window("hset k NAME 1", "hdel k NAME", "hexpire k 9999 fields 1 NAME"),
+    "hash of counters with TTLs": window("hincrby k NAME 1", "hdel k NAME", "hexpire k 9999 fields 1 NAME"),
     "sorted set": window("zincrby k NAME NAME", "zpopmin k", "zrank k NAME"),
     "geo": window("geoadd k 13 52 NAME", "zrem k NAME", "geosearch k frommember NAME byradius 1 km"),
     "queue": window("lpush k NAME", "rpop k", "lindex k -1"),
@@ -107,6 +109,7 @@ def node(tmp_path):
 def run(node, steps, operations):
     for done in range(0, operations, 500):
         node.pipeline([step.split() for step in islice(steps, min(500, operations - done))])
+        node.store.collect([node.store.store_id])  # as a node does every few seconds
 
 
 def costs(node, steps):

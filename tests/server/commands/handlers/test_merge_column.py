@@ -224,7 +224,7 @@ def test_two_regions_against_the_serial_orders(servers, setup, words):
     else:
         assert outcome is not Outcome.RACE, "a race was not reported"
     serial_data = [found for _, found in serial]
-    if outcome in (Outcome.RACE, Outcome.LOCAL):
+    if outcome is Outcome.RACE:
         assert any(result not in serial for result in merged)
     elif outcome is Outcome.SIBLINGS:
         assert all([value for _, value in found[0][1]] in ([b"a", b"b"], [b"b", b"a"]) for _, found in merged)

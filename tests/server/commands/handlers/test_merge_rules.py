@@ -7,7 +7,10 @@ import msgspec
 import pytest
 
 from everwrite.bindings import contents, discarded, siblings
+from everwrite.bindings.idle_bitmaps import fold_idle_bitmaps
 from everwrite.errors import ConfigError
+from everwrite.server.commands.rdb.types import commands_of
+from everwrite.server.commands.rdb.values import Set
 from everwrite.server.common.settings.policies import Policy
 from tests.support.differential import random_commands
 from tests.support.regions import regions
@@ -96,6 +99,81 @@ def test_concurrent_folds_bound_the_bit_writes_and_lose_none(three, single):
     assert [shown(store) for store in stores] == [shown(single.store)] * 3
     assert stores[0].verify().entries < 30
     assert discarded.take_notes(stores[0])[0] == []
+
+
+def test_an_idle_bitmap_is_folded_once_its_writes_are_stable(three, single):
+    east, west, _ = three
+    stores = [region.store for region in three]
+    for region in (east, single):
+        region.pipeline([("setbit", "k", 40 * n, 1) for n in range(200)])
+    assert fold_idle_bitmaps(east.store) == 0
+    assert east("memory", "usage", "k") > 200 * 16
+    collect_garbage(*stores)
+    assert west("bitcount", "k") == 200
+    assert [fold_idle_bitmaps(store) for store in stores] == [1, 1, 0], "by the writer and by a reader"
+    converge(three)
+    assert [region.run("memory usage k / get k") for region in three] == [single.run("memory usage k / get k")] * 3
+
+
+def test_a_deleted_field_keeps_its_ttl_until_concurrent_increments_have_arrived(three):
+    east, west, _ = three
+    stores, touches = [region.store for region in three], [("hexpireat", "k", FAR, "fields", 1, "z")] * 50
+    east.run(f"hsetex k exat {FAR} fields 6 a 1 b 1 c 1 d 1 e 1 z 1")
+    collect_garbage(*stores)
+    west("hincrby", "k", "a", 5)
+    east.pipeline([("hdel", "k", *"abcde"), *touches])
+    collect_garbage(*stores)
+    entries = east.store.verify().entries
+    east.pipeline(touches)
+    collect_garbage(*stores)
+    assert east.store.verify().entries < entries
+    assert west.run("hget k a / hexpiretime k fields 2 a z") == [b"5", [FAR, FAR]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(200, 2))
+@pytest.mark.parametrize("ends", [False, True])
+def test_conditional_ttls_join_in_time_order_without_repairs(three, single, seed, ends):
+    templates = "expireat k AT gt|gt|lt|xx / " * 6 + "expireat k AT lt xx / expireat k AT / persist k / set k 1"
+    # One Redis treats these differently, so only convergence is checked.
+    templates += " / expireat k AT nx / expireat k AT nx / del k / incr k / incr k" * ends
+    draw, stores = Random(seed), [region.store for region in three]
+    for region in (three[0], single):
+        region("set", "k", 1)
+    for store in stores:
+        store.expiry_conflicts.enabled = False
+    converge(three)
+    for step, words in enumerate(random_commands(seed, templates, {"AT": range(FAR, FAR + 40)}, 45), 1):
+        region, other = draw.sample(three, 2)
+        if region.after(*three)(*words):
+            single(*words)
+            assert words[0] != b"expireat" or region("expiretime", "k") == int(words[2])
+        if draw.random() < 0.3:
+            stream_changes(region.store, other.store)
+        elif draw.random() < 0.2:
+            join_state(region.store, other.store, b"k")
+        if step % 9 == 0:
+            joined = assert_join_laws(stores, b"k", shown)
+            converge(three)
+            assert joined == shown(other.store)
+            assert ends or joined == shown(single.store)
+            if draw.random() < 0.5:
+                collect_garbage(*stores)
+
+
+def test_the_longer_ttl_restores_a_key_that_has_ended_by_the_shorter_one(three):
+    east, west, _ = three
+    east.run("sadd k old / expire k 10")
+    converge(three)
+    east("expire", "k", 1000, "gt")
+    west.after(east)("expire", "k", 100, "gt")
+    later = east.store.now_ms() + 200_000
+    for region in three:
+        region.store.set_time(later)
+    west("sadd", "k", "new")
+    collect_garbage(*(region.store for region in three))
+    assert west("smembers", "k") == [b"new", b"old"]
+    assert 700 < west("ttl", "k") <= 800
 
 
 def test_bit_writes_are_in_the_feed_and_the_log(three):
@@ -262,13 +340,16 @@ def test_pairs_of_different_commands(three):
         assert east.run(read) == [expected], (earlier, later)
 
 
-def test_loading_a_key_does_not_undo_a_winning_delete(three):
+@pytest.mark.parametrize("imports", [False, True])
+def test_loading_a_key_does_not_undo_a_winning_delete(three, imports):
     east, west, _ = three
     for region in three:
         region.store.set_policies({b"k": "delete-wins"})
     east("sadd", "k", "m")
     converge(three)
     east("del", "k")
-    assert west.after(east)("ew.load", "k", "replace", msgspec.msgpack.encode(shown(west.store))) == b"OK"
+    load = [("ew.load", "k", "replace", msgspec.msgpack.encode(shown(west.store)))]
+    west.after(east).pipeline(commands_of(b"k", Set([b"n"]), replace=True) if imports else load)
+    assert west.run("smembers k / ttl k") == [[b"n" if imports else b"m"], -1]
     converge(three)
     assert east("exists", "k") == 0

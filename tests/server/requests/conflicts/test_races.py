@@ -70,6 +70,44 @@ CASES = [
     ("id", "", "incrby seq:k 100"),
     ("id", "", "hincrby k nextUserId 1"),
     ("tail", "", "xadd k * f v / xread streams k 0", "xadd k * f v"),
+    ("pop", "rpush k a b c", "ltrim k 1 -1"),
+    ("pop", "rpush k a b c", "ltrim k 0 -2"),
+    ("pop", "rpush k a a", "lrem k 1 a"),
+    ("pop", "rpush k a b", "lrem k 0 a / lpush k a"),
+    ("pop", "zadd k 1 a 2 b", "zremrangebyrank k 0 0"),
+    ("pop", GROUP, "xreadgroup group g c count 1 noack streams k >", "xreadgroup group g c noack streams k >"),
+    ("pop", GROUP, "xreadgroup group g c noack streams k >", "xreadgroup group g c count 1 streams k >"),
+    ("pop", "zadd k 1 job", "zrangebyscore k -inf 5 / zrem k job"),
+    ("pop", "sadd k job", "srem k job / lpush j job"),
+    ("take", "set k 1", "[del k, incr j]"),
+    ("take", "set strict:k 1", "del strict:k"),
+    ("take", "hset strict:k f 1", "unlink j strict:k"),
+    ("take", "zadd strict:k 1 a", "zrem strict:k a"),
+    ("nx", "", "sadd strict:k a"),
+    ("nx", "", "[sadd k voter, incr j]"),
+    ("update", "zadd k 1 m", "zrem k m", "zadd k xx 2 m"),
+    ("update", "rpush k a b", "lpop k", "lset k 0 c"),
+    ("revive", "rpush k a", "del k", "rpushx k b"),
+    ("ttl", "set k 1", "set k 2 keepttl", "expire k 100"),
+    ("ttl", "set k a ex 100", "append k b", "persist k"),
+    ("ttl", "hsetex k ex 100 fields 1 f 1", "hexpire k 200 gt fields 1 f", "hpersist k fields 1 f"),
+    ("ttl", "hsetex k ex 100 fields 1 f 1", "hpersist k fields 1 f", "hexpire k 200 xx fields 1 f"),
+    (None, "set k 1", "expire k 100", "set k 2 keepttl"),
+    (None, "set k 1 ex 100", "set k 2 keepttl"),
+    (None, "set k 1", "set k 2 keepttl / expire k 50", "expire k 100"),
+    (None, "rpush k a b", "lpush k c / ltrim k 0 1"),
+    (None, "rpush k a b", "ltrim k -1 -1"),
+    (None, "rpush k a b", "ltrim k 1 -1", "rpush k c"),
+    (None, "rpush k a b", "lrem k 0 a"),
+    (None, "rpush k a b", "lrem k 1 a", "lrem k 1 b"),
+    (None, "zadd k 1 a 2 b", "zremrangebyrank k 0 -2"),
+    (None, "zadd k 1 a", "zrange k 0 9 / zrem k a / lpush j b"),
+    (None, "zadd k 1 m", "zrem k m", "zadd k 2 m"),
+    (None, "set k 1", "get k / del k / incr j"),
+    (None, "mset k 1 j 1", "[del k, del j]"),
+    (None, "", "del strict:k"),
+    (None, "set strict:k 1", "del strict:k", "set strict:k 2"),
+    (None, "xgroup create k g 0 mkstream", "xadd k * f v / xreadgroup group g c noack streams k >"),
     (None, "", "set k 1 / del k"),
     (None, "", "getdel k"),
     (None, "", "bitfield k incrby u8 0 1", "bitfield k incrby u8 8 1"),
@@ -102,7 +140,7 @@ CASES = [
 def pair(tmp_path_factory):
     with regions(tmp_path_factory.mktemp("races"), 2, shared=True) as both:
         for region in both:
-            watch_races(region.store)
+            watch_races(region.store, (b"strict:",))
         yield both
 
 

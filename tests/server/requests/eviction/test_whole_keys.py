@@ -10,7 +10,7 @@ from everwrite.bindings.siblings import set_peers
 from tests.server.requests.eviction.conftest import limit
 from tests.support import eventually
 from tests.support.regions import regions
-from tests.support.stores import exchange, join_state, send_changes
+from tests.support.stores import collect_garbage, exchange, join_state, replayed, send_changes
 
 CREATE = """
     hset hash user ada seen 0 / hset counts a 1 b 2 / sadd set a / rpush list a / zadd ranks 1 a / xadd stream 1 f v
@@ -43,6 +43,7 @@ def volatile(three):
     """Regions under a volatile policy, with the keys of CREATE and a TTL on each."""
     for region in three:
         limit(region, "1gb", "volatile-lru")
+        region.store.expiry_conflicts.enabled = False  # as if every node crashed before its repairs
     three[0].run(CREATE)
     for_each_key(three[0], "expire", 1000)
     settle(*three)
@@ -64,15 +65,6 @@ def settle(*order):
         exchange(one.store, other.store)
         other.store.repair_expiry(100)
     assert len({region.store.digest() for region in order}) == 1
-
-
-def heal(*every):
-    """Exchange changes, and the repairs that they cause."""
-    for _ in range(2):
-        exchange(*(region.store for region in every))
-        for region in every:
-            region.store.repair_expiry(100, wait=False)
-    settle(*every)
 
 
 @pytest.mark.parametrize("ttl", [False, True])
@@ -162,7 +154,7 @@ def test_a_volatile_policy_spares_a_key_that_has_no_ttl_elsewhere(volatile, comm
         evict_all(east.after(west), "volatile-lru")
     for key in west("keys", "*") if by_state else ():
         join_state(east.store, west.store, key)
-    heal(east, third, west)
+    settle(east, third, west)
     for region in volatile:
         assert region.run(READ) == expected
         assert for_each_key(region, "ttl") == [-1] * 14
@@ -174,8 +166,8 @@ def test_a_persistent_key_outlasts_two_evictions(volatile):
     expected = west.run(READ)
     for region in (east, third):
         evict_all(region, "volatile-lru")
-        heal(region, west)
-    heal(*volatile)
+        settle(region, west)
+    settle(*volatile)
     assert [region.run(READ) for region in volatile] == [expected] * 3
 
 
@@ -184,37 +176,78 @@ def test_a_persistent_key_keeps_the_updates_of_a_third_region(volatile):
     west.run("persist set / persist counter")
     third.run("sadd set b / incr counter")
     evict_all(east, "volatile-lru")
-    heal(east, third)
-    heal(*volatile)
+    settle(east, third)
+    settle(*volatile)
     assert [region.run("smembers set / get counter") for region in volatile] == [[[b"a", b"b"], b"6"]] * 3
 
 
 @pytest.mark.parametrize("by_state", [False, True])
-def test_a_concurrent_update_undoes_a_volatile_eviction(volatile, by_state):
+@pytest.mark.parametrize("extends", [False, True])
+def test_concurrent_updates_end_with_a_volatile_eviction_unless_the_ttl_changes(volatile, extends, by_state):
     east, west, _ = volatile
     west.run(UPDATE)
+    if extends:
+        for_each_key(west, "expire", 2000, "gt")
     expected = west.run(READ)
     evict_all(east, "volatile-lru")
     for key in west("keys", "*") if by_state else ():
         join_state(east.store, west.store, key)
-    heal(*volatile)
+    settle(*volatile)
     for region in volatile:
-        assert region.run(READ) == expected
-        assert min(region.run("ttl hash / ttl counter / ttl number / ttl bits")) > 0
+        if extends:
+            assert region.run(READ) == expected
+            assert min(region.run("ttl hash / ttl counter / ttl number / ttl bits / ttl patched")) > 1000
+        else:
+            assert sorted(region("keys", "*")) == [b"edited", b"patched", b"text"]
+            assert region("mget", "edited", "patched", "text") == [b"older", b"odd", b"new"]
+
+
+def test_an_evicted_key_is_removed_once_no_region_can_keep_it(volatile):
+    east, west, _ = volatile
+    stores = [region.store for region in volatile]
+    later = east.store.now_ms() + 100
+    for store in stores:
+        store.set_time(later)
+    collect_garbage(*stores)  # the reports are newer than the eviction's expiry time
+    west("persist", "hash")
+    evict_all(east, "volatile-lru")
+    east.store.collect([store.store_id for store in stores])
+    collect_garbage(*stores)
+    assert [store.key_count() for store in stores] == [1] * 3
+    assert east("hlen", "hash") == 2
+    assert b"expired_keys:0\r" in east("info", "stats")
+    assert east.store.verify().ok
+
+
+def test_numbers_are_stamped_alike_on_the_fast_path(three):
+    east, west, _ = three
+    for script in ("incr K / incrby K 5", "set K 1 / set K 2", "set K text / set K 3 / set K text"):
+        # A key of 256 bytes takes the general path.
+        keys = [script[-1] * size for size in (255, 256)]
+        for key in keys:
+            east.run(script.replace("K", key))
+        send_changes(east.store, west.store)
+        states = [[region.store.key_state(b"\x02" + key.encode()) for key in keys] for region in (east, west)]
+        assert states[0] == states[1]
+        assert len(states[0][0]) + 1 == len(states[0][1])
+        with replayed(east.store) as copy:
+            assert [copy.key_state(b"\x02" + key.encode()) for key in keys] == states[0]
+            assert copy.digest() == east.store.digest() == west.store.digest()
+        collect_garbage(*(region.store for region in three))
 
 
 def test_a_volatile_eviction_that_has_seen_all_updates_stands(volatile):
     evict_all(volatile[1], "volatile-lru")
-    heal(*volatile)
+    settle(*volatile)
     assert [region("dbsize") for region in volatile] == [0] * 3
 
 
-def test_nothing_is_written_back_after_a_delete_or_a_second_eviction(volatile):
+def test_no_key_returns_after_a_delete_or_a_second_eviction(volatile):
     east, west, _ = volatile
     west.run("persist hash / sadd set b")
     evict_all(east, "volatile-lru")
     east.after(west).run("del hash")
     send_changes(east.store, west.store)
     evict_all(west, "volatile-lru")
-    heal(*volatile)
+    settle(*volatile)
     assert [region("dbsize") for region in volatile] == [0] * 3

@@ -209,10 +209,13 @@ def test_the_counts_of_other_regions_are_exact_and_survive_a_gateway():
 
 
 @pytest.mark.parametrize(("topology", "names"), [("hub: b", "abd"), ("hierarchical: b, a; c, d", "abcd")])
-def test_counts_and_uses_pass_through_hubs(topology, names):
+@pytest.mark.parametrize("chain", [False, True])
+def test_counts_and_uses_pass_through_hubs(topology, names, chain):
     network = Network(topology=topology)
     for name in names[:-2]:
         network.cut(name, names[-1])
+    if chain:
+        network.cut(names[0], names[2])
     first, *_, last = nodes = [network.add(name, sorted({*names} - {name})) for name in names]
     last.subscribe(CHANNEL, b"c", 5)
     network.run(4)

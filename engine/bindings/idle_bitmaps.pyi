@@ -1,0 +1,3 @@
+from everwrite.replica.store import Store
+
+def fold_idle_bitmaps(store: Store) -> int: ...

@@ -1,0 +1,175 @@
+"""Planning the repair of a renumbering; see renumbering_repairs.pxd.
+
+A *path* is an element's name as a tuple of JSON steps; that of a list's item has one step.
+"""
+
+from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Change, Part, dot_at, floor_at, part_next
+from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.state cimport KIND_JSON, KIND_SEQUENCE, Row, element_add_dot, element_decode, element_live, row_live
+from everwrite.keys.claims cimport CLAIM_UPDATE
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
+from everwrite.keys.elements cimport put_written
+from everwrite.keys.json_view cimport json_sliced, json_steps_of
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.expiry_repairs cimport Repair, checked, copied, entries_of, is_own
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Reader, buffer_slice, empty_slice, get_slice, reader_of
+
+from everwrite.crdt.positions import RENUMBERED_MARK, identity_of, late_moves
+
+cdef enum:
+    MOVED_NAME_BYTES_MIN = 256
+    LONGEST_MOVED_BYTES_MIN = 1024
+
+
+cdef class MovedItems(Repair):
+    """Leaves one copy of each item that still exists."""
+
+    cdef int kind
+    cdef list removals          # names
+    cdef dict writes            # values by name
+    cdef set causes             # dots: a replica must not remove one copy before it has the other
+
+    cdef int run(self, Keyspace keys) except -1:
+        checked(keys, delta_begin(keys))
+        for name in [*self.removals, *self.writes]:
+            checked(keys, keys.load_element(self.kind, bytes_slice(name)))
+            while self.causes:
+                origin, timestamp = self.causes.pop()
+                checked(keys, element_add_dot(&keys.element, Dot(origin, timestamp), empty_slice()))
+            value, flags = self.writes.get(name, b""), ELEMENT_WRITE * (name in self.writes)
+            checked(keys, put_element(keys, self.kind, bytes_slice(name), flags, bytes_slice(value), 0, True))
+        return 1 + checked(keys, delta_end(keys))
+
+
+cdef bint may_renumber(const Change* change) noexcept nogil:
+    cdef Reader r = reader_of(change.parts)
+    cdef bint removes = False, writes = False
+    cdef Part part
+    if change.parts.size < LONGEST_MOVED_BYTES_MIN or change.parts.data[0] != PART_ELEMENT:
+        return False
+    while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT and part.kind in (KIND_SEQUENCE, KIND_JSON):
+        removes |= part.flags == 0 and part.name.size >= LONGEST_MOVED_BYTES_MIN
+        writes |= part.flags == ELEMENT_WRITE and part.name.size >= MOVED_NAME_BYTES_MIN
+    return removes and writes
+
+
+cdef tuple _path_of(int kind, bytes name):
+    return tuple(json_steps_of(name)) if kind == KIND_JSON else (b"[" + name,)
+
+
+cdef bytes _name_of_path(int kind, tuple path):
+    *parents, last = path
+    if kind != KIND_JSON:
+        return last[1:]
+    return b"".join([bytes([len(path)]), *[json_sliced(step) for step in parents], last])
+
+
+cdef tuple _path_identity(tuple path):
+    return tuple([identity_of(step[1:]) if step.startswith(b"[") else step for step in path])
+
+
+cdef class Renumbering:
+    """A change's moves, and the loaded key's elements that they concern."""
+
+    cdef int kind
+    cdef bint is_repair         # which has only some of the moves, and begins with a removal
+    cdef dict removed           # by path, the dots and floors that the change removes
+    cdef dict written           # by identity, the path and value of each copy that it writes
+    cdef tuple array            # the path above the items
+    cdef dict moves             # from old positions to new ones
+
+    cdef int read(self, const Change* change) except -1:
+        cdef Reader r = reader_of(change.parts)
+        cdef Part part
+        cdef Row floor
+        cdef size_t i
+        self.removed, self.written, self.moves = {}, {}, {}
+        while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT and part.kind == (self.kind or part.kind):
+            self.is_repair |= not (self.kind or part.flags)
+            self.kind, path = part.kind, _path_of(part.kind, copied(part.name))
+            if part.flags == ELEMENT_WRITE:
+                self.written[_path_identity(path)] = path, copied(part.value)
+            elif part.flags == 0:
+                dots = self.removed[path] = set()
+                for i in range(part.dot_count):
+                    dots.add((dot_at(part.dots, i).origin, dot_at(part.dots, i).timestamp))
+                for i in range(part.floor_count):
+                    floor_at(part.floors, i, &floor)
+                    dots.add((floor.origin, floor.floor))
+        sources = {_path_identity(path): path for path in self.removed}
+        self.written = {item: copy for item, copy in self.written.items() if sources.get(item, copy[0]) != copy[0]}
+        for item, (path, _) in self.written.items():
+            depth = len(path) - 1
+            if sources[item][depth] != path[depth] and RENUMBERED_MARK in path[depth]:
+                self.array, self.moves[sources[item][depth][1:]] = path[:depth], path[depth][1:]
+        return len(self.moves)
+
+    cdef dict held(self, Keyspace keys):
+        """By path, the value of each live element in the array, and its updates that the change has not seen."""
+        cdef Reader r
+        cdef size_t i
+        found, depth = {}, len(self.array)
+        for name, stored in entries_of(keys, self.kind):
+            path = _path_of(self.kind, name) if len(name) >= MOVED_NAME_BYTES_MIN else ()
+            if len(path) <= depth or path[:depth] != self.array or not path[depth].startswith(b"["):
+                continue
+            checked(keys, element_decode(&keys.element, bytes_slice(stored)))
+            if not element_live(&keys.element):
+                continue
+            dots = set()
+            for i in range(keys.element.size):
+                dots.add((keys.element.dots[i].dot.origin, keys.element.dots[i].dot.timestamp))
+            for i in range(keys.element.row_count):
+                if row_live(&keys.element.rows[i]):
+                    dots.add((keys.element.rows[i].origin, keys.element.rows[i].counter))
+            keys.encoded.size = 0
+            checked(keys, put_written(self.kind, empty_slice(), &keys.element, &keys.encoded))
+            r = reader_of(buffer_slice(&keys.encoded))
+            get_slice(&r)
+            found[path] = copied(get_slice(&r)), dots.difference(self.removed.get(path, ()))
+        return found
+
+    cdef bint plan(self, Keyspace keys, MovedItems repair) except -1:
+        """Fill in the repair. Returns whether another renumbering was concurrent."""
+        depth, targets = len(self.array), {identity_of(new): new for new in self.moves.values()}
+        held = self.held(keys)
+        positions = {path[depth][1:] for path in held}
+        twins = {each for each in positions if identity_of(each) in targets and each not in self.moves}
+        # All replicas keep the same one of two renumbered copies.
+        moves = self.moves | {each: min(each, targets[identity_of(each)]) for each in twins}
+        for old, new in late_moves(self.moves, positions).items() if not (twins or self.is_repair) else ():
+            # Replicas could choose different positions, so only the store that has inserted the item moves it.
+            if is_own(keys, int.from_bytes(identity_of(old)[9:17], "big")):
+                moves[old] = new
+        kept = set()
+        for path, (value, unseen) in held.items():
+            if (position := moves.get(path[depth][1:])) is None:
+                continue
+            home = (*self.array, b"[" + position, *path[depth + 1 :])
+            kept.add(home)
+            if unseen:
+                repair.causes.update(unseen)
+            if unseen and home != path:
+                repair.removals.append(_name_of_path(self.kind, path))
+                if self.written.get(_path_identity(path)) != (home, value):
+                    repair.writes[_name_of_path(self.kind, home)] = value
+        repair.removals += [_name_of_path(self.kind, path) for path, _ in self.written.values() if path not in kept]
+        return bool(twins)
+
+
+cdef Repair renumbering_repair(Keyspace keys, const Change* change):
+    cdef Renumbering renumbering = Renumbering()
+    cdef MovedItems repair = MovedItems()
+    repair.removals, repair.writes, repair.causes = [], {}, {(change.dot.origin, change.dot.timestamp)}
+    try:
+        if not renumbering.read(change):
+            return None
+        repair.key, repair.kind = copied(keys.loaded_key()), renumbering.kind
+        twice = renumbering.plan(keys, repair)
+    except ValueError:
+        return None     # a step that is no position, which no renumbering writes
+    if twice and repair.removals and keys.claims is not None:
+        # The items that only one of them has moved may be out of order.
+        keys.claims.report(CLAIM_UPDATE, keys.loaded_key(), change.dot.origin)
+    return repair if repair.removals else None
