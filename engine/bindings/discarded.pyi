@@ -3,8 +3,9 @@ from typing import NamedTuple
 from everwrite.replica.store import Store
 
 LOST: str
+DOUBTFUL: str
 ROLLBACK: str
-VOID_RULES: tuple[str, str]
+VOID_RULES: tuple[str, str, str]
 RULE_NAMES: dict[int, str]
 
 class Discarded(NamedTuple):

@@ -11,15 +11,15 @@ from everwrite.bindings.contents import decoded_content
 from everwrite.crdt.kinds import KIND_NAMES
 
 RULE_NAMES = {RULE_LWW: "lww", RULE_TYPE: "type", RULE_EXPIRY: "expiry", RULE_REPLACE: "replace", RULE_DELETE: "delete"}
-# Rules of writes that a seal has voided: those known to be committed, and the others.
-LOST, ROLLBACK = "lost", "rollback"
-VOID_RULES = (LOST, ROLLBACK)
+# Rules of writes that a seal has voided: those known to be committed, those that may be, and the others.
+LOST, DOUBTFUL, ROLLBACK = "lost", "doubtful", "rollback"
+VOID_RULES = (LOST, DOUBTFUL, ROLLBACK)
 
 
 class Discarded(NamedTuple):
     """What a join has discarded of a key, or hidden.
 
-    `rule`: "lww", "type", "expiry", "replace", "delete", `LOST` or `ROLLBACK`.
+    `rule`: "lww", "type", "expiry", "replace", "delete" or one of `VOID_RULES`.
     `kind`: of what lost; `winner` and `loser`: origin and timestamp of
     the writes, with the `value` and the `loser_value` that they wrote: None for a delete, or another kind than strings.
     `at_ms`: when this store joined them, in Unix time. `content`: what the key held of another kind than strings, for

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-__all__ = ["Dependency", "Guard", "LateWrite", "Need", "Prerequisite"]
+__all__ = ["Damaged", "Dependency", "Guard", "LateWrite", "Need", "Prerequisite"]
 
 
 class Need(NamedTuple):
@@ -30,6 +30,10 @@ class Dependency(NamedTuple):
 
     origin: int
     timestamp: int
+
+
+class Damaged:
+    """A change needs a damaged table block, and waits for the repair."""
 
 
 class LateWrite(NamedTuple):

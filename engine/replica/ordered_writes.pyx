@@ -111,13 +111,8 @@ cdef class OrderedWrites:
         """
         cdef Keyspace keys = self.keys
         cdef WriteRanges writes = WriteRanges([item], bits)
-        cdef LogReader reader
-        cdef Slice frame
-        cdef Reader group
-        cdef Change change
         cdef uint64_t end
         origin, after, _, _ = item
-        found = {}
         start = max([at for at, applied in list(keys.log.index) if applied.get(origin, 0) <= after], default=None)
         keys.errors.check(keys.write_log(False))
         end = flushed_position(keys)
@@ -130,19 +125,46 @@ cdef class OrderedWrites:
             with keys.lsm.flush_lock.work:
                 end = flushed_position(keys)
         elif not flushed:
-            return found
+            return {}
         if not flushed:
             start, end = max(start or 0, end), keys.log.wal.written
         elif start is None:
             raise LogCutError(f"{keys.errors.path}: the log was cut past timestamp {after} of origin {origin:016x}")
+        return {key: at for (_, key), at in self._written(writes, start, end).items()}
+
+    def log_mark(self):
+        """The log's end and the applied vector there, for `keys_received`."""
+        return self.keys.log.wal.end, self.store.applied_dict()
+
+    def keys_received(self, ranges, int bits, marks):
+        """By (origin, key), the timestamp of the last write in `ranges` that the retained log has with its content.
+
+        `marks`: results of `log_mark`, which shorten the search. Raises StorageError or LogCutError.
+        """
+        cdef Keyspace keys = self.keys
+        keys.errors.check(keys.write_log(False))
+        start, end = keys.log.wal.start, keys.log.wal.written
+        for position, applied in [*keys.log.index, *marks]:
+            if all([applied.get(origin, 0) <= after for origin, after, _, _ in ranges]):
+                start = max(start, position)
+            elif all([applied.get(origin, 0) >= upto for origin, _, upto, _ in ranges]):
+                end = min(end, position)
+        return self._written(WriteRanges(ranges, bits), start, end)
+
+    cdef dict _written(self, WriteRanges writes, uint64_t start, uint64_t end):
+        cdef LogReader reader
+        cdef Slice frame
+        cdef Reader group
+        cdef Change change
+        found = {}
         if start >= end:
             return found
-        reader = read_log(keys, start)
+        reader = read_log(self.keys, start)
         while check(reader.next(end, &frame)):
             group = reader_of(changes_in(frame))
             while reader_left(&group) and change_parse(get_slice(&group), &change) >= 0:
-                if change.parts.size and writes.has(keys.placement, change.dot, change.key):
-                    found[change.key.data[1 : change.key.size]] = change.dot.timestamp
+                if change.parts.size and writes.has(self.keys.placement, change.dot, change.key):
+                    found[change.dot.origin, change.key.data[1 : change.key.size]] = change.dot.timestamp
         return found
 
     def roll_back(self, ranges, int bits, purged=()):

@@ -45,7 +45,7 @@ class Watermark:
             raise ValueError(f"boot_id has {len(boot_id)} bytes; it must have 16")
         self.path: Final = f"{folder}/synced"
         self.damaged_origin = 0
-        self._files, self._folder, self._boot_id, self._crashed_origin = files, folder, boot_id, crashed_origin
+        self._files, self._folder, self.boot_id, self._crashed_origin = files, folder, boot_id, crashed_origin
 
     def review(self, end: int, dropped_bytes: int) -> None:
         """Judge a log whose valid frames stop at `end`, and persist the result. Raises StorageError.
@@ -58,7 +58,7 @@ class Watermark:
                 "%s: %s. Acknowledged writes may be missing; a node with other replicas counts for no quorum until it "
                 "has recovered from them [event=log_tail_damaged]", self._folder, reason,
             )  # fmt: skip
-        body = _BODY.pack(_MAGIC, self._boot_id, self.damaged_origin)
+        body = _BODY.pack(_MAGIC, self.boot_id, self.damaged_origin)
         # The position stays unknown until the writer has synced the recovered log.
         self._files.replace_file(self.path, bytes(_POSITION.size) + body + _checksum_of(body))
 
@@ -76,7 +76,7 @@ class Watermark:
             if synced ^ complement == _ALL_BITS:
                 if end < synced:
                     return f"the log was synced up to position {synced}, but is only valid up to {end}"
-                if boot_id == self._boot_id:
+                if boot_id == self.boot_id:
                     return None
         return f"the log is torn or damaged at position {end}" if dropped_bytes else None
 

@@ -294,7 +294,7 @@ class Node:
             self.redis.access, self.messaging.pubsub, self.web.backups, keeper, failover.auto_join,
             self.web.monitor, self.web.big_keys, self.web.address_lookup, regions.databases, regions.standby,
             self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
-            self.core.healer, self.web.scrubber, self.web.repairs, regions.first_settings,
+            self.core.healer, self.web.scrubber, self.web.repairs, regions.first_settings, conflicts.lost_overrides,
         )  # fmt: skip
         return [part.run for part in (*parts, regions.presets) if part is not None]
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from everwrite.bindings.discarded import LOST, Discarded
+from everwrite.bindings.discarded import DOUBTFUL, LOST, Discarded
 from everwrite.errors import ClockDriftError, StorageError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.healing.quarantine import needs_new_store
@@ -29,12 +29,15 @@ from tests.simulation.scenario import Plan
 from tests.simulation.sharded import ShardNode
 from tests.simulation.storage_faults import FAULTS, FILE_KINDS, damage, paths_of
 from tests.simulation.transactions import TransactionNode, TransactionScenario
+from tests.support.replication import RingMemory
 
 # (nodes, replication factor)
 SHAPES: Final = ((3, 3), (3, 3), (3, 3), (4, 3), (5, 5))
 # Added to the store id of an emptied node.
 STORE_ID_STEP: Final = 100
 NODE_FILES: Final = ("ring", "ring-votes", "features")
+# Their agents do not run here, so the node only checks that it reads back what it has saved.
+AGENT_FILES: Final = ("config-votes", "bootstrap", "joined", "missed")
 OPERATOR_SECONDS: Final = 15.0
 
 
@@ -72,14 +75,26 @@ class StorageNode(LeaseNode):
         self.bad_disk = False
         self._closed_since: float | None = None
         self.journal: list[Discarded] = []
+        self._has_agent_files = False
+        self._unhealed: set[Path] = set()  # damaged since the last start
 
     def ring_setup(self) -> RingSetup:
         setup = super().ring_setup()
         ring, votes, features = (RingFile(Path(DATA), n, self.disk.files) for n in NODE_FILES)
         self.world.count("restored node files", heal_state_files(Path(DATA), self.disk.files)[0])
+        self._check_agent_files()
         lost = check_ring_file(REGION, self.store.database, setup.initial, ring, votes)
         initial = None if lost else setup.initial
         return replace(setup, initial=initial, storage=ring, votes=votes, features=features, lost=lost)
+
+    def _check_agent_files(self) -> None:
+        for name in AGENT_FILES:
+            file = RingFile(Path(DATA), name, self.disk.files)
+            if not self._has_agent_files or {file.path, file.mirror} <= self._unhealed:
+                file.save(name.encode())
+            assert file.load() == name.encode(), f"{self} has lost {name}"
+        self._has_agent_files = True
+        self._unhealed.clear()
 
     def begin(self) -> None:
         super().begin()
@@ -119,6 +134,7 @@ class StorageNode(LeaseNode):
     def _replace_disk(self, kept: Iterable[str]) -> None:
         old, self.disk = self.disk, EngineDisk(self.disk.number + STORE_ID_STEP, self.world.random, "always")
         self.disk.boots = 1
+        self._has_agent_files = False
         old.heal()
         self.disk.files.mkdir(DATA)
         for name in kept:
@@ -147,6 +163,7 @@ class StorageNode(LeaseNode):
             self.world.tell(f"{self}: {fault} in {path}")
             self.world.count(f"{kind}: {fault}")
             self.bad_disk = True
+            self._unhealed.add(Path(path))
             self.disk.heal()
             damage(self.disk.files, path, fault, self.world.random, tail=tail)
 
@@ -202,6 +219,7 @@ class StorageScenario(LeaseScenario):
     def check(self) -> None:
         super().check()
         assert not [note for node in self.nodes for note in node.journal if note.rule == LOST]
+        self.world.count("doubts", sum(note.rule == DOUBTFUL for node in self.nodes for note in node.journal))
 
 
 class StorageTransactionNode(StorageNode, TransactionNode):
@@ -211,8 +229,18 @@ class StorageTransactionNode(StorageNode, TransactionNode):
 class StorageTransactionScenario(StorageScenario, TransactionScenario):
     """The same with transactions and a second region."""
 
+    def begin(self) -> None:
+        """With features, the second region looks for lost writes too."""
+        [far], setup, features = self.far, self.far[0].ring_setup, RingMemory()
+        far.ring_setup = lambda: replace(setup(), features=features)
+        super().begin()
+
     def make_node(self, disk: Disk) -> Node:
         return StorageTransactionNode(self, disk)
+
+    def check(self) -> None:
+        super().check()
+        assert not self.far[0].replicator.tenures.remote_losses.pending
 
     def lost(self, node: ShardNode, key: bytes) -> set[Dot]:
         """A write at ONE, whose timestamp is even, may have had its only copy on the bad disk."""

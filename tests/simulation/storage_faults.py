@@ -16,13 +16,24 @@ FAULTS: Final = (*REAL_FAULTS, "read error")  # which needs `MemoryFiles`
 FILE_KINDS: Final = {
     "log": "wal/*.log",
     "watermark": "wal/synced",
+    "acknowledgements": "wal/acked",
     "identity": "IDENTITY",
     "manifest": "tables/manifest",
     "ring": "ring",
     "ring votes": "ring-votes",
     "features": "features",
+    "config votes": "config-votes",
+    "bootstrap": "bootstrap",
+    "joined": "joined",
+    "missed": "missed",
     "mirror": "mirror.*",
 }
+JOURNAL_FILES: Final = (
+    "conflicts/IDENTITY",
+    "conflicts/wal/*.log",
+    "conflicts/tables/manifest",
+    "conflicts/tables/*.table",
+)
 BLOCK_BYTES: Final = 512
 TAIL_BYTES: Final = 60
 

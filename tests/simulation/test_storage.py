@@ -1,15 +1,20 @@
 """Storage faults in the simulator: damaged files, torn logs, and disks that are put back to a snapshot."""
 
+from contextlib import closing
+
 import pytest
 
-from everwrite.bindings.discarded import LOST, ROLLBACK
+from everwrite.bindings.discarded import DOUBTFUL, LOST, ROLLBACK, Discarded
 from everwrite.errors import ReadOnlyError
+from everwrite.fs.files import PosixFiles
 from everwrite.server.common.placement.file import encode_rings
+from everwrite.server.replication.leadership.replica_sets import encode_mask
+from everwrite.server.requests.conflicts.journal import Journal
 from tests.simulation.disks import DATA
 from tests.simulation.lease_region import KEY, Region
 from tests.simulation.runner import run_seeds
-from tests.simulation.storage import StorageScenario
-from tests.simulation.storage_faults import FAULTS, FILE_KINDS, paths_of
+from tests.simulation.storage import NODE_FILES, StorageScenario
+from tests.simulation.storage_faults import FAULTS, FILE_KINDS, JOURNAL_FILES, REAL_FAULTS, damage, paths_of
 from tests.support.sampling import seed_range, seeds
 
 UNTOUCHED = b"tally-0"
@@ -183,11 +188,11 @@ def restore_snapshot(region, restored, snapshot, lagging):
     assert region.incr(lagging) == 2
 
 
-def assert_journalled(region, intact, expected):
+def assert_journalled(region, intact, expected, rule=LOST):
     region.scenario.acknowledged.clear()
     region.scenario.settle()
     journal = sorted((note.key, note.rule, note.loser_value) for note in intact.journal)
-    assert journal == sorted([(UNTOUCHED, LOST, b"1"), *((KEY, *each) for each in expected)])
+    assert journal == sorted([(UNTOUCHED, rule, b"1"), *((KEY, *each) for each in expected)])
     assert [node.store.get_many([KEY, UNTOUCHED]) for node in region.nodes] == [[b"2", None]] * 3
     assert region.incr(intact) == 3
 
@@ -237,9 +242,8 @@ def test_the_journal_gets_the_committed_value_and_a_node_that_cannot_keep_it_sto
     assert region.incr(leader) is None
     restore_snapshot(region, second, snapshot, third)
     if stops:
-        leader.tenures.void_writes.keep = full_disk
-    # Only the process that made the last write knows that nobody has acknowledged it.
-    assert_journalled(region, leader, [(LOST if stops else ROLLBACK, b"4"), (LOST, b"3")])
+        leader.tenures.void_writes.keep, leader.disk.next_crash = full_disk, "kill"
+    assert_journalled(region, leader, [(ROLLBACK, b"4"), (LOST, b"3")])
     assert region.world.counts.get("failures", 0) == stops
 
 
@@ -255,3 +259,92 @@ def test_a_snapshot_may_forget_a_whole_tenure(seed):
     isolate(region, intact)
     restore_snapshot(region, restored, snapshots[restored], first)
     assert_journalled(region, intact, [(LOST, b"3")])
+
+
+@pytest.mark.parametrize("role", ["leader", pytest.param("follower", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("end", ["kill", pytest.param("power cut", marks=pytest.mark.soak)])
+def test_forgotten_writes_are_reported_although_no_commit_position_covers_them(role, end):
+    region, leader, second, third = started()
+    intact, restored = (leader, second) if role == "leader" else (second, leader)
+    third.crash()
+    region.wait(2.0)
+    snapshot = restored.disk.files.copy()
+    count_to_three(region, leader)
+    intact.end(end)
+    restore_snapshot(region, restored, snapshot, third)
+    assert_journalled(region, intact, [(DOUBTFUL, b"3")], DOUBTFUL)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["all are killed", "the leader loses power"])
+def test_an_ordinary_failover_raises_no_doubt(event):
+    region, leader, second, third = started()
+    isolate(region, leader)
+    region.scenario.send(KEY, leader, (b"INCR",))
+    region.wait(0.1)
+    leader.end("kill" if event == "all are killed" else "power cut")
+    for node in (second, third) if event == "all are killed" else ():
+        node.end("kill")
+        node.start()
+    assert_intact(region, 1)
+    assert [note.rule for node in region.nodes for note in node.journal] == [ROLLBACK]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("fault", REAL_FAULTS)
+@pytest.mark.parametrize("pattern", JOURNAL_FILES)
+def test_a_damaged_journal_does_not_hide_a_later_loss(tmp_path, pattern, fault):
+    region, leader, second, third = started()
+
+    def journal():
+        options = {"keep_seconds": 0, "keep_bytes": 1 << 20, "bucket_of": bytes, "names": dict}
+        return closing(Journal(leader.store.database, tmp_path / "conflicts", **options))
+
+    with journal() as earlier:
+        earlier.keep_void(ROLLBACK, [Discarded(b"old", ROLLBACK, "string", 0, (1, 2), (1, 1), None, None)])
+    damage(PosixFiles(), str(max(tmp_path.glob(pattern))), fault, region.world.random)
+    third.crash()
+    snapshot = second.disk.files.copy()
+    count_to_three(region, leader)
+    isolate(region, leader)
+    restore_snapshot(region, second, snapshot, third)
+    with journal() as kept:
+        leader.tenures.void_writes.keep = kept.keep_void
+        region.scenario.acknowledged.clear()
+        region.scenario.settle()
+        assert {each.key: each.loser_value for each in kept.find(rule=LOST)} == {KEY: b"3", UNTOUCHED: b"1"}
+
+
+@pytest.mark.slow
+def test_a_bootstrap_without_a_leader_names_the_uncommitted_writes_in_its_states():
+    region, leader, *others = started(4)
+    for node in others:
+        node.crash()
+    assert region.incr(leader) is None
+    for node in others:
+        node._replace_disk(NODE_FILES)
+        node.durable = {}
+        node.start()
+    region.wait(8.0)
+    assert all(node.store.system_get(b"uncommitted-states/%012x" % node.store.store_id) for node in others)
+    assert region.incr(leader) == 3
+
+
+@SHAPES
+def test_a_seal_purges_void_writes_that_an_interrupted_bootstrap_has_brought_as_states(members):
+    region, leader, second, _ = started(members)
+    isolate(region, leader)
+    region.scenario.send(KEY, leader, (b"INCR",))
+    region.wait(0.05)
+    partition = leader.store.database.placement.partition_of(KEY, leader.ring.bits)
+    uncommitted = [(leader.store.origin, leader.store.last_timestamp, encode_mask(1 << partition))]
+    second.enter()
+    assert second.tenures.void_writes.admit_states(uncommitted)
+    second.store.database.join_states([leader.store.key_state(b"\x02" + KEY)])
+    assert second.store.get_many([KEY]) == [b"2"]
+    second.end("kill")
+    second.start()
+    region.wait(3.0)
+    assert not second.tenures.void_writes.admit_states(uncommitted)
+    region.scenario.settle()
+    assert [node.store.get_many([KEY]) for node in region.scenario.holders(KEY)] == [[b"1"]] * 3

@@ -27,6 +27,10 @@ logger = logging.getLogger("everwrite.healing")
 
 ASK_AGAIN_SECONDS: Final = 1.0
 NEXT_STEP: Final = "restart on the result of `everwrite doctor DIRECTORY --salvage NEW`, or on an empty directory"
+ALONE: Final = (
+    "no other node of its region has a copy. Move the data directory aside and start the node again: it bootstraps "
+    "from the other regions. `everwrite doctor DIRECTORY --salvage NEW` recovers the writes that had not reached them"
+)
 
 
 class ClosedStoreRepair:
@@ -85,6 +89,10 @@ class ClosedStoreRepair:
         """Set the store aside once a neighbour confirms that the region has its acknowledged writes."""
         config, quarantine, logged = self._config, Quarantine(self._config.data), ""
         neighbours = [peer for peer in self._sources() if peer.region == config.region]
+        if not neighbours and self._sources():
+            # Only an operator can decide to go on without the region's last acknowledged writes.
+            logger.error("the store is not rebuilt, because %s [event=rebuild_refused]", ALONE)
+            raise CorruptionError(f"{error}. The store is not rebuilt, because {ALONE}", path=str(config.data))
         if obstacle := quarantine.obstacle() if neighbours else "no other node of its region can be asked for a copy":
             logger.error("the store is not rebuilt, because %s: %s [event=rebuild_refused]", obstacle, NEXT_STEP)
             return False

@@ -36,14 +36,14 @@ def heal_state_files(directory: Path, files: Files) -> tuple[int, list[Finding]]
     """Give each state file two equal copies. Returns how many were restored from their mirrors, and the failures."""
     restored, failures = 0, []
     for file in (RingFile(directory, name, files) for name in (*STATE_FILES, "joined")):
-        if file.path.name == "missed" and not files.exists(file.mirror):
-            continue  # it may be in the format of earlier releases
         try:
             # A mirror can be missing or behind without any damage: after a crash, or an earlier release.
             if file.heal() == file.path:
                 logger.error("%s was damaged or missing, and is restored [event=file_damaged]", file.path)
                 restored += 1
         except StorageError as error:
+            if file.path.name == "missed" and not files.exists(file.mirror):
+                continue  # it may be in the format of earlier releases
             fault = fault_of(error) if isinstance(error, CorruptionError) else str(error)
             failures.append(Finding(str(file.path), fault))
     return restored, failures

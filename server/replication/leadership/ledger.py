@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
-from everwrite.server.replication.protocol.messages import Seal, Tenure, TenureNews
+from everwrite.server.replication.protocol.messages import Seal, Tenure, TenureNews, Voters
 
 __all__ = ["ENDLESS", "Ledger", "Writes", "cut_bounds", "majority_position", "write_ranges"]
 
@@ -35,6 +35,7 @@ class Ledger:
     def __init__(self) -> None:
         self.tenures: dict[Tenure, int] = {}
         self.seals: dict[Seal, int] = {}
+        self.voters: set[Voters] = set()
         self.commits: dict[int, dict[int, int]] = {}
         self._reported: tuple[dict[Tenure, int], dict[Seal, int]] = {}, {}
 
@@ -83,6 +84,9 @@ class Ledger:
             *_seal_skipped(self.tenures.items(), self.seals.items(), seals),
             *_seal_skipped(tenures, seals, self.seals.items()),
         ]
+        self.voters.update(news.voters)
+        # A voter has forgotten these tenures, so none of their writes is above suspicion.
+        self.voters.update(Voters(seal.origin, seal.end, seal.end, seal.start) for seal, _ in skipped)
         adopted = [tenure for tenure, mask in tenures if self.accept(tenure, mask)]
         changed = bool(adopted)
         for seal, mask in (*seals, *skipped):
@@ -97,25 +101,30 @@ class Ledger:
     def forget(self, before: int) -> None:
         """Drop the seals that end before a timestamp, and the commit positions of sealed tenures."""
         self.seals = {seal: mask for seal, mask in self.seals.items() if seal.end >= before}
+        self.voters = {each for each in self.voters if each.end >= before}
         leaders = {origin for origin, _, _ in self.unsealed()}
         self.commits = {origin: positions for origin, positions in self.commits.items() if origin in leaders}
 
     def news(self, *, durable: bool) -> TenureNews:
         """The tenures and seals as a message."""
-        tenures = [(tenure, encode_mask(mask)) for tenure, mask in self.tenures.items()]
-        return TenureNews(tenures, [(seal, encode_mask(mask)) for seal, mask in self.seals.items()], durable)
+        return self._message(self.tenures, self.seals, durable=durable)
 
     def take_changes(self, *, durable: bool) -> TenureNews:
         """What is new since the last call, and all open proposals, since an earlier vote may not have been durable."""
         (tenures, seals), self._reported = self._reported, (dict(self.tenures), dict(self.seals))
+        return self._message(
+            {each: mask for each, mask in self.tenures.items() if not each.chosen or mask & ~tenures.get(each, 0)},
+            {seal: mask for seal, mask in self.seals.items() if mask != seals.get(seal)},
+            durable=durable,
+        )
+
+    def _message(self, tenures: Mapping[Tenure, int], seals: Mapping[Seal, int], *, durable: bool) -> TenureNews:
+        ends = {seal.end for group in (seals, *(tenure.seals for tenure in tenures)) for seal in group}
         return TenureNews(
-            [
-                (tenure, encode_mask(mask))
-                for tenure, mask in self.tenures.items()
-                if not tenure.chosen or mask & ~tenures.get(tenure, 0)
-            ],
-            [(seal, encode_mask(mask)) for seal, mask in self.seals.items() if mask != seals.get(seal)],
+            [(tenure, encode_mask(mask)) for tenure, mask in tenures.items()],
+            [(seal, encode_mask(mask)) for seal, mask in seals.items()],
             durable,
+            sorted(each for each in self.voters if each.end in ends),
         )
 
     def commit_news(self, only: int | None = None) -> list[tuple[int, int, bytes]]:

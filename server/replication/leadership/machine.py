@@ -281,7 +281,8 @@ class Leases:
         self._voted_with.pop(node, None)
         if grant.committed is not None:
             prefixes = as_prefixes(grant.known or {}) if grant.prefixes is None else grant.prefixes
-            report = Report(decode_mask(grant.able), grant.known, grant.committed, prefixes)
+            started = max(grant.forgotten - (int(self._duration * 1000) << 16), 0)
+            report = Report(decode_mask(grant.able), grant.known, grant.committed, prefixes, started)
             if self._holder.requested(grant.round):
                 self._voted_with[node] = replace(report)
             self._takeover.count(node, grant.round, report)

@@ -8,7 +8,7 @@ from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.ledger import Ledger, cut_bounds
 from everwrite.server.replication.leadership.replica_sets import Members, ReplicaSets, decode_mask, majority
 from everwrite.server.replication.leadership.takeover import Report, split_by_position
-from everwrite.server.replication.protocol.messages import Seal, Tenure, TenureNews
+from everwrite.server.replication.protocol.messages import Seal, Tenure, TenureNews, Voters
 
 __all__ = ["Sealing"]
 
@@ -69,6 +69,7 @@ class Sealing:
                     waivers = self._check_history(sets, members, able, previous, cut, part, durable_stores)
                     if waivers is not None:
                         self._ledger.propose(start, self._origin, self._node, previous, cut, part, waivers)
+                        self._ledger.voters.update([_voters(able, previous, part, start)] if previous else ())
                         self.proposed |= part
         return self.proposed != before
 
@@ -146,6 +147,13 @@ class Sealing:
                 elif seal.origin >> 16 in durable_stores:
                     self.stranded[seal.origin], found = seal.cut, False
         return waivers if found else None
+
+
+def _voters(reports: Mapping[str, Report], previous: Tenure, partitions: int, end: int) -> Voters:
+    started = max((report.started for node, report in reports.items() if node != previous.node), default=0)
+    author = reports.get(previous.node)
+    kept = max(author.position(previous.origin, partitions), previous.start) if author else 0
+    return Voters(previous.origin, end, started, kept)
 
 
 def _waiver(seal: Seal) -> Seal:

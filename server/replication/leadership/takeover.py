@@ -21,12 +21,14 @@ class Report:
     `able`: the partitions for which its answers count. `known`: the newest writes that it may have acknowledged for a
     quorum; None while it may still acknowledge leaderless writes. `committed`: how far it durably holds each log.
     `prefixes`: how far it has all writes to some partitions, which a fill can have brought ahead of the log.
+    `started`: a timestamp above the start of its process.
     """
 
     able: int
     known: Vector | None
     committed: Vector
     prefixes: LogPrefixes = field(default_factory=list)
+    started: int = 0
 
     def position(self, origin: int, partitions: int = -1) -> int:
         """How far the replica has all writes of `origin` to `partitions`, a result of `split_by_position`."""

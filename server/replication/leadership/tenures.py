@@ -20,11 +20,13 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, CommitGate
 from everwrite.server.replication.leadership.ledger import Ledger, majority_position, write_ranges
+from everwrite.server.replication.leadership.remote_losses import RemoteLosses
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.tails import Tail, minority_tails
 from everwrite.server.replication.leadership.takeover import Report
 from everwrite.server.replication.leadership.void_writes import VoidWrites
+from everwrite.server.replication.protocol.ack_record import AckRecord
 from everwrite.server.replication.protocol.committed_states import REBALANCE_REPLAY_BYTES, CommittedStates
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
 from everwrite.server.replication.protocol.features import Feature, Features
@@ -114,7 +116,9 @@ class Tenures:
             if all(tenure.start < self._opened_at + AHEAD_MAX for tenure, _ in news.tenures):
                 self.ledger.merge(news)
                 self.ledger.merge_commits(commits.positions)
-        self.void_writes = VoidWrites(database, self.writes, self.ledger, emit)
+        self.acks = AckRecord(database, {origin for origin, _, _ in self.ledger.unsealed()})
+        self.void_writes = VoidWrites(database, self.writes, self.ledger, self.acks, membership.identity.node, emit)
+        self.remote_losses = RemoteLosses(database, self.writes, self.void_writes, membership.ring_of)
         self._show_uncommitted()
 
     def start(self, now: float) -> None:
@@ -150,14 +154,21 @@ class Tenures:
             link.takes_prerequisites = self._shares(link)
             self._greetings = {number: each for number, each in self._greetings.items() if number in self._links}
             self._greetings[link.session.connection] = Ledger()
-        if self.ledger.tenures and self._shares(link):
-            self._send(link, self.ledger.news(durable=self._durable))
-            self._send(link, Commits(self.ledger.commit_news()))
+        if (hello := link.session.hello) is not None and self._is_near(link):
+            self.acks.note(hello.node, hello.applied.get(self._database.origin, 0))
+        if self.ledger.tenures:
+            self._send_news(link, self.ledger.news(durable=self._durable))
+            if self._shares(link):
+                self._send(link, Commits(self.ledger.commit_news()))
 
     def handle(self, now: float, link: Link, message: TenureNews | Commits) -> None:
-        """Take a peer's ledger or commit positions."""
-        hello = link.session.hello
-        if hello is None or not self._is_near(link):
+        """Take a neighbour's ledger or commit positions, or another region's seals."""
+        if (hello := link.session.hello) is None:
+            return
+        if not self._is_near(link):
+            if isinstance(message, TenureNews):
+                self.remote_losses.note_seals(now, hello.region, message, self._forgotten())
+                self._review_remote_losses(now)
             return
         if self._has_lost_writes(link, message):
             # It takes them for committed until it has read this node's ledger, so its first states may have them.
@@ -196,8 +207,7 @@ class Tenures:
         if now >= self._lagged_at + self._duration:
             self.lagging, self._missing_since = False, math.inf
         self._commit(now)
-        acked = [peer.acked.get(self._database.origin, 0) for peer in self._membership.members()]
-        self.void_writes.replicated = max([self.void_writes.replicated, *acked])
+        self._review_remote_losses(now)
         self.gate.collect(now)
         if self._unannounced:
             self._unannounced, message = False, Commits(self.ledger.commit_news(self._database.origin))
@@ -223,8 +233,7 @@ class Tenures:
         if self._durable:
             self.sealing.count(self._membership.identity.node, news)
         for link in self._links.values():
-            if self._shares(link):
-                self._send(link, news)
+            self._send_news(link, news)
         self.applied = False
         self._host.guarded(now, self._apply, now)
 
@@ -374,7 +383,7 @@ class Tenures:
             self.gate.collect(now)
             unflushable = [*self.gate.uncommitted, *(writes for writes, _ in pending)]
             self.writes.set_uncommitted(write_ranges(unflushable, ring.bits), ring.bits)
-            self.void_writes.preserve(now, ring.bits)
+            self.void_writes.preserve(now, ring)
 
     def _save(self, wait: bool) -> bool:
         if self.void_writes.pending:
@@ -421,10 +430,14 @@ class Tenures:
     def _show_uncommitted(self) -> None:
         ring = self._membership.ring
         # After a failed rollback, the store must go on treating the void writes as uncommitted.
-        pending = self.ledger.void() if not self.applied else []
+        pending = [*(self.ledger.void() if not self.applied else ()), *self.remote_losses.held]
         self.gate.uncommitted = [*self.ledger.uncommitted(), *pending] if self.active else pending
         if ring is not None:
             self.writes.set_uncommitted(write_ranges(self.gate.uncommitted, ring.bits), ring.bits)
+
+    def _review_remote_losses(self, now: float) -> None:
+        if self.remote_losses.review(now):
+            self._show_uncommitted()
 
     def _stop_withholding(self) -> None:
         self._withheld_until = -math.inf
@@ -477,6 +490,13 @@ class Tenures:
     def _shares(self, link: Link) -> bool:
         hello = link.session.hello
         return hello is not None and bool(hello.features & _SEALS) and self._is_near(link)
+
+    def _send_news(self, link: Link, news: TenureNews) -> None:
+        """Other regions get only the chosen seals."""
+        if self._shares(link):
+            self._send(link, news)
+        elif news.seals and (hello := link.session.hello) is not None and hello.features & _SEALS:
+            self._send(link, TenureNews([], news.seals, False))
 
     def _send(self, link: Link, message: Message) -> None:
         self._emit(SendFrame(link.session.connection, link.session.encode(message), urgent=True))

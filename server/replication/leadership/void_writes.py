@@ -1,8 +1,8 @@
 """Hands the writes that a new seal voids to the conflict journal, before they are rolled back. Sans-I/O.
 
 A seal voids committed writes only if a replica has forgotten them, as after the restore of a disk snapshot. Those are
-*lost*. The others are journalled too, because a node learns commit positions with a delay. If the seal is below
-a commit position, those that may have been acknowledged meanwhile count as lost.
+*lost*. A node learns commit positions with a delay, so the writes beyond them are *doubtful* unless it can rule that
+out. docs/internals/protocols/tenures.md has the rules.
 """
 
 from __future__ import annotations
@@ -11,22 +11,28 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
+import msgspec
+
 from everwrite.api.database import Database
 from everwrite.bindings import access
 from everwrite.bindings.contents import read_content
-from everwrite.bindings.discarded import LOST, ROLLBACK, Discarded
+from everwrite.bindings.discarded import DOUBTFUL, LOST, ROLLBACK, Discarded
 from everwrite.errors import CorruptionError, LogCutError, StorageError
 from everwrite.replica.exchange import contexts
 from everwrite.replica.ordered_writes import OrderedWrites
 from everwrite.replica.updated_keys import updated_keys
-from everwrite.server.replication.leadership.ledger import Ledger, Writes, write_ranges
+from everwrite.server.common.placement.ring import Ring
+from everwrite.server.replication.leadership.ledger import ENDLESS, Ledger, Writes, majority_position, write_ranges
+from everwrite.server.replication.leadership.replica_sets import ReplicaSets, decode_mask, encode_mask
+from everwrite.server.replication.protocol.ack_record import AckRecord
 from everwrite.server.replication.protocol.effects import Effect, Log
+from everwrite.server.replication.protocol.messages import LogPrefixes
 from everwrite.util.quantities import plural
 
 __all__ = ["VoidWrites"]
 
 # The content of a larger collection is left out, because reading it blocks the node.
-ELEMENTS_MAX: Final = {ROLLBACK: 10_000, LOST: 1_000_000}
+ELEMENTS_MAX: Final = {ROLLBACK: 10_000, DOUBTFUL: 1_000_000, LOST: 1_000_000}
 
 # For each key, the timestamp of its last void write, and the range of that.
 _Written = dict[bytes, tuple[int, Writes]]
@@ -39,40 +45,67 @@ class VoidWrites:
     """
 
     def __init__(
-        self, database: Database, writes: OrderedWrites, ledger: Ledger, emit: Callable[[Effect], None]
+        self,
+        database: Database,
+        writes: OrderedWrites,
+        ledger: Ledger,
+        acks: AckRecord,
+        node: str,
+        emit: Callable[[Effect], None],
     ) -> None:
         self.keep: Callable[[str, Iterable[Discarded]], None] = lambda _rule, _notes: None
         self.refill: Callable[[float, Collection[int]], None]
         # The void ranges that wait for `preserve`, each with the position up to which it was committed.
         self.pending: list[tuple[Writes, int]] = []
-        self.replicated = 0  # the highest position in this process's log that another replica has acknowledged
+        self._acks, self._node = acks, node
         self._database, self._writes, self._ledger, self._emit = database, writes, ledger, emit
         self._known = ledger.void()
+        # By origin and partitions, the newest uncommitted write that came in a key state.
+        self._stated_name = b"uncommitted-states/%012x" % database.store_id
+        stored = msgspec.msgpack.decode(database.system_get(self._stated_name) or b"\x90", type=LogPrefixes)
+        self._stated = {(origin, decode_mask(bitmap)): at for origin, at, bitmap in stored}
+
+    def admit_states(self, uncommitted: LogPrefixes) -> bool:
+        """Record that key states with these writes will be joined. False: some are void. Raises StorageError."""
+        stated = {(origin, decode_mask(bitmap)): at for origin, at, bitmap in uncommitted}
+        if any(_voided(stated, writes) for writes in self._ledger.void()):
+            return False
+        horizon = self._database.horizon
+        kept = {name: at for name, at in self._stated.items() if at > horizon.get(name[0], 0)}
+        kept |= {name: max(at, kept.get(name, 0)) for name, at in stated.items()}
+        if kept != self._stated:
+            entries = [(origin, at, encode_mask(mask)) for (origin, mask), at in kept.items()]
+            self._database.system_set(self._stated_name, msgspec.msgpack.encode(entries), wait=False)
+            self._stated = kept
+        return True
 
     def note_seals(self) -> None:
         """Take the ledger's new seals, before it forgets their commit positions."""
         for writes in self._ledger.void_beyond(self._known):
-            if self._database.applied_dict().get(writes.origin, 0) > writes.after:
+            if self._database.applied_dict().get(writes.origin, 0) > writes.after or _voided(self._stated, writes):
                 self.pending += self._ledger.committed_within(writes)
         self._known = self._ledger.void()
 
-    def preserve(self, now: float, bits: int) -> None:
+    def preserve(self, now: float, ring: Ring) -> None:
         """Journal the pending writes, and roll them back if any are lost. No flush may take them meanwhile.
 
         Raises StorageError; they then stay pending.
         """
-        committed, uncommitted = list[Writes](), list[Writes]()
-        undecided, doubtful, lost, stored = _Written(), _Written(), _Written(), _Written()
+        committed, uncommitted, bits = list[Writes](), list[Writes](), ring.bits
+        undecided, doubtful, lost_last, lost, stored, stated = (_Written() for _ in range(6))
         for writes, position in self.pending:
             flushed = self._flushed(writes, bits)
             # Only committed writes are flushed.
             position = max([position, *(at for at, _ in (flushed or {}).values())])
             uncommitted.append(writes._replace(after=position))
             undecided |= (latest := self._unflushed(uncommitted[-1], bits))
-            if position == writes.after:
+            if partitions := _voided(self._stated, writes):
+                stated |= self._scan(writes._replace(partitions=partitions), bits)
+            forgotten = position > writes.after
+            for suspect in self._maybe_acknowledged(uncommitted[-1], ring, forgotten=forgotten) if latest else ():
+                (lost_last if forgotten else doubtful).update((k, latest[k]) for k in self._unflushed(suspect, bits))
+            if not forgotten:
                 continue
-            if writes.origin != self._database.origin or self.replicated > position:
-                doubtful |= latest
             committed.append(writes._replace(upto=position))
             logged = {key: (at, writes) for key, (at, _) in self._unflushed(committed[-1], bits).items()}
             stored |= flushed or {}
@@ -81,23 +114,37 @@ class VoidWrites:
             if flushed is None or writes.origin >> 16 != self._database.store_id:
                 found = self._scan(writes, bits).items()
                 stored |= {key: each for key, each in found if flushed is None or key in lost or key not in undecided}
-        self._journal(ROLLBACK, {key: each for key, each in undecided.items() if key not in doubtful})
-        self._journal(LOST, doubtful)
-        if lost := stored | lost:
-            if undecided:
-                # The journal must get the committed values, not what uncommitted writes have made of them.
-                self._writes.roll_back(write_ranges(uncommitted, bits), bits)
-            self._journal(LOST, lost)
-            if stored:
-                self.refill(now, {self._database.placement.partition_of(key, bits) for key in stored})
-            self._writes.roll_back(write_ranges(committed, bits), bits, stored)
-        if lost := lost | doubtful:
-            text = (
-                f"the region went on without committed writes to {plural(len(lost), 'key')}, because a replica has "
-                "lost data: see `everwrite conflicts list --rule lost`"
-            )
-            self._emit(Log(logging.ERROR, "writes_lost", text))
+        rolled_back = {key: each for key, each in undecided.items() if key not in doubtful and key not in lost_last}
+        for rule, written in (ROLLBACK, rolled_back), (DOUBTFUL, doubtful), (LOST, lost_last):
+            self.journal(rule, written)
+        lost, purged = stored | lost, stored | stated
+        if lost and undecided:
+            # The journal must get the committed values, not what uncommitted writes have made of them.
+            self._writes.roll_back(write_ranges(uncommitted, bits), bits)
+        self.journal(LOST, lost)
+        if purged:
+            self.refill(now, {self._database.placement.partition_of(key, bits) for key in purged})
+        if lost or purged:
+            self._writes.roll_back(write_ranges(committed, bits), bits, purged)
         self.pending = []
+
+    def _maybe_acknowledged(self, writes: Writes, ring: Ring, *, forgotten: bool) -> list[Writes]:
+        """The parts of void `writes` that clients may have had replies to. `forgotten`: a voter has lost data."""
+        voters = [each for each in self._ledger.voters if (each.origin, each.end) == (writes.origin, writes.upto)]
+        if writes.origin >> 16 != self._database.store_id:
+            # Their leader judges the writes that it still has.
+            kept = 0 if forgotten else min((each.kept for each in voters if each.kept), default=ENDLESS)
+            found = [writes._replace(after=max(writes.after, kept))]
+        else:
+            # Only a voter that has restarted since a write can have forgotten it.
+            end = writes.upto if forgotten else min(writes.upto, max((each.started for each in voters), default=0))
+            found = []
+            for members, mask in ReplicaSets(ring).reads.items():
+                held = (ENDLESS if node == self._node else self._acks.bound(writes.origin, node) for node in members)
+                found.append(
+                    writes._replace(upto=min(end, majority_position(held)), partitions=writes.partitions & mask)
+                )
+        return [each for each in found if each.after < each.upto and each.partitions]
 
     def _unflushed(self, writes: Writes, bits: int) -> _Written:
         try:
@@ -128,7 +175,8 @@ class VoidWrites:
                     found[key] = at - 1, writes
         return found
 
-    def _journal(self, rule: str, written: Mapping[bytes, tuple[int, Writes]]) -> None:
+    def journal(self, rule: str, written: Mapping[bytes, tuple[int, Writes]]) -> None:
+        """Keep the content of keys, each given with its last void write's timestamp and range. Raises StorageError."""
         if not written:
             return
         try:
@@ -136,6 +184,12 @@ class VoidWrites:
         except StorageError as error:
             # This stops the node, where the new leader's writes would overwrite the only copy.
             raise StorageError(f"cannot keep lost writes in the conflict journal: {error}") from error
+        if rule != ROLLBACK:
+            text = (
+                f"a new leader went on without writes to {plural(len(written), 'key')} that "
+                f"{'were' if rule == LOST else 'may have been'} committed: see `everwrite conflicts list --rule {rule}`"
+            )
+            self._emit(Log(logging.ERROR if rule == LOST else logging.WARNING, f"writes_{rule}", text))
 
     def _note(self, rule: str, key: bytes, at: int, writes: Writes) -> Discarded:
         """The key's current content as the loser, and the tenure that has sealed it as the winner."""
@@ -150,3 +204,12 @@ class VoidWrites:
         if content.kind in ("none", "string"):
             return note._replace(loser_value=content.elements[0][1] if content.elements else None)
         return note._replace(kind=content.kind, content=tuple(content.elements))
+
+
+def _voided(stated: Mapping[tuple[int, int], int], writes: Writes) -> int:
+    """The partitions in which the `stated` positions are among `writes`."""
+    found = 0
+    for (origin, mask), at in stated.items():
+        if origin == writes.origin and writes.after < at <= writes.upto:
+            found |= mask & writes.partitions
+    return found

@@ -61,6 +61,7 @@ __all__ = [
     "Taken",
     "Tenure",
     "TenureNews",
+    "Voters",
     "Want",
     "Watch",
     "WatchRoutes",
@@ -252,12 +253,14 @@ class RingVote(msgspec.Struct, array_like=True, frozen=True, tag=15):
 
 class Reconcile(msgspec.Struct, array_like=True, frozen=True, tag=16):
     """A message of a reconciliation, from the side that asks; `number` is its name for it. The first one may say how
-    far the answering side has to be before it answers: `after`, a vector."""
+    far the answering side has to be before it answers: `after`, a vector. `uncommitted`: the newest such writes in its
+    states, which only a bootstrap without a leader sends."""
 
     number: Unsigned
     payload: bytes
     after: Vector = {}
     transactions: Vector = {}
+    uncommitted: LogPrefixes = []
 
 
 class Reconciling(msgspec.Struct, array_like=True, frozen=True, tag=17):
@@ -271,6 +274,7 @@ class Reconciling(msgspec.Struct, array_like=True, frozen=True, tag=17):
     known: Vector = {}
     transactions: Vector = {}
     prefixes: LogPrefixes | None = None
+    uncommitted: LogPrefixes = []
 
 
 class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
@@ -507,12 +511,26 @@ class Tenure(msgspec.Struct, array_like=True, frozen=True, order=True):
     seals: tuple[Seal, ...]
 
 
+class Voters(msgspec.Struct, array_like=True, frozen=True, order=True):
+    """The replicas whose reports have decided the cut of the seal of `origin` with this `end`.
+
+    `started`: a timestamp above the start of their processes, the old leader aside. `kept`: the position that the old
+    leader has reported in its own log; 0 if it was silent.
+    """
+
+    origin: Unsigned
+    end: Unsigned
+    started: Unsigned
+    kept: Unsigned
+
+
 class TenureNews(msgspec.Struct, array_like=True, frozen=True, tag=37):
     """Tenures and chosen seals with their partitions: all at first, then changes. `durable`: they are stored."""
 
     tenures: list[tuple[Tenure, Mask]]
     seals: list[tuple[Seal, Mask]]
     durable: bool
+    voters: list[Voters] = []
 
 
 class Commits(msgspec.Struct, array_like=True, frozen=True, tag=38):

@@ -1,7 +1,7 @@
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol, final
 
-from everwrite.crdt.need import Dependency
+from everwrite.crdt.need import Damaged, Dependency
 from everwrite.errors import EverwriteError
 from everwrite.server.replication.protocol.failure_detector import FailureDetector
 from everwrite.server.replication.protocol.messages import Message, Relayed, Route
@@ -46,7 +46,7 @@ class Receiver:
     waived: frozenset[int] | None
     on_blocked: Callable[[Receiver], object] | None
     @property
-    def dependency(self) -> Dependency | None: ...
+    def dependency(self) -> Damaged | Dependency | None: ...
     def __init__(
         self,
         session: Session,

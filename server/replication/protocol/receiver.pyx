@@ -15,8 +15,8 @@ from everwrite.server.replication.protocol.session cimport Session
 
 from collections import deque
 
-from everwrite.crdt.need import Dependency, Prerequisite
-from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, TooLargeError, shown_key
+from everwrite.crdt.need import Damaged, Dependency, Prerequisite
+from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, StorageError, TooLargeError, shown_key
 from everwrite.server.common.placement.ring import includes
 from everwrite.server.replication.protocol import messages
 from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX
@@ -24,6 +24,7 @@ from everwrite.server.replication.protocol.messages import (
     Heartbeat, KeyState, Pull, Relayed, Reroute, Resync, ResyncEnd, Route, Want,
 )
 from everwrite.server.replication.protocol.protocol import Local, State, check_clock
+from everwrite.storage.checked_table import is_damage
 
 __all__ = ["REFUSALS", "Receiver", "wanted_part"]
 
@@ -336,6 +337,11 @@ cdef class Receiver:
             if not relayed:
                 raise
             data = b""
+        except StorageError as error:
+            # The link stays, because this node's clients need it to reach the leader.
+            if self.on_blocked is None or not is_damage(error) or self._store.failed_with is not None:
+                raise
+            self._need = Damaged()
         if not data:
             self._paused = self._need = None
             return self._miss() + self._wait([])
@@ -345,7 +351,7 @@ cdef class Receiver:
             self._count(batch)
             frames = self.reroute(Route.RELAYED) if self.relayed and relayed else []
             return frames + self._wait([]) if self._asked else frames
-        if type(self._need) is Dependency:
+        if type(self._need) in (Damaged, Dependency):
             self.dependency, self._paused, self._need = self._need, None, None
             self._held.appendleft(batch)
             self._held_bytes += len(batch.data)

@@ -32,6 +32,7 @@ __all__ = [
     "KEY_COUNT",
     "KINDS",
     "LISTING",
+    "LOST_WRITES",
     "MOVE_HOME",
     "OPERATE",
     "POSITIONS",
@@ -75,13 +76,14 @@ CURSOR: Final = 25
 KEY_COUNT: Final = 26
 REPLIES: Final = 28
 DATABASE_SCOPE: Final = 30
+LOST_WRITES: Final = 31
 # Their requests or replies may have key states.
 WITH_STATES: Final = frozenset((HTTP, SESSION, REGION, HOLD, SERIAL, ACCEPTOR, FETCH, HOME, HOME_PIPELINE))
 
 # Nodes of other regions may send these alone.
 ACROSS: Final = frozenset(
     (REGION, SERIAL, OPERATE, POSITIONS, FETCH, HOME, MOVE_HOME, RIGHTS, HEALTH, CONFIG, HAND_OVER, INSPECT,
-     DATABASE_SCOPE, HOME_BROADCAST, HOME_PIPELINE, INSTANCES)
+     DATABASE_SCOPE, HOME_BROADCAST, HOME_PIPELINE, INSTANCES, LOST_WRITES)
 )  # fmt: skip
 # What releases answer that don't tell; one that they don't know ends the connection there.
 _UNTOLD: Final = frozenset(range(HEALTH + 1))
@@ -99,6 +101,7 @@ KINDS: Final = _UNTOLD | {
     HOME_BROADCAST,
     HOME_PIPELINE,
     INSTANCES,
+    LOST_WRITES,
 }
 # What a `Hello` tells of them.
 ANSWERED: Final = bitmap_of(KINDS, 32)

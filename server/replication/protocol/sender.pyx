@@ -15,7 +15,7 @@ from functools import partial
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import split_state
-from everwrite.errors import LogCutError, PeerError
+from everwrite.errors import LogCutError, PeerError, StorageError
 from everwrite.server.common.placement.topology import Selection, Stalls
 from everwrite.server.replication.protocol import messages
 from everwrite.server.replication.protocol.backlog import Backlog
@@ -24,6 +24,7 @@ from everwrite.server.replication.protocol.messages import (
     Answer, Ask, Heartbeat, KeyState, Pull, Reroute, Resync, ResyncEnd, Route, Want,
 )
 from everwrite.server.replication.protocol.protocol import Local, State, check_clock
+from everwrite.storage.checked_table import is_damage
 
 __all__ = ["REPAIRS_SHARE", "Sender"]
 
@@ -436,7 +437,12 @@ cdef class Sender:
     def _answer(self, ask):
         limit = self.settings.batch_bytes_max
         positions = {}
-        states, rest = self._store.answer_piece(ask.question, limit, None if ask.whole else positions)
+        try:
+            states, rest = self._store.answer_piece(ask.question, limit, None if ask.whole else positions)
+        except StorageError as error:
+            if not is_damage(error) or self._store.failed_with is not None:
+                raise
+            return []  # the peer asks another replica, as when this one is slow
         if rest:
             self._half_answered.append(Ask(ask.number, rest, ask.whole))
         pieces = [[]]

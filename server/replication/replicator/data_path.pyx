@@ -204,6 +204,8 @@ cdef class DataPath:
         self.send(link, link.acknowledge(now, ack))
         if (acked := link.acked.get(self._origin, 0)) != before:
             self._peer_of[link.session.connection].acked = link.acked
+            if link.near_node is not None and (tenures := self._machine.tenures) is not None:
+                tenures.acks.note(link.near_node, acked)
             if self._waits:
                 self._machine.waits.advance()
             if self.steady and link.near_node is not None:

@@ -2,6 +2,7 @@
 
 That update may be part of a transaction, whose other keys would still show their old values. It usually arrives within
 milliseconds. Otherwise the link's sender is asked for a backfill. If it refuses, the stream goes on without the update.
+A stream also waits here for the repair of a damaged table.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from everwrite.crdt.need import Damaged
 from everwrite.server.replication.protocol.effects import Effect, Resume
 from everwrite.server.replication.protocol.messages import Backfilling
 from everwrite.server.replication.protocol.receiver import Receiver
@@ -26,6 +28,7 @@ REMOTE_WAIT_SECONDS: Final = 0.5
 STALLED_SECONDS: Final = 2.0
 # A waiver is renewed for as long as the missing log stands still.
 WAIVER_SECONDS: Final = 5.0
+REPAIR_POLL_SECONDS: Final = 0.1
 
 
 class _Waiver(NamedTuple):
@@ -44,13 +47,15 @@ class _Stream:
     request_at: float = math.inf
     progress: tuple[int, int] | None = None  # the missing origin, and this node's position in it
     progress_at: float = math.inf
+    retry_at: float = math.inf  # after damage
     requested: set[int] = field(default_factory=set)
     refused: set[int] = field(default_factory=set)
     backfilled: frozenset[int] = frozenset()
     waivers: dict[int, _Waiver] = field(default_factory=dict)
 
     def update_waivers(self) -> None:
-        self.link.waived = self.backfilled.union(self.waivers)
+        if self.link.waived is not None:
+            self.link.waived = self.backfilled.union(self.waivers)
 
 
 class LogOrder:
@@ -78,11 +83,13 @@ class LogOrder:
         """When `note_changes` is due; None: not before something happens."""
         return None if self._due_at == math.inf else self._due_at
 
-    def add(self, link: Receiver, *, is_local: bool) -> None:
-        """Apply a link's batches in dependency order from now on. Idempotent."""
+    def add(self, link: Receiver, *, is_local: bool, ordered: bool) -> None:
+        """Let a link wait for repairs from now on and, if it is `ordered`, for dependencies. Idempotent."""
         if link.session.connection not in self._streams:
             self._streams[link.session.connection] = _Stream(link, is_local)
-            link.waived, link.on_blocked = frozenset(), self._blocked
+            link.on_blocked = self._blocked
+        if ordered and link.waived is None:
+            link.waived = frozenset()
 
     def link_lost(self, connection: int) -> None:
         """Forget a connection."""
@@ -91,7 +98,7 @@ class LogOrder:
 
     def handle(self, link: Receiver, message: Backfilling) -> None:
         """Take a sender's list of backfills."""
-        if (stream := self._streams.get(link.session.connection)) is None:
+        if (stream := self._streams.get(link.session.connection)) is None or link.waived is None:
             return
         if not stream.backfilled.issuperset(message.store_ids):
             link.supersede()
@@ -105,7 +112,7 @@ class LogOrder:
         self._due_at = math.inf
         for connection, stream in list(self._active.items()):
             self._expire_waivers(now, stream)
-            if stream.link.dependency is not None and not self._must_wait(now, stream, *stream.link.dependency):
+            if stream.link.dependency is not None and not self._is_blocked(now, stream):
                 stream.link.unblock()
                 self._emit(Resume(connection))
             stream.update_waivers()
@@ -123,6 +130,15 @@ class LogOrder:
         self.waits += 1
         self._active[link.session.connection] = self._streams[link.session.connection]
         self._on_blocked()
+
+    def _is_blocked(self, now: float, stream: _Stream) -> bool:
+        cause = stream.link.dependency
+        if not isinstance(cause, Damaged):
+            return cause is not None and self._must_wait(now, stream, *cause)
+        waits = now < stream.retry_at
+        stream.retry_at = min(stream.retry_at, now + REPAIR_POLL_SECONDS) if waits else math.inf
+        self._due_at = min(self._due_at, stream.retry_at)
+        return waits
 
     def _must_wait(self, now: float, stream: _Stream, origin: int, timestamp: int) -> bool:
         link, store, position = stream.link, origin >> 16, self._store.applied.get(origin, 0)

@@ -25,11 +25,12 @@ from functools import partial
 from typing import Final
 
 from everwrite.api.reconcile_messages import Push, Root, States, decode_message
-from everwrite.errors import ReadOnlyError
+from everwrite.errors import PeerError, ReadOnlyError, StorageError
 from everwrite.reconcile import Initiator, Reconciled, Responder
 from everwrite.replica.store import Store
 from everwrite.server.replication.leadership.commit_gate import HOLD_SECONDS, Awaited, CommitGate
 from everwrite.server.replication.leadership.positions import Positions, as_prefixes
+from everwrite.server.replication.leadership.replica_sets import encode_mask
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
 from everwrite.server.replication.protocol.messages import LogPrefixes, Reconcile, Reconciling
 from everwrite.server.replication.protocol.peer import Peer
@@ -38,6 +39,7 @@ from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.sender import REPAIRS_SHARE, Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.repair_pace import RepairPace
+from everwrite.storage.checked_table import is_damage
 
 __all__ = ["Reconciliations"]
 
@@ -78,7 +80,7 @@ class _Work:
     link: Receiver | Sender
     number: int
     portions: Generator[None, None, bytes | None]
-    done: Callable[[float, bytes | None, bool], None]
+    done: Callable[[float, bytes | None, bool, LogPrefixes], None]
     began: float
 
 
@@ -116,6 +118,7 @@ class Reconciliations:
         self.positions: Positions | None = None
         self.gate: CommitGate | None = None
         self.unsealable: Callable[[Receiver | Sender], int] = lambda link: 0
+        self.admit_states: Callable[[LogPrefixes], bool] = lambda uncommitted: True
         self.pace = RepairPace()
         self.finished = 0
         self.unfinished = 0
@@ -197,6 +200,7 @@ class Reconciliations:
         self._resume(now, _Work(link, message.number, portions, partial(self._go_on_asking, name, asking), now))
 
     def _join(self, asking: _Asking, message: Reconciling) -> Generator[None, None, bytes | None]:
+        self._admit(message)
         if asking.thorough and message.known:
             self.note_joined(message.known)
             asking.prefixes = as_prefixes(message.known) if message.prefixes is None else message.prefixes
@@ -205,7 +209,17 @@ class Reconciliations:
             self.positions.note_filled(asking.prefixes, asking.partitions)
         return question
 
-    def _go_on_asking(self, name: str, asking: _Asking, now: float, payload: bytes | None, worked: bool) -> None:
+    def _admit(self, message: Reconcile | Reconciling) -> None:
+        if message.uncommitted and not self.admit_states(message.uncommitted):
+            raise PeerError("its key states have writes that were not committed", cause="uncommitted")
+
+    def _respond(self, answering: _Answering, question: Reconcile) -> Generator[None, None, bytes | None]:
+        self._admit(question)
+        return (yield from answering.responder.portions(question.payload))
+
+    def _go_on_asking(
+        self, name: str, asking: _Asking, now: float, payload: bytes | None, worked: bool, uncommitted: LogPrefixes
+    ) -> None:
         if self._asking.get(name) is not asking:
             return
         self.uncommitted |= worked
@@ -213,7 +227,7 @@ class Reconciliations:
             self._end(now, name, asking.initiator.result if worked else None)
             return
         asking.deadline = now + ANSWER_SECONDS
-        self._queue(now, asking.link, Reconcile(asking.number, payload, transactions=self._transactions(payload)))
+        self._queue(now, asking.link, Reconcile(asking.number, payload, {}, self._transactions(payload), uncommitted))
 
     # -- as the side that answers -----------------------------------------------------------------
 
@@ -309,7 +323,7 @@ class Reconciliations:
             self._answering[connection] = answering
         # Whoever asks anew before it has its answer doesn't want that any more.
         self._working = deque(work for work in self._working if work.link is not link)
-        portions = answering.responder.portions(question.payload)
+        portions = self._respond(answering, question)
         done = partial(self._go_on_answering, link, question.number, known, prefixes)
         self._resume(now, _Work(link, question.number, portions, done, now))
 
@@ -322,12 +336,15 @@ class Reconciliations:
         now: float,
         payload: bytes | None,
         worked: bool,
+        uncommitted: LogPrefixes,
     ) -> None:
         if not worked:
             self._answering.pop(link.session.connection, None)
         self.answered += 1
         self.uncommitted = True
-        self._queue(now, link, Reconciling(number, payload or b"", known, self._transactions(payload), prefixes))
+        self._queue(
+            now, link, Reconciling(number, payload or b"", known, self._transactions(payload), prefixes, uncommitted)
+        )
 
     def _transactions(self, payload: bytes | None) -> dict[int, int]:
         """What the peer must apply before it takes a message; see state_gate.py."""
@@ -352,6 +369,10 @@ class Reconciliations:
         except ReadOnlyError as error:
             self._emit(Log(logging.WARNING, "disk_full", f"cannot merge the results of anti-entropy: {error}"))
             worked = False
+        except StorageError as error:
+            if not is_damage(error) or self._store is None or self._store.failed_with is not None:
+                raise
+            worked = False  # the link outlasts the repair
         else:
             self._working.append(work)
             return
@@ -359,21 +380,24 @@ class Reconciliations:
             self._uncommitted.append((work, payload, awaited))
             self._look_at = now
         else:
-            work.done(now, payload, worked)
+            work.done(now, payload, worked, [])
 
     def _finish_committed(self, now: float, gate: CommitGate) -> None:
         """Pass on the results whose key states are committed. A rollback, or a long wait, aborts the conversation."""
         waiting, self._uncommitted = self._uncommitted, []
         self._look_at = now + COMMIT_INTERVAL
         for work, payload, awaited in waiting:
-            if now >= work.began + UNSEALABLE_SECONDS and (exempt := self.unsealable(work.link)):
-                # The seal has to wait for this bootstrap. Its cut will cover these writes, through `prefixes`.
-                awaited.writes = [each for each in awaited.writes if each[2] & ~exempt]
+            # The seal has to wait for this bootstrap. The peer purges these writes if its cut does not cover them.
+            exempt = self.unsealable(work.link) if now >= work.began + UNSEALABLE_SECONDS else 0
             outcome = gate.pursue(now, awaited)
+            if outcome is None and not any(mask & ~exempt for _, _, mask in awaited.writes):
+                outcome = True
             if outcome is None and now < work.began + HOLD_SECONDS:
                 self._uncommitted.append((work, payload, awaited))
             else:
-                work.done(now, payload if outcome else None, bool(outcome))
+                newest = {(origin, mask): at for origin, at, mask in sorted(awaited.writes)}
+                uncommitted = [(origin, at, encode_mask(mask)) for (origin, mask), at in newest.items()]
+                work.done(now, payload if outcome else None, bool(outcome), uncommitted)
 
     def _end(self, now: float, name: str, result: Reconciled | None) -> None:
         asking = self._asking.pop(name)

@@ -183,6 +183,7 @@ class Replicator:
             )
             path.replies, reconciliations.gate = self.tenures.replies, self.tenures.gate
             reconciliations.unsealable = self.tenures.unsealable
+            reconciliations.admit_states = self.tenures.void_writes.admit_states
             self.tenures.void_writes.refill = self.filling.refill
         self.leases = Leases(
             store, self.membership, self.features, self.settings, self._emit, rng,
@@ -605,11 +606,10 @@ class Replicator:
     def _order_links(self) -> None:
         """Keep transactions atomically visible, once the cluster has several regions."""
         own = self.identity.region
-        if any(peer.region != own for peer in self.peers):
-            self._state_gate.enabled = True
-            for peer in self.peers:
-                if peer.receiver is not None:
-                    self._log_order.add(peer.receiver, is_local=peer.region == own)
+        self._state_gate.enabled |= (ordered := any(peer.region != own for peer in self.peers))
+        for peer in self.peers:
+            if peer.receiver is not None:
+                self._log_order.add(peer.receiver, is_local=peer.region == own, ordered=ordered)
 
     def _unsteady(self) -> None:
         self.path.steady = False

@@ -5,7 +5,7 @@ Each node has what it has joined itself, as a rule the conflicts of all keys tha
 store cuts the log from which it would find the same conflicts again after a crash: so none is missed, and one that is
 found twice has the same id.
 
-It also keeps the writes that a seal voids. Lost ones, which were committed, are exempt from the size limit.
+It also keeps the writes that a seal voids. Lost and doubtful ones are exempt from the size limit.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import trio
 
 import everwrite
 from everwrite.bindings.contents import read_content
-from everwrite.bindings.discarded import LOST, VOID_RULES, Discarded, notes_bytes, take_notes
+from everwrite.bindings.discarded import DOUBTFUL, LOST, VOID_RULES, Discarded, notes_bytes, take_notes
 from everwrite.errors import EverwriteError, StorageError
 from everwrite.keys.json_view import ROOT_LOCATION
 from everwrite.replica.store import clock_of
@@ -47,7 +47,8 @@ LOST_BYTES_MAX: Final = 63 << 20
 # How long lost writes count as a problem.
 LOST_SECONDS: Final = 86_400
 VOID_NOTES_AT_ONCE: Final = 1000
-_PACKED_LOST: Final = msgspec.msgpack.encode(LOST)
+LOSSES: Final = (LOST, DOUBTFUL)
+_PACKED_LOST, _PACKED_DOUBTFUL = map(msgspec.msgpack.encode, LOSSES)
 BATCH_BYTES: Final = 8 << 20
 # What is cut off at once when there is too much, as a part of the limit.
 CUT_PART: Final = 0.1
@@ -115,7 +116,7 @@ class Journal:
         self._lock = threading.Lock()
         self._entries: Database | None = None
         self._bytes = self._lost_bytes = 0
-        self._lost: Counter[tuple[int, bool]] = Counter()  # by the minute of Unix time, and `left_out`
+        self._lost: Counter[tuple[int, str, bool]] = Counter()  # by the minute of Unix time, the rule and `left_out`
         if keep_bytes:
             try:
                 self._entries = self._open(folder)
@@ -149,12 +150,12 @@ class Journal:
 
     def _measure(self, entries: Database) -> None:
         self._bytes = self._lost_bytes = 0
-        lost: Counter[tuple[int, bool]] = Counter()
+        lost: Counter[tuple[int, str, bool]] = Counter()
         for _, entry in entries.scan():
             self._bytes += len(entry)
             if (conflict := _lost_write(entry)) is not None:
                 self._lost_bytes += len(entry)
-                lost[conflict.at_ms // 60_000, conflict.left_out] += 1
+                lost[conflict.at_ms // 60_000, conflict.rule, conflict.left_out] += 1
         self._lost = lost
 
     async def run(self) -> None:
@@ -186,20 +187,24 @@ class Journal:
         rest = iter(notes)
         with self._lock:
             if self._entries is None:
-                self._lost.update((note.at_ms // 60_000, True) for note in (rest if rule == LOST else ()))
+                self._lost.update((note.at_ms // 60_000, rule, True) for note in (rest if rule in LOSSES else ()))
                 return
             try:
                 while some := list(islice(rest, VOID_NOTES_AT_ONCE)):
                     self._keep(some)
             except EverwriteError:
-                if rule == LOST:
+                if rule in LOSSES:
                     raise
                 self.left_out += 1
 
-    def recently_lost(self) -> tuple[int, int]:
-        """The number of keys that have lost committed writes within `LOST_SECONDS`, and of those without a value."""
+    def recently_lost(self, *rules: str) -> tuple[int, int]:
+        """The number of entries with some of the `LOSSES` within `LOST_SECONDS`, and of those without a value."""
         since = (self._store.now_ms() - 1000 * LOST_SECONDS) // 60_000
-        recent = [(count, left_out) for (minute, left_out), count in list(self._lost.items()) if minute >= since]
+        recent = [
+            (count, left_out)
+            for (minute, rule, left_out), count in list(self._lost.items())
+            if minute >= since and rule in rules
+        ]
         return sum(count for count, _ in recent), sum(count for count, left_out in recent if left_out)
 
     def tidy(self) -> None:
@@ -226,7 +231,7 @@ class Journal:
             conflict = Conflict(*note[:-1], bucket, packed=packed)
             if len(note.value or b"") > VALUE_BYTES_MAX:
                 conflict = msgspec.structs.replace(conflict, value=None)
-            bytes_max = LOST_BYTES_MAX if note.rule == LOST else VALUE_BYTES_MAX
+            bytes_max = LOST_BYTES_MAX if note.rule in LOSSES else VALUE_BYTES_MAX
             if len(note.loser_value or b"") > bytes_max:
                 self.left_out += 1
                 conflict = msgspec.structs.replace(conflict, loser_value=None, left_out=True)
@@ -247,11 +252,11 @@ class Journal:
                     size += len(entry)
                     batch.put(bytes.fromhex(conflict.id), entry, ttl=self._keep_seconds or None)
                     self.kept[conflict.bucket.decode(errors="replace"), conflict.rule] += 1
-                    if conflict.rule == LOST:
+                    if conflict.rule in LOSSES:
                         lost.append((conflict, len(entry)))
             self._bytes += size
             self._lost_bytes += sum(length for _, length in lost)
-            self._lost.update((each.at_ms // 60_000, each.left_out) for each, _ in lost)
+            self._lost.update((each.at_ms // 60_000, each.rule, each.left_out) for each, _ in lost)
         if self._bytes - self._lost_bytes > self._keep_bytes:
             self._cut()
 
@@ -359,7 +364,7 @@ class Journal:
             "journal_entries": entries,
             "journal_bytes": self._bytes,
             "journal_left_out_total": self.left_out,
-            "journal_lost_keys": self.recently_lost()[0],
+            "journal_lost_keys": self.recently_lost(*LOSSES)[0],
         }
 
     def close(self) -> None:
@@ -375,5 +380,7 @@ class Journal:
 
 def _lost_write(entry: bytes) -> Conflict | None:
     # Decoding every entry would slow down each start.
-    conflict = msgspec.msgpack.decode(entry, type=Conflict) if _PACKED_LOST in entry else None
-    return conflict if conflict is not None and conflict.rule == LOST else None
+    if _PACKED_LOST not in entry and _PACKED_DOUBTFUL not in entry:
+        return None
+    conflict = msgspec.msgpack.decode(entry, type=Conflict)
+    return conflict if conflict.rule in LOSSES else None

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import trio
 
+from everwrite.bindings.discarded import DOUBTFUL, LOST
 from everwrite.server.common.util.cadence import next_poll
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.util.quantities import plural
@@ -16,6 +17,10 @@ __all__ = ["LostWrites"]
 
 POLL_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 120.0
+_FINDINGS: Final = {
+    LOST: "has lost committed writes to {}, because a replica had lost data",
+    DOUBTFUL: "has discarded writes to {} that may have been acknowledged, if a disk went back to a snapshot",
+}
 
 
 class LostWrites:
@@ -28,13 +33,17 @@ class LostWrites:
         self._cluster, self._region, self._node = place
 
     def problems(self) -> list[str]:
-        """One line while the journal has recent losses."""
-        keys, left_out = self._journal.recently_lost()
-        text = (
-            f"region {self._region} has lost committed writes to {plural(keys, 'key')}, because a replica had lost "
-            f"data: run `everwrite conflicts list --rule lost` on node {self._node}, and restore those that you need"
-        )
-        return [text + (f"; the journal lacks {plural(left_out, 'value')}" if left_out else "")] if keys else []
+        """One line for each rule under which the journal has recent losses."""
+        found = []
+        for rule, finding in _FINDINGS.items():
+            keys, left_out = self._journal.recently_lost(rule)
+            text = (
+                f"region {self._region} {finding.format(plural(keys, 'key'))}: run `everwrite conflicts list --rule "
+                f"{rule}` on node {self._node}, and restore those that you need"
+            )
+            if keys:
+                found.append(text + (f"; the journal lacks {plural(left_out, 'value')}" if left_out else ""))
+        return found
 
     async def run(self) -> None:
         """Alert on each loss, and resolve the alert when the problem ends, until cancelled."""

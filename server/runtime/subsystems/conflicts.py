@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from everwrite.server.common.settings.policies import Policies, Policy
+from everwrite.server.control.database_moves.key_jobs import KeyJobs
+from everwrite.server.control.healing.lost_overrides import LostOverrides
+from everwrite.server.replication.protocol.request_kinds import LOST_WRITES
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.server.requests.conflicts.resolvers import Resolvers
 from everwrite.server.runtime.subsystems.core import Core
@@ -45,8 +48,14 @@ class Conflicts:
             bucket_of=self.policies.bucket_of,
             names=core.origin_names,
         )
-        if core.replicator.tenures is not None:
-            core.replicator.tenures.void_writes.keep = self.journal.keep_void
+        self.lost_overrides = None
+        if (tenures := core.replicator.tenures) is not None:
+            tenures.void_writes.keep = self.journal.keep_void
+            jobs = KeyJobs(store, routing.coordination, routing.remote, messaging.arrivals)
+            self.lost_overrides = LostOverrides(
+                store, config.region, tenures.remote_losses, routing.remote, messaging.arrivals,
+                lambda: core.reachable(LOST_WRITES), jobs.run_commands,
+            )  # fmt: skip
 
     def follow_policies(self) -> None:
         """Apply the current policies, and every later change of them."""

@@ -28,9 +28,10 @@ from everwrite.util.terminal import escape
 __all__ = ["bucket", "conflicts", "why"]
 
 VALUE_SHOWN = 60
-RULES = ("lww", "type", "expiry", "replace", "delete", "lost", "rollback")
+VOID_RULES = ("lost", "doubtful", "rollback")
+RULES = ("lww", "type", "expiry", "replace", "delete", *VOID_RULES)
 # The rules whose losers are whole keys, with what has won.
-WHOLE_KEY_RULES = {"replace": "a replacement", "lost": "a new leader", "rollback": "a new leader"}
+WHOLE_KEY_RULES = {"replace": "a replacement", **dict.fromkeys(VOID_RULES, "a new leader")}
 
 
 # ---- buckets ----
@@ -231,7 +232,7 @@ def _restore_in_database(address: str, conflict: Any, *, replaces: bool) -> None
 
 
 def _overwrites(conflict: Any) -> bool:
-    return _is_json_path(conflict) or conflict["rule"] in ("lost", "rollback")
+    return _is_json_path(conflict) or conflict["rule"] in VOID_RULES
 
 
 def _is_json_path(conflict: Any) -> bool:

@@ -18,6 +18,7 @@ from tests.support import eventually
 
 LATER_MS = 4_000_000_000_000
 WRITTEN = [b"paid", {b"tea": b"2"}, [b"a", b"b"], None, b"other", {b"x"}]
+FORGOTTEN = [None, {}, [], b"value", None, set()]
 
 
 def read(node):
@@ -27,11 +28,16 @@ def read(node):
 
 
 @contextmanager
-def two_copies(folder, *options):
-    """Yields the links, the isolated leader, both stopped followers, and the first one's files before the writes."""
+def two_copies(folder, *options, remote=None, crash=False):
+    """Yields the links, the isolated leader, both stopped followers, and the first one's files before the writes.
+
+    `remote`: a region that gets the writes too. `crash`: the leader is killed right after them.
+    """
     with running_links() as links:
-        region = Region(folder, 3, *options, links=links)
+        region = Region(folder, 3, *options, links=links, beside=[remote] if remote else [])
         try:
+            if remote:
+                remote.start()
             region.start().wait_leaders()
             leader = leader_of(region, "order")
             second, third = (node for node in region.nodes if node is not leader)
@@ -51,15 +57,29 @@ def two_copies(folder, *options):
                 client.execute_command("EW.BCOUNTER", "stock", "MIN", 2, "ADD", 5)
                 other.set("order", "other")
                 other.sadd("tags", "x")
-            # Once the lease has been renewed, the commit position covers the writes.
-            time.sleep(ReplicationSettings().lease_duration)
-            eventually(lambda: serves(leader))
+            if crash:
+                leader.end()
+            else:
+                # Once the lease has been renewed, the commit position covers the writes.
+                time.sleep(ReplicationSettings().lease_duration)
+                eventually(lambda: serves(leader) and (not remote or read(remote.nodes[0]) == WRITTEN))
             second.end()
             for follower in (second, third):
                 links.cut(leader.name, follower.name)
             yield links, leader, second, third, snapshot
         finally:
             region.end()
+            if remote:
+                remote.end()
+
+
+def go_on_from(snapshot, second, third):
+    for path, content in snapshot.items():
+        path.write_bytes(content)
+    for node in (second, third):
+        node.launch()
+    third.wait_started()
+    eventually(lambda: serves(third))
 
 
 def serves(node):
@@ -88,15 +108,10 @@ def test_writes_that_a_snapshot_forgets_are_reported_and_can_be_restored(tmp_pat
     alerts = tmp_path / "alerts"
     alerts.touch()
     with two_copies(tmp_path, f"--alert-command=tee -a {alerts}") as (links, leader, second, third, snapshot):
-        for path, content in snapshot.items():
-            path.write_bytes(content)
-        for node in (second, third):
-            node.launch()
-        third.wait_started()
-        eventually(lambda: serves(third))
+        go_on_from(snapshot, second, third)
         links.heal()
         eventually(lambda: '"signal": "lost writes"' in alerts.read_text() and serves(leader))
-        assert read(leader) == [None, {}, [], b"value", None, set()]
+        assert read(leader) == FORGOTTEN
         eventually(lambda: b"has lost committed writes to 7 keys" in http_get(third.http_port, "/v1/cluster")[1])
         lost = json.loads(http_get(leader.http_port, "/v1/conflicts?rule=lost")[1])
         with third.client() as client:
@@ -110,3 +125,45 @@ def test_writes_that_a_snapshot_forgets_are_reported_and_can_be_restored(tmp_pat
             assert client.decrby("stock", 5) == 2
             with pytest.raises(redis.ResponseError):
                 client.decr("stock")
+
+
+@pytest.mark.soak
+def test_a_leader_that_is_killed_right_after_the_forgotten_writes_reports_them(tmp_path):
+    (alerts := tmp_path / "alerts").touch()
+    with two_copies(tmp_path, f"--alert-command=tee -a {alerts}", crash=True) as (links, leader, *others, snapshot):
+        go_on_from(snapshot, *others)
+        links.heal()
+        leader.start()
+        eventually(lambda: '"signal": "lost writes"' in alerts.read_text() and serves(leader))
+        entries = json.loads(http_get(leader.http_port, "/v1/conflicts")[1])
+        assert {each["rule"] for each in entries} <= {"doubtful", "lost"}
+        node = f"--node={HOST}:{leader.http_port}"
+        everwrite("conflicts", "restore", node, *(each["id"] for each in reversed(entries)), cwd=tmp_path)
+        assert read(leader) == WRITTEN
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", ["the other region", "the old leader"])
+def test_lost_writes_do_not_come_back_from_another_region(tmp_path, first):
+    remote = Region(tmp_path, 1, "--anti-entropy-seconds=1", name="remote")
+    with two_copies(tmp_path, remote=remote) as (links, leader, second, third, snapshot):
+        [far] = remote.nodes
+        leader.end()
+        with far.client() as client:
+            client.hset("cart", "milk", 1)
+        far.end()
+        go_on_from(snapshot, second, third)
+        links.heal()
+        with third.client() as client:
+            client.rpush("jobs", "new")
+        expected = [None, {b"milk": b"1"}, [b"new"], *FORGOTTEN[3:]]
+        if first == "the old leader":
+            leader.start()
+            eventually(lambda: "event=writes_" in leader.background.output() and serves(leader))
+        far.start()
+        eventually(lambda: read(far) == expected)
+        assert len(json.loads(http_get(far.http_port, "/v1/conflicts?rule=lost")[1])) == 7
+        if first != "the old leader":
+            leader.start().wait_ready()
+        everwrite("repair", "--thorough", f"--node={HOST}:{far.http_port}", cwd=tmp_path)
+        assert read(third) == read(far) == expected

@@ -5,16 +5,26 @@ from __future__ import annotations
 import json
 import shutil
 import signal
-from contextlib import closing
+from contextlib import ExitStack, closing
 from random import Random
 
 import pytest
 import redis
 
+from everwrite import open as open_store
 from everwrite.fs.files import PosixFiles
 from everwrite.server.control.healing.quarantine import Quarantine
 from tests.cluster.leader_faults import leader_of
-from tests.cluster.processes import HOST, REGIONS, everwrite, http_get, running_lab, running_node, running_region
+from tests.cluster.processes import (
+    HOST,
+    REGIONS,
+    Region,
+    everwrite,
+    http_get,
+    running_lab,
+    running_node,
+    running_region,
+)
 from tests.faults import preload
 from tests.simulation.storage_faults import FAULTS, damage
 from tests.support import eventually
@@ -106,13 +116,18 @@ def test_commands_at_one_run_at_another_replica_while_the_repair_is_stuck(region
             eventually(lambda node=node: "event=repair_stalled" in node.background.output())
             replies = client.pipeline().incr("count").get("key:0300").delete("count").execute()
             assert replies == [1, VALUES[b"key:0300"], 1]
+            # The node cannot apply this write, and must stay connected to the leader.
+            client.execute_command("EW.CONSISTENCY", "LOCAL_QUORUM")
+            assert client.set("key:0300", VALUES[b"key:0300"], xx=True)
             client.execute_command("EW.TOKEN", "")
             for level in ("ONE", "SERIAL"):
                 client.execute_command("EW.CONSISTENCY", level)
                 assert client.get("key:0300") == VALUES[b"key:0300"]
         assert metric(node, "storage_damaged") == 1
+        assert "event=corruption" not in node.background.output()
         obstacle.unlink()
         wait_repaired(node, repaired + 1)
+        eventually(region.quiet)
 
 
 @pytest.mark.soak
@@ -308,7 +323,7 @@ def test_a_node_starts_whole_after_damage_to_any_file(region, tmp_path, fault):
         ("IDENTITY", "features", "conflicts/IDENTITY"),
         ("tables/manifest", "mirror.*", "conflicts/tables/manifest"),
         ("wal/*.log", "conflicts/wal/*.log"),
-        ("tables/*.table", "wal/synced", "bootstrap", "config-votes"),
+        ("tables/*.table", "wal/synced", "wal/acked", "bootstrap", "config-votes"),
     ]
     with closing(preload.Switches(tmp_path / "switches")) as switches:
         node.variables |= {"LD_PRELOAD": str(preload.build(tmp_path)), preload.VARIABLE: str(switches.path)}
@@ -339,3 +354,35 @@ def test_a_node_without_partitions_starts_after_losing_its_table(tmp_path):
         node.end()
         table.unlink()
         assert_whole(node.start().wait_ready())
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("pattern", ["IDENTITY", "tables/manifest", "wal/*.log"])
+def test_the_only_node_of_a_region_names_steps_that_recover_its_data(tmp_path, pattern):
+    remote = Region(tmp_path, 1, name="remote")
+    region = Region(tmp_path, 1, beside=[remote])
+    [node], [far], data = region.nodes, remote.nodes, tmp_path / "local-0" / "data"
+    with ExitStack() as stack:
+        for each in (remote, region):
+            stack.callback(each.end)
+            each.start()
+        fill(node.wait_ready())
+        eventually(lambda: metric(far, "keys") == len(VALUES) + 2 and "refetch" in node.background.output())
+        only_table(node)
+        far.end()
+        with node.client() as client:
+            client.set("unreplicated", "value")
+        node.end()
+        flip(path := max(data.glob(pattern)), path.read_bytes()[:8])
+        far.start()
+        node.launch()
+        eventually(node.background.process.poll)
+        assert "Move the data directory aside" in node.background.output().splitlines()[-1]
+        data.rename(tmp_path / "aside")
+        assert_whole(node.start().wait_ready())
+        with node.client() as client, far.client() as other:
+            client.set("later", "value")
+            eventually(lambda: other.get("later"))
+    everwrite("doctor", "aside", "--salvage", "salvaged", cwd=tmp_path, check=False)
+    with open_store(tmp_path / "salvaged") as salvaged:
+        assert salvaged[b"unreplicated"] == b"value"

@@ -20,7 +20,7 @@ from tests.combination.network import SLOW
 from tests.combination.tables.clusters import REPLICAS
 from tests.faults import preload
 from tests.simulation.storage_faults import FAULTS as DAMAGE
-from tests.simulation.storage_faults import FILE_KINDS, damage, paths_of, table_paths
+from tests.simulation.storage_faults import FILE_KINDS, JOURNAL_FILES, damage, paths_of, table_paths
 
 
 class Target(NamedTuple):
@@ -167,10 +167,8 @@ def damaged_log(cluster, victims, rng):
 
 @fault("damaged metadata", is_one_replica)
 def damaged_metadata(cluster, victims, rng):
-    simulated = [pattern for kind, pattern in FILE_KINDS.items() if kind not in ("log", "table")]
-    others = ["bootstrap", "config-votes", "joined", "missed", "conflicts/IDENTITY", "conflicts/wal/*.log"]
-    others += ["conflicts/tables/*"]
-    yield from _damaged_file(cluster, victims, rng, simulated + others)
+    patterns = [pattern for kind, pattern in FILE_KINDS.items() if kind != "log"]
+    yield from _damaged_file(cluster, victims, rng, [*patterns, *JOURNAL_FILES])
 
 
 @fault("long outage", lambda shape, target: target != "region" or shape.regions > 1)

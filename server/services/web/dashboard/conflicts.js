@@ -15,7 +15,7 @@ let prefix = "";
 let listed = null; // the newest conflicts, or an Error
 let selected = null; // {id, conflict, replicas, error}
 
-const isVoid = (rule) => rule === "lost" || rule === "rollback";
+const isVoid = (rule) => ["lost", "doubtful", "rollback"].includes(rule);
 const isWholeKey = (rule) => rule === "replace" || isVoid(rule);
 
 const lostValue = (conflict) =>
@@ -55,6 +55,7 @@ function reason({ rule, winner, loser }) {
   if (rule === "replace") return "Two regions replaced the whole key concurrently, and the newer replacement won.";
   if (rule === "delete") return "The key was deleted concurrently, and its bucket has the policy delete-wins.";
   if (rule === "lost") return "The write was committed, but a replica lost it, and a new leader went on without it.";
+  if (rule === "doubtful") return "The write may have been acknowledged before a replica lost data.";
   if (rule === "rollback") return "A deposed leader made the write, and it is not known to have been committed.";
   if (rule === "type") return "The key was written as two types concurrently, and the newer write decided its type.";
   return "A replica expired the key before it learned that the TTL had been extended.";

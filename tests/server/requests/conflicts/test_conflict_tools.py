@@ -379,7 +379,7 @@ def test_lost_writes_are_exempt_from_the_size_limits_and_count_for_a_day_across_
     first.close()
     again = journal(store, tmp_path, keep_bytes=1000)
     assert [(each.key, each.loser_value) for each in again.find()] == [(b"paid", value)]
-    assert again.recently_lost() == (1, 0)
+    assert again.recently_lost("lost") == (1, 0)
     store.set_time(now + 25 * 3600_000)
-    assert again.recently_lost() == (0, 0)
+    assert again.recently_lost("lost") == (0, 0)
     again.close()

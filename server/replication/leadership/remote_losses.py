@@ -1,0 +1,106 @@
+"""Finds the writes that this node has received from another region, and that a seal there has voided since. Sans-I/O.
+
+Only committed writes leave a region, so these are lost writes. This node journals them, and holds their keys' states
+back until that region has overridden them. docs/internals/protocols/tenures.md has the rules.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from everwrite.api.database import Database
+from everwrite.bindings.discarded import LOST
+from everwrite.bindings.overrides import key_positions
+from everwrite.crdt.need import LateWrite
+from everwrite.errors import LogCutError, StorageError
+from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.server.common.placement.ring import Ring
+from everwrite.server.replication.leadership.ledger import Writes, write_ranges
+from everwrite.server.replication.leadership.replica_sets import decode_mask
+from everwrite.server.replication.leadership.void_writes import VoidWrites
+from everwrite.server.replication.protocol.messages import TenureNews
+
+__all__ = ["RemoteLosses"]
+
+# Held writes delay flushes and quorum reads here, so a silent region is awaited only this long.
+HOLD_SECONDS: Final = 20.0
+# One for each review after writes. They reach back past the cut of an ordinary failover.
+LOG_MARKS: Final = 64
+
+
+class RemoteLosses:
+    """Reviews the seals of other regions. The node sets `found()`, which is called when `pending` has grown."""
+
+    def __init__(
+        self, database: Database, writes: OrderedWrites, void_writes: VoidWrites, ring_of: Callable[[str], Ring | None]
+    ) -> None:
+        self.found: Callable[[], object] = lambda: None
+        self.pending: dict[str, set[LateWrite]] = {}  # by region: the last lost write of each key, until its override
+        self.held: list[Writes] = []
+        self._database, self._writes, self._void_writes, self._ring_of = database, writes, void_writes, ring_of
+        self._searched: dict[str, dict[Writes, int]] = {}  # by region: how far the log was searched for each void range
+        self._ranges: dict[str, list[Writes]] = {}  # of `pending`
+        self._heard_at: dict[str, float] = {}
+        self._marks: deque[tuple[int, dict[int, int]]] = deque(maxlen=LOG_MARKS)
+        self._user_changes = -1
+
+    def note_seals(self, now: float, region: str, news: TenureNews, forgotten: int) -> None:
+        """Take the chosen seals of a region, and drop those that end before the timestamp `forgotten`."""
+        horizon, self._heard_at[region] = self._database.horizon, now
+        searched = {each: at for each, at in self._searched.get(region, {}).items() if each.upto >= forgotten}
+        for seal, bitmap in news.seals:
+            # A seal arrives before its region reports anything beyond the cut, so stable writes were reviewed.
+            reviewed = max(seal.cut, horizon.get(seal.origin, 0))
+            searched.setdefault(Writes(seal.origin, seal.cut, seal.end, decode_mask(bitmap)), reviewed)
+        self._searched[region] = searched
+
+    def note_overridden(self, now: float, region: str, writes: Iterable[LateWrite]) -> None:
+        """A region has answered for some of its `pending` writes."""
+        self.pending[region].difference_update(writes)
+        self._heard_at[region] = now
+        if not self.pending[region]:
+            del self.pending[region], self._ranges[region]
+
+    def review(self, now: float) -> bool:
+        """Search the part of the log that is new. Returns whether `held` has changed."""
+        for region, searched in self._searched.items():
+            # After damage or a full journal the next review tries again.
+            with suppress(StorageError, LogCutError):
+                self._search(now, region, searched)
+        if self._user_changes != self._database.user_changes:
+            self._user_changes = self._database.user_changes
+            self._marks.append(self._writes.log_mark())
+        awaited = [region for region in self._ranges if now < self._heard_at[region] + HOLD_SECONDS]
+        before, self.held = self.held, [each for region in awaited for each in self._ranges[region]]
+        return self.held != before
+
+    def _search(self, now: float, region: str, searched: dict[Writes, int]) -> None:
+        applied = self._database.applied
+        due = {
+            each: each._replace(after=at, upto=upto)
+            for each, at in searched.items()
+            if (upto := min(each.upto, applied.get(each.origin, 0))) > at
+        }
+        if not due or (ring := self._ring_of(region)) is None:
+            return
+        written = self._writes.keys_received(write_ranges(due.values(), ring.bits), ring.bits, self._marks)
+        for whole, part in due.items():
+            lost = {
+                key: (at, whole)
+                for (origin, key), at in written.items()
+                if origin == part.origin
+                and part.after < at <= part.upto
+                and key_positions(self._database, key)[1].get(origin, 0) < at
+            }
+            if lost:
+                self._void_writes.journal(LOST, lost)
+                writes = (LateWrite(key, part.origin, at, b"", False) for key, (at, _) in lost.items())
+                self.pending.setdefault(region, set()).update(writes)
+                # This region may be divided into other partitions.
+                self._ranges.setdefault(region, []).append(whole._replace(partitions=-1))
+                self._heard_at[region] = now
+                self.found()
+            searched[whole] = part.upto
