@@ -47,7 +47,7 @@ class Audit:
         self._second = self._lines = self._omitted = 0
 
     def denied(self, user: bytes, client: str, context: str, reason: str, subject: bytes) -> None:
-        """Record a denial. `reason` is "auth", "command", "key" or "channel"; `client` is an address."""
+        """Record a denial. `reason` is "auth", "command", "database", "key" or "channel"; `client` is an address."""
         now, subject = time.time(), subject[:SUBJECT_BYTES_MAX]
         self.counts[reason] += 1
         entry = self._entries.pop((reason, context, subject, user), None)

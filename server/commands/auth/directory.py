@@ -24,16 +24,19 @@ PREFIX: Final = b"user/"
 NAME: Final = re.compile(rb"[^\s\0]{1,256}")
 # The credential of a login that needed no password.
 NO_PASSWORD: Final = b""
+_RECORDS: Final = msgspec.msgpack.Decoder(User | tuple[User])
 
 
 def encode_user(user: User | None) -> bytes:
     """The record of a user; empty for one that is deleted."""
-    return b"" if user is None else msgspec.msgpack.encode(user)
+    # Releases up to 0.3 would ignore a limit to databases. They cannot decode the array, and disable the user.
+    return b"" if user is None else msgspec.msgpack.encode(user if user.all_databases else [user])
 
 
 def decode_user(record: bytes) -> User | None:
     """The inverse of `encode_user`. Raises ValueError for a malformed record."""
-    user = msgspec.msgpack.decode(record, type=User) if record else None
+    found = _RECORDS.decode(record) if record else None
+    user: User | None = found[0] if isinstance(found, tuple) else found
     if user is not None and not (user.selectors and all(1 <= n <= 3 for s in user.selectors for _, n in s.keys)):
         raise ValueError("a user has a root selector, and key patterns allow reads, writes or both")
     return user

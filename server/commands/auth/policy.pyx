@@ -3,10 +3,10 @@
 cimport cython
 from cpython.bytearray cimport PyByteArray_AS_STRING
 from libc.stdlib cimport free
-from libc.stdint cimport uint64_t
+from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport memchr, memcmp, strncasecmp
 
-from everwrite.crdt.databases cimport without_database
+from everwrite.crdt.databases cimport DATABASES, database_number, database_number_of, without_database
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next,
 )
@@ -15,6 +15,7 @@ from everwrite.server.commands.resp.replies cimport is_word
 from everwrite.server.commands.resp.resp cimport Reply, reply_error, reply_raw
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.decimals cimport parse_integer
 
 import logging
 from everwrite.server.commands.resp.resp import Error, encode
@@ -29,6 +30,13 @@ cdef enum PatternKind:
 
 cdef enum:
     WITH_SUBJECT = 2        # of `audited`: the third word is recorded too
+    EVERY_DATABASE = 0xffff
+
+
+cdef enum DatabaseUse:
+    USES_SELECTED = 1
+    USES_NAMED = 2
+    USES_ALL = 4
 
 
 cdef enum Trait:
@@ -42,7 +50,10 @@ TRAITS = {
     "shows_all": SHOWS_ALL, "wraps": ENCLOSES, "one_channel": ONE_CHANNEL, "channels": CHANNELS,
     "channel_patterns": CHANNEL_PATTERNS,
 }
-REASONS = {DENIED_COMMAND: "command", DENIED_KEY: "key", DENIED_CHANNEL: "channel", AUDITED: "admin"}
+REASONS = {
+    DENIED_COMMAND: "command", DENIED_DATABASE: "database", DENIED_KEY: "key", DENIED_CHANNEL: "channel",
+    AUDITED: "admin",
+}
 DEFAULT = b"default"
 _INDEXES = {}
 # Copying a constant is faster than copying a struct whose fields were just written.
@@ -68,6 +79,14 @@ cdef class Policy:
                 flags = set(spec.flags.split())
                 writes = bool(flags & {"insert", "update", "delete"})
                 self.access[index][number] = ("access" in flags) * KEY_READ | writes * KEY_WRITE
+            self.database_use[index] = row.uses_database * USES_SELECTED | ("names_databases" in row.flags) * USES_NAMED
+            if "all_databases" in row.flags or "shows_all" in row.flags:
+                self.database_use[index] = USES_ALL
+        self.set_databases(range(DATABASES))
+
+    def set_databases(self, ids):
+        """Set `KeyMap.ids`. A number that stands for a taken-over database needs the right to that one too."""
+        self.shown = [1 << number | 1 << database_number(each) for number, each in enumerate(ids)]
 
     def set_users(self, dict users not None, *, bint requires_login):
         """Replace all users: `rules.User` by name. `requires_login`: new connections are anonymous."""
@@ -79,6 +98,7 @@ cdef class Policy:
             user, account = users[name], accounts + i
             account.name = bytes_slice(name)
             account.unrestricted = user.unrestricted
+            account.all_databases = user.all_databases
             account.selector_count = len(user.selectors)
             account.selectors = <Selector*>self._allocate(memory, account.selector_count * sizeof(Selector))
             for j, selector in enumerate(user.selectors):
@@ -91,10 +111,10 @@ cdef class Policy:
         """Call `on_event(user, client id, context, reason, subject)` for each denial and each "admin" command."""
         self.on_event = on_event
 
-    def check(self, bytes user not None, words):
+    def check(self, bytes user not None, words, database=0):
         """None if a user may run a command (a list of bytes), else (reason, subject) as ACL LOG has them.
 
-        Raises ValueError for an unknown command.
+        `database`: the id of the selected one; None: any. Raises ValueError for an unknown command.
         """
         cdef Slice* args = bytes_slices(words)
         cdef const Command* command = command_of(args, len(words)) if words else NULL
@@ -102,10 +122,27 @@ cdef class Policy:
         try:
             if command == NULL:
                 raise ValueError("unknown command")
-            denial = self.judge(bytes_slice(user), command, args, len(words))
+            denial = self.judge(bytes_slice(user), -1 if database is None else database, command, args, len(words))
             return None if denial.verdict == ALLOWED else (REASONS[denial.verdict], _subject(denial))
         finally:
             free(args)
+
+    def limits_databases(self, bytes user not None):
+        """Whether some of a user's rights apply only in some databases. An empty name is that of `default`."""
+        cdef const Account* account = self._find(bytes_slice(user if user else <bytes>DEFAULT))
+        return account != NULL and not (account.unrestricted or account.all_databases)
+
+    def may_hear(self, bytes user not None, bytes channel not None, unsigned int number):
+        """Whether a subscriber may get the keyspace notifications of database `number` on a channel."""
+        cdef const Account* account = self._find(bytes_slice(user if user else <bytes>DEFAULT))
+        cdef size_t i
+        if account == NULL or account.all_databases or number >= DATABASES:
+            return True
+        for i in range(account.selector_count):
+            if not self.shown[number] & ~account.selectors[i].databases:
+                if _allows_channel(account.selectors + i, bytes_slice(channel), False):
+                    return True
+        return False
 
     cdef void* _allocate(self, list memory, size_t size) except NULL:
         block = bytearray(size + 1)
@@ -124,6 +161,7 @@ cdef class Policy:
                 command, _, argument = name.partition(b"|")
                 patterns.append((argument, FIRST_ARGUMENT, _INDEXES[command]))
         memory.append(patterns)
+        into.databases = selector.databases
         into.pattern_count = len(patterns)
         into.patterns = <Pattern*>self._allocate(memory, len(patterns) * sizeof(Pattern))
         for i, (text, kind, index) in enumerate(patterns):
@@ -155,21 +193,23 @@ cdef class Policy:
         return NULL
 
     cdef Denial judge_client(
-        self, bint anonymous, Slice user, const Command* command, const Slice* args, size_t count
+        self, bint anonymous, Slice user, int database, const Command* command, const Slice* args, size_t count
     ) noexcept nogil:
         cdef Denial denial
         if command == NULL or self.traits[command.index] == NO_AUTH:
             return _denial(ALLOWED, command)
         if anonymous:
             return _denial(DENIED_ANONYMOUS, command)
-        denial = self.judge(user, command, args, count)
+        denial = self.judge(user, database, command, args, count)
         if denial.verdict == ALLOWED and self.audited[command.index]:
             denial = _denial(AUDITED, command)
             if self.audited[command.index] == WITH_SUBJECT and count > 2:
                 denial.subject = args[2]
         return denial
 
-    cdef Denial judge(self, Slice user, const Command* command, const Slice* args, size_t count) noexcept nogil:
+    cdef Denial judge(
+        self, Slice user, int database, const Command* command, const Slice* args, size_t count
+    ) noexcept nogil:
         cdef const Account* account
         cdef const Command* inner
         cdef Denial each, denial = _denial(ALLOWED, command)
@@ -188,36 +228,57 @@ cdef class Policy:
             inner = command_of(args + 2, count - 2)
             if inner != NULL and self.traits[inner.index] == ENCLOSES:
                 return denial
-            return self.judge(user, inner, args + 2, count - 2)
+            return self.judge(user, database, inner, args + 2, count - 2)
+        cdef int databases = 0 if account.all_databases else self._databases_of(database, command, args, count)
         for i in range(account.selector_count):
-            each = self._judge_selector(account.selectors + i, command, args, count)
+            each = self._judge_selector(account.selectors + i, databases, command, args, count)
             if each.verdict == ALLOWED:
                 return PERMITTED
             if each.verdict > denial.verdict:
                 denial = each
         return denial
 
-    cdef Denial judge_keys(self, Slice user, const Command* command, const Slice* args, size_t count) noexcept nogil:
-        cdef const Account* account = self._find(user)
+    cdef int _databases_of(self, int database, const Command* command, const Slice* args, size_t count) noexcept nogil:
+        """The mask of the databases that a command uses."""
         cdef KeyWalk walk = keys_begin(command, args, count)
+        cdef int use = self.database_use[command.index], found = EVERY_DATABASE if use & USES_ALL else 0
+        cdef int64_t number = 0
+        cdef size_t i
+        if use & USES_SELECTED and database >= 0:
+            found |= 1 << database_number(database)
+        while keys_next(&walk):
+            if database_number_of(walk.key):
+                found |= 1 << database_number_of(walk.key)
+        for i in range(<size_t>command.spec_count + 1, count if use & USES_NAMED else 0):
+            if parse_integer(args[i], &number) and 0 <= number < DATABASES:
+                found |= self.shown[number]
+        return found
+
+    cdef Denial judge_keys(self, const Command* command, const Call* call) noexcept nogil:
+        cdef const Account* account = self._find(call.user)
+        cdef KeyWalk walk = keys_begin(command, call.args, call.count)
+        cdef int databases = self._databases_of(call.database, command, call.args, call.count)
         cdef bint allowed
         cdef size_t i
         while keys_next(&walk) and walk.position:
             allowed = False
             for i in range(account.selector_count if account != NULL else 0):
-                allowed |= _allows_key(account.selectors + i, without_database(walk.key), KEY_WRITE)
+                if not databases & ~account.selectors[i].databases:
+                    allowed |= _allows_key(account.selectors + i, without_database(walk.key), KEY_WRITE)
             if not allowed:
                 return _denial_of(DENIED_KEY, command, without_database(walk.key))
         return _denial(ALLOWED, command)
 
     cdef Denial _judge_selector(
-        self, const Selector* selector, const Command* command, const Slice* args, size_t count
+        self, const Selector* selector, int databases, const Command* command, const Slice* args, size_t count
     ) noexcept nogil:
         cdef KeyWalk walk = keys_begin(command, args, count)
         cdef int access, trait = self.traits[command.index]
         cdef size_t i
         if not selector.commands[command.index] and not (count > 1 and _allows_first(selector, command, args[1])):
             return _denial(DENIED_COMMAND, command)
+        if databases & ~selector.databases:
+            return Denial(DENIED_DATABASE, databases & ~selector.databases, command, slice_of(b"", 0))
         while keys_next(&walk) and walk.position:
             access = self.access[command.index][walk.spec - 1]
             if trait == READS_WITH_GET and not _has_word(args, 3, count, b"GET"):
@@ -261,17 +322,17 @@ def denial_text(bytes user not None, str reason not None, bytes subject not None
     if reason == "command":
         name = user.decode("utf-8", "replace")
         return f"NOPERM User {name} has no permissions to run the '{subject.decode()}' command"
-    return f"NOPERM No permissions to access a {reason}"
+    return "NOPERM No permissions to access " + (reason if reason == "database" else f"a {reason}")
 
 
 cdef bint authorize_nested(void* policy, const Command* command, Call* call) noexcept nogil:
     cdef Denial denial = _denial(ALLOWED, command)
     cdef const char* context = b"multi"
     if not call.internal:
-        denial = (<Policy>policy).judge(call.user, command, call.args, call.count)
+        denial = (<Policy>policy).judge(call.user, call.database, command, call.args, call.count)
     elif command.family == FAMILY_WRITE and call.command.specs[call.command.spec_count > 1].keyword[0]:
         # An option such as STORE may be repeated, and then the handler writes another key than was checked.
-        denial = (<Policy>policy).judge_keys(call.user, command, call.args, call.count)
+        denial = (<Policy>policy).judge_keys(command, call)
     if denial.verdict != ALLOWED:
         if (<Policy>policy).traits[call.command.index] != INTERNAL:
             context = b"lua"
@@ -283,12 +344,15 @@ cdef bytes _subject(Denial denial):
     cdef bytes name = <bytes><char*>denial.command.text
     if denial.verdict == AUDITED:
         return (name.replace(b"|", b" ").upper() + b" " + slice_bytes(denial.subject)).rstrip()
+    if denial.verdict == DENIED_DATABASE:
+        return b",".join([b"%d" % number for number in range(<int>DATABASES) if denial.databases >> number & 1])
     return name if denial.verdict == DENIED_COMMAND else slice_bytes(denial.subject)
 
 
 cdef inline Denial _denial_of(int verdict, const Command* command, Slice subject) noexcept nogil:
     cdef Denial denial
     denial.verdict = verdict
+    denial.databases = 0
     denial.command = command
     denial.subject = subject
     return denial

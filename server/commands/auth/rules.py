@@ -5,11 +5,12 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import replace
 
+from everwrite.crdt.database_keys import DATABASES
 from everwrite.server.commands.auth.passwords import derive, digest_of
 from everwrite.server.commands.auth.policy import DEFAULT
 from everwrite.server.commands.handlers.command_table import BY_NAME, SUBCOMMANDS, TABLE
@@ -25,6 +26,7 @@ RULES_MAX: Final = 1024
 SELECTORS_MAX: Final = 32
 RULE_BYTES_MAX: Final = 4096
 
+_EVERY_DATABASE: Final = (1 << DATABASES) - 1
 _KEY_PREFIXES: Final = {READ: b"%R~", WRITE: b"%W~", READ | WRITE: b"~"}
 _UNKNOWN: Final = "Unknown command or category name in ACL"
 _SYNTAX: Final = "Syntax error"
@@ -40,16 +42,24 @@ class Selector(msgspec.Struct, frozen=True):
 
     `commands` are rules such as "+@read" and "-keys", in order. They are stored as written, so that a category covers
     the commands that later releases add to it. `keys` are patterns with a mask of READ and WRITE.
+    `databases` has a bit for each database in which it applies.
     """
 
     commands: tuple[bytes, ...] = ()
     keys: tuple[tuple[bytes, int], ...] = ()
     channels: tuple[bytes, ...] = ()
+    databases: Annotated[int, msgspec.Meta(ge=0, le=_EVERY_DATABASE)] = _EVERY_DATABASE
+
+    @property
+    def all_databases(self) -> bool:
+        """Whether it applies in every database."""
+        return self.databases == _EVERY_DATABASE
 
     @property
     def unrestricted(self) -> bool:
         """Whether it allows every command on every key and channel."""
-        return self.commands == (b"+@all",) and (b"*", READ | WRITE) in self.keys and b"*" in self.channels
+        all_keys = self.all_databases and (b"*", READ | WRITE) in self.keys
+        return self.commands == (b"+@all",) and all_keys and b"*" in self.channels
 
     def allowed(self) -> frozenset[bytes]:
         """The names of the rows that it allows, and "command|argument" for those allowed with one first argument."""
@@ -59,22 +69,25 @@ class Selector(msgspec.Struct, frozen=True):
         """Whether it certainly allows all that `other` does."""
         keys = (b"*", READ | WRITE) in self.keys or set(other.keys) <= set(self.keys)
         channels = b"*" in self.channels or set(other.channels) <= set(self.channels)
-        return keys and channels and other.allowed() <= self.allowed()
+        return keys and channels and not other.databases & ~self.databases and other.allowed() <= self.allowed()
 
     def fields(self) -> dict[str, bytes]:
-        """Its rules as ACL GETUSER shows them."""
+        """Its rules as ACL GETUSER shows them. Redis has no field `databases`, so only a limit adds it."""
+        numbers = b",".join(b"%d" % number for number in range(DATABASES) if self.databases >> number & 1)
         commands = self.commands if self.commands[:1] == (b"+@all",) else (b"-@all", *self.commands)
         return {
             "commands": b" ".join(commands),
             "keys": b" ".join(_KEY_PREFIXES[access] + pattern for pattern, access in self.keys),
             "channels": b" ".join(b"&" + pattern for pattern in self.channels),
+            **({} if self.all_databases else {"databases": numbers and b"db=" + numbers}),
         }
 
     def describe(self) -> bytes:
         """Its rules as ACL LIST shows them."""
         fields = self.fields()
         reset = b"" if b"*" in self.channels else b"resetchannels"
-        return b" ".join(filter(None, (fields["keys"], reset, fields["channels"], fields["commands"])))
+        databases = fields.get("databases") if self.databases else b"resetdbs"
+        return b" ".join(filter(None, (fields["keys"], reset, fields["channels"], databases, fields["commands"])))
 
 
 class User(msgspec.Struct, frozen=True):
@@ -90,6 +103,11 @@ class User(msgspec.Struct, frozen=True):
     def unrestricted(self) -> bool:
         """Whether it may run every command."""
         return any(selector.unrestricted for selector in self.selectors)
+
+    @property
+    def all_databases(self) -> bool:
+        """Whether none of its selectors is limited to some databases."""
+        return all(selector.all_databases for selector in self.selectors)
 
     def covers(self, other: User) -> bool:
         """Whether it certainly may do all that `other` may."""
@@ -128,7 +146,7 @@ def apply_rules(user: User, rules: Sequence[bytes]) -> User:
 def _shown(rule: bytes) -> str:
     """A rule for an error. A misplaced password rule is still a secret, and so may be a word that is no rule at all."""
     words = rule[1:].removesuffix(b")").split() if rule.startswith(b"(") else [rule]
-    safe = all(each[:1] in b"+-~%&" for each in words)
+    safe = all(each[:1] in b"+-~%&" or each[:3].lower() == b"db=" for each in words)
     return rule[:128].decode("utf-8", "replace") if safe else "(redacted)"
 
 
@@ -214,6 +232,15 @@ def _select(selector: Selector, rule: bytes) -> Selector:
             return replace(selector, commands=(b"+@all",))
         case b"nocommands" | b"-@all":
             return replace(selector, commands=())
+        case b"alldbs":
+            return replace(selector, databases=_EVERY_DATABASE)
+        case b"resetdbs":
+            return replace(selector, databases=0)
+    if rule[:3].lower() == b"db=":
+        numbers = rule[3:].split(b",")
+        if not all(each.isdigit() and int(each) < DATABASES for each in numbers):
+            raise RuleError(f"Databases are numbers from 0 to {DATABASES - 1}, separated by commas")
+        return replace(selector, databases=sum({1 << int(each) for each in numbers}))
     if rule[:1] in b"+-":
         rule = rule.lower()
         _rows_of(rule)

@@ -24,6 +24,8 @@ OWN_FLAGS = {
     "resolves": "It replaces the siblings that the context in its third word covers, so it frees space.",
     "cacheable": "Its reply depends only on the state of its keys.",
     "listing": "It lists or counts the keys of all partitions.",
+    "sweeps": "It visits every key, and so runs in steps if there are many.",
+    "stored_keys": "It names its keys in stored form wherever it comes from: they may be of several databases.",
     "flush": "It deletes whole databases.",
     "script_body": "Its second word is a script.",
     "script_sha": "Its second word is the SHA-1 of a script.",
@@ -39,6 +41,8 @@ OWN_FLAGS = {
     "reads_with_get": "It reads its key only with the option GET.",
     "reads_patterns": "With BY or GET it reads keys that it does not name.",
     "shows_all": "It shows values of any key.",
+    "all_databases": "It concerns every database.",
+    "names_databases": "The numbers after its keys are databases.",
     "one_channel": "Its first argument is a channel.",
     "channels": "Its arguments are channels.",
     "channel_patterns": "Its arguments are channel patterns.",
@@ -173,6 +177,12 @@ class Row:
     def keyed(self) -> bool:
         """Whether it is routed by its keys."""
         return bool(self.keys) or "routed" in self.flags
+
+    @property
+    def uses_database(self) -> bool:
+        """Whether it needs access to the selected database."""
+        on_data = not {"readonly", "write"}.isdisjoint(self.flags)
+        return bool(self.keys) or (on_data and "names_databases" not in self.flags)
 
     @property
     def encloses(self) -> bool:

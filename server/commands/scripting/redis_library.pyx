@@ -261,7 +261,8 @@ cdef int _acl_check_cmd(State* L) noexcept nogil:
         _raise(L, b"ERR Invalid command passed to redis.acl_check_cmd()")
     if not arity_fits(command, count):
         _raise(L, b"ERR Wrong number of args for redis.acl_check_cmd()")
-    lua.pushboolean(L, (<Policy>session.call.policy).judge(session.call.user, command, args, count).verdict == ALLOWED)
+    denial = (<Policy>session.call.policy).judge(session.call.user, session.call.database, command, args, count)
+    lua.pushboolean(L, denial.verdict == ALLOWED)
     return 1
 
 

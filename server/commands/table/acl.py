@@ -37,7 +37,7 @@ ROWS: tuple[Row, ...] = (
         merge=merges.USERS, differs="Disabling a user, or removing a password, closes the connections that used it."),
     Row("acl|users", 2, f"{_ADMIN} no_audit", "", "6.0.0", "List the users"),
     Row("acl|whoami", 2, _OPEN, "", "6.0.0", "Get the connection's user"),
-    Row("ew.admin", 1, f"{_ADMIN} no_audit", "", "0.2.0",
+    Row("ew.admin", 1, f"{_ADMIN} no_audit all_databases", "", "0.2.0",
         "Do nothing: the right to this command opens the HTTP admin routes"),
     Row("ew.putuser", 4, f"{_SECRET} may_replicate routed everywhere internal", "", "0.2.0",
         "Used between nodes: replace the record of a user if it is the expected one", run=_put_user,

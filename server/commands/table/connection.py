@@ -13,7 +13,7 @@ ROWS: tuple[Row, ...] = (
         "Shake hands: protocol, name"),
     Row("auth", -2, "noscript loading stale fast no_auth on_sentinel no_pause", "@connection", "1.0.0",
         "Authenticate the connection"),
-    Row("select", 2, "loading stale fast", "@connection", "1.0.0", "Select database 0"),
+    Row("select", 2, "loading stale fast names_databases", "@connection", "1.0.0", "Select a database"),
     Row("client", -2, "noscript loading stale on_sentinel", "@connection", "2.4.0", "Inspect and manage connections"),
     Row("client|id", 2, _OWN, "@connection", "5.0.0", "Get the ID of the connection"),
     Row("client|getname", 2, _OWN, "@connection", "2.6.9", "Get the name of the connection"),

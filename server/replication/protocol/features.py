@@ -43,6 +43,7 @@ class Feature(enum.IntFlag):
     REGIONAL_PREFIXES = 1 << 18
     FENCES = 1 << 16  # a former owner's late writes are held back and overridden
     REPLICA_GROUPS = 2048  # rings whose nodes form groups
+    DATABASE_ACLS = 1 << 27  # users that are limited to databases
     REFETCH = 8192  # key ranges for the repair of damaged tables
     MERGE_RULES = 1 << 20  # winning deletes, bit writes, and conditions of scores and TTLs
     REMOTE_USE = 1 << 22  # reports of the keys that clients use; subscriber counts through hubs
@@ -54,6 +55,7 @@ CLUSTER_WIDE: Final = int(
     | Feature.REPLACEMENTS
     | Feature.HOME_SEALS
     | Feature.REGIONAL_PREFIXES
+    | Feature.DATABASE_ACLS
     | Feature.JSON
     | Feature.MERGE_RULES
     | Feature.REFETCH

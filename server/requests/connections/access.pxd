@@ -15,6 +15,7 @@ cdef enum:
 cdef inline Denial judge_command(Policy policy, Connection* c, const Command* command, const Parser* p) noexcept nogil:
     """The verdict on a command that a connection has sent."""
     cdef Denial denial
+    cdef int database
     denial.verdict = ALLOWED
     if c.source.descriptor < 0 or command == NULL:
         return denial
@@ -22,9 +23,10 @@ cdef inline Denial judge_command(Policy policy, Connection* c, const Command* co
         c.anonymous_ns = 0
     # An empty name stands for all rights, and saves forwarded commands their context.
     if c.user.size == 0 and policy.restricts_default and put_bytes(&c.user, b"default", 7) < 0:
-        return policy.judge_client(True, buffer_slice(&c.user), command, p.args, p.count)
+        return policy.judge_client(True, buffer_slice(&c.user), 0, command, p.args, p.count)
     if c.anonymous_ns or c.user.size or policy.audited[command.index]:
-        return policy.judge_client(c.anonymous_ns != 0, buffer_slice(&c.user), command, p.args, p.count)
+        database = c.transaction.database if c.transaction.open else c.database
+        return policy.judge_client(c.anonymous_ns != 0, buffer_slice(&c.user), database, command, p.args, p.count)
     return denial
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import re
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +15,7 @@ from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.topics import CHANNEL, PATTERN, REGIONAL, REGIONAL_SHARD, SHARD, Publication
 
 if TYPE_CHECKING:
+    from everwrite.server.commands.auth.policy import Policy
     from everwrite.server.requests.connections.client import Client
 
 __all__ = ["Channels", "Confirm"]
@@ -22,6 +24,7 @@ __all__ = ["Channels", "Confirm"]
 Confirm = Callable[["Client", Callable[[], bytes]], object]
 
 _PREFIXES: Final = {CHANNEL: "", SHARD: "s", PATTERN: "p"}
+_NOTIFICATION: Final = re.compile(rb"__key(?:space|event)@(\d\d?)__:")
 # Dictionaries serve as ordered sets.
 _Names = tuple[dict[bytes, None], ...]
 
@@ -29,7 +32,7 @@ _Names = tuple[dict[bytes, None], ...]
 class Channels:
     """Subscribes clients, here and at `router`. `commands` has the handlers for `Control`."""
 
-    def __init__(self, router: Router, pushes: Pushes, confirm: Confirm) -> None:
+    def __init__(self, router: Router, pushes: Pushes, confirm: Confirm, policy: Policy) -> None:
         self.delivered = 0
         self.commands: dict[str, Callable[[Client, list[bytes]], object]] = {}
         for kind, prefix in _PREFIXES.items():
@@ -38,6 +41,7 @@ class Channels:
         self._router = router
         self._pushes = pushes
         self._confirm = confirm
+        self._policy = policy
         self._by_client: dict[Client, _Names] = {}
         # By kind and name. A client stays here until its unsubscription is confirmed: other nodes count it till then.
         self._subscribers: tuple[dict[bytes, dict[Client, None]], ...] = ({}, {}, {})
@@ -72,7 +76,9 @@ class Channels:
             elif kind in (SHARD, REGIONAL_SHARD) and (clients := shards.get(channel)):
                 self._push(clients, b"3\r\n$8\r\nsmessage\r\n", channel, payload)
 
-    def _push(self, clients: dict[Client, None], head: bytes, channel: bytes, payload: bytes) -> None:
+    def _push(self, clients: Collection[Client], head: bytes, channel: bytes, payload: bytes) -> None:
+        if channel[:2] == b"__" and (found := _NOTIFICATION.match(channel)):
+            clients = [each for each in clients if self._policy.may_hear(each.user, channel, int(found[1]))]
         self.delivered += len(clients)
         send, encoded = self._pushes.send, {}
         for client in clients:

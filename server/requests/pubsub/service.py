@@ -80,7 +80,7 @@ class PubSub:
         self.router = router
         limit = config.pubsub_buffer_bytes, config.pubsub_soft_buffer_bytes, config.pubsub_soft_buffer_seconds
         self.pushes = Pushes(frontend, OutputLimit(*limit))
-        self.channels = Channels(router, self.pushes, self._confirm)
+        self.channels = Channels(router, self.pushes, self._confirm, frontend.policy)
         self.tracking = Tracking(frontend, router, self.pushes, self._confirm, config.tracking_table_max_keys)
         subscribing = {name: partial(self._chain, run) for name, run in self.channels.commands.items()}
         self.commands = subscribing | self.tracking.commands

@@ -163,10 +163,12 @@ class Tracking:
 
     def _note(self, tracker: _Tracker, words: list[bytes], caching: bool, *, sent: bool, answered: bool) -> None:
         """`sent`: the command has just left or run. `answered`: no push can precede its reply any more."""
-        if words[0].lower() == b"ew.fresh":
-            words = words[2:]
         if (found := locate(words)) is None:
             return
+        if "wraps" in TABLE[found[0]].flags and not TABLE[found[0]].keys:
+            words = words[2:]
+            if (found := locate(words)) is None:
+                return
         row, keys = TABLE[found[0]], [words[at] for at in found[1] if len(words[at]) <= KEY_BYTES_MAX]
         options, script = tracker.options, "@scripting" in row.categories
         if row.writes and not script:
@@ -274,6 +276,8 @@ class Tracking:
             head = b"*3\r\n" + bulk(b"message") + bulk(b"__redis__:invalidate")
         else:
             return
+        if (tracker.prefixes or tracker.scripts) and self._frontend.policy.limits_databases(tracker.client.user):
+            keys = None  # the client has not named them, so they may be of another database
         self.invalidations += 1
         self._pushes.send(target, head + encode(keys, target.protocol))
 

@@ -481,6 +481,7 @@ cdef class Frontend:
         if after == before:
             return
         self.levels.set_key_map(after)
+        self.forwarder.policy.set_databases(after.ids)
         while c != NULL:
             if c.token == 0:
                 c.database = after.successor(before, c.database)

@@ -74,10 +74,12 @@ class AclCommands:
             return Error(f"ERR Command '{shown(words[0])}' not found")
         if not row.accepts(len(words)):
             raise wrong_arity(row.name)
-        denial = self._access.policy.check(name, words)
+        denial = self._access.policy.check(name, words, client.database)
         if denial is None:
             return OK
         reason, subject = denial
+        if reason == "database":
+            return b"User %s has no permissions to access database %s" % (name, subject)
         verb = b"run" if reason == "command" else b"access"
         return b"User %s has no permissions to %s the '%s' %s" % (name, verb, subject, reason.encode())
 
@@ -100,9 +102,11 @@ class AclCommands:
             user = user or (OPEN_DEFAULT if name == DEFAULT else User(b""))
             user = replace(user, salt=user.salt or secrets.token_bytes(SALT_BYTES))
             try:
-                return await trio.to_thread.run_sync(apply_rules, user, rules, limiter=self._hashing)
+                user = await trio.to_thread.run_sync(apply_rules, user, rules, limiter=self._hashing)
             except RuleError as error:
                 raise CommandError(f"ERR {error}") from None
+            self._access.check_supported(user)
+            return user
 
         async def work() -> object:
             await self._change(client, name, edit)

@@ -77,7 +77,7 @@ class Subscriptions:
             raise AuthenticationError("the login is no longer valid")
         lists_keys = subscription.snapshot != "never" or in_snapshot(shards)
         for command in (COMMAND, _SNAPSHOT_COMMAND) if lists_keys else (COMMAND,):
-            if (denial := self._directory.policy.check(user, command)) is not None:
+            if (denial := self._directory.policy.check(user, command, subscription.selection.database)) is not None:
                 raise AuthenticationError(denial_text(user, *denial).removeprefix("NOPERM "))
 
     def _readable(
@@ -88,7 +88,7 @@ class Subscriptions:
             return events, shards
 
         def may_read(key: bytes) -> bool:
-            return check(user, (b"GET", key)) is None
+            return check(user, (b"GET", key), subscription.selection.database) is None
 
         return [event for event in events if event.op in CONTROL or may_read(event.key)], [
             replace(shard, remainders=tuple(each for each in shard.remainders if may_read(client_key(each.key))))

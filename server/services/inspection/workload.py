@@ -21,10 +21,12 @@ ITEMS_MAX: Final = 20
 
 # As in the reply to SLOWLOG GET: id, Unix seconds, microseconds, words, the client's address and name.
 _SlowEntry = tuple[int, int, int, list[bytes], str, str]
+# Takes a client's key and the id of its database.
+_Visible = Callable[[bytes, int], bool]
 
 
 class Workload:
-    """Each result has `items`, and the `missing` nodes that did not answer. `visible(key)` applies the user's ACL."""
+    """Each result has `items`, and the `missing` nodes that did not answer. `visible` applies the user's ACL."""
 
     def __init__(
         self, inspector: Inspector, monitor: Monitor, big_keys: BigKeys, slow_log: Callable[[], Iterable[object]]
@@ -51,7 +53,7 @@ class Workload:
         ]  # fmt: skip
         return {"items": items, "missing": missing}
 
-    async def hot_keys(self, visible: Callable[[bytes], bool]) -> dict[str, Any]:
+    async def hot_keys(self, visible: _Visible) -> dict[str, Any]:
         """The most used keys of the cluster in the last minute."""
         answers, missing = await self._inspector.gather("hot_keys", list[tuple[float, bytes]])
         rates, nodes = Counter[bytes](), dict[bytes, list[str]]()
@@ -62,7 +64,7 @@ class Workload:
         ranked = ((key, {"per_second": rate, "nodes": nodes[key]}) for key, rate in rates.most_common())
         return {"items": _items(ranked, visible), "missing": missing}
 
-    async def big_keys(self, visible: Callable[[bytes], bool], *, start: bool) -> dict[str, Any]:
+    async def big_keys(self, visible: _Visible, *, start: bool) -> dict[str, Any]:
         """The largest keys that the latest scans in this region have found. `start` begins new scans."""
         topic = "scan_big_keys" if start else "big_keys"
         answers, missing = await self._inspector.gather(topic, Scan, own_region=True)
@@ -82,11 +84,11 @@ class Workload:
         }
 
 
-def _items(ranked: Iterable[tuple[bytes, dict[str, Any]]], visible: Callable[[bytes], bool]) -> list[dict[str, Any]]:
+def _items(ranked: Iterable[tuple[bytes, dict[str, Any]]], visible: _Visible) -> list[dict[str, Any]]:
     items = []
     for stored, fields in ranked:
         database = database_of(stored)
         key = stored.removeprefix(database_prefix(database))
-        if (database or reserved_range_end(stored) is None) and visible(key):
+        if (database or reserved_range_end(stored) is None) and visible(key, database):
             items.append({"key": shown_bytes(key, whole=True), "database": database_number(database), **fields})
     return items[:ITEMS_MAX]

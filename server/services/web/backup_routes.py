@@ -56,11 +56,15 @@ def backup_routes(node: BackupNode) -> list[Route]:
         name, client = request.scope[USER_KEY], "{}:{}".format(*request.client or ("unknown", 0))
         user = node.access.directory.users.get(name)
         if user is None or not any(
-            each.allowed() >= NEEDED and any(pattern == b"*" and mask & READ for pattern, mask in each.keys)
+            each.all_databases
+            and each.allowed() >= NEEDED
+            and any(pattern == b"*" and mask & READ for pattern, mask in each.keys)
             for each in user.selectors
         ):
             node.access.audit.denied(name, client, "http", "command", b"backup")
-            return error_response(403, "forbidden", "a backup needs the ACL rules +ew.admin +dump +acl|getuser %R~*")
+            return error_response(
+                403, "forbidden", "a backup needs the ACL rules +ew.admin +dump +acl|getuser %R~* alldbs"
+            )
         query = dict(request.query_params)
         try:
             wanted = msgspec.convert(query, kind, strict=False)

@@ -67,8 +67,9 @@ def cluster_routes(node: ClusterNode) -> list[Route]:
             regions = [await _across_cut(node.lab, request, key, each) if each["error"] else each for each in regions]
         return json_response({"key": shown_bytes(key, whole=True), "regions": regions})
 
-    def visible(request: Request) -> Callable[[bytes], bool]:
-        return lambda key: node.access.policy.check(request.scope[USER_KEY], [b"TYPE", key]) is None
+    def visible(request: Request) -> Callable[[bytes, int], bool]:
+        user = request.scope[USER_KEY]
+        return lambda key, database: node.access.policy.check(user, [b"TYPE", key], database) is None
 
     async def slow_log(_request: Request) -> Response:
         """List the newest slow commands of all nodes."""
@@ -84,7 +85,7 @@ def cluster_routes(node: ClusterNode) -> list[Route]:
 
     async def scan_big_keys(_request: Request) -> Response:
         """Start a scan of this region for its largest keys."""
-        return json_response(await node.workload.big_keys(lambda _key: False, start=True))
+        return json_response(await node.workload.big_keys(lambda *_: False, start=True))
 
     return [
         Route("/v1/cluster", status),

@@ -87,6 +87,10 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
     },
 }  # fmt: skip
 
+_WITH_KEYS: Final = "/v1/keys", "/v1/batch", "/v1/changes"
+# The handlers of these check the database of each key that they show. All other routes use database 0.
+_ANY_DATABASE: Final = frozenset({b"/v1/changes", b"/v1/cluster/hot-keys", b"/v1/cluster/big-keys"})
+
 # One header each: Chromium does not ask for a password if a header has several challenges.
 _CHALLENGES: Final = (b'Basic realm="Everwrite", charset="UTF-8"', b"Bearer")
 # No page of another origin may load a response as a script, an image or a frame.
@@ -179,10 +183,11 @@ class Guard:
                     return _unauthorized("invalid user or password")
             except TooManyLogins as error:
                 return error_response(429, "too_many_logins", str(error), {"retry-after": "1"})
-        if (denial := access.policy.check(user, command)) is not None:
+        database = None if scope["raw_path"] in _ANY_DATABASE else 0
+        if (denial := access.policy.check(user, command, database)) is not None:
             access.audit.denied(user, client, "http", *denial)
             return error_response(403, "forbidden", denial_text(user, *denial).removeprefix("NOPERM "))
-        scope[USER_KEY], scope[AUTHORIZE_KEY] = user, partial(self.authorize, client=client)
+        scope[USER_KEY], scope[AUTHORIZE_KEY] = user, partial(self.authorize, client=client, database=database)
         if command == ADMIN and method not in ("GET", "HEAD"):
             access.audit.acted(user, client, b"%s %s" % (method.encode(), scope["raw_path"]))
         return None
@@ -203,9 +208,9 @@ class Guard:
         user, password = self._credentials(headers.get(b"authorization", b""))
         return None if password is None or access.logins.recall(user, password) is None else user
 
-    def authorize(self, user: bytes, command: Sequence[bytes], *, client: str | None) -> None:
+    def authorize(self, user: bytes, command: Sequence[bytes], *, client: str | None, database: int | None = 0) -> None:
         """Raise `ApiError` unless `user` may run a command. A denial is audited if there is a `client` address."""
-        if (denial := self._access.policy.check(user, command)) is not None:
+        if (denial := self._access.policy.check(user, command, database)) is not None:
             if client is not None:
                 self._access.audit.denied(user, client, "http", *denial)
             raise ApiError(403, "forbidden", denial_text(user, *denial).removeprefix("NOPERM "))

@@ -83,6 +83,7 @@ def show(name: str, address: str, output: str) -> None:
         ("password", each) for each in found["passwords"] or ["any (nopass)" if found["nopass"] else "none stored"]
     ]
     lines += [(field, found[field] or "none") for field in ("commands", "keys", "channels")]
+    lines += [("databases", found["databases"])] if "databases" in found else []
     lines += [("selector", _rules(each)) for each in found["selectors"]]
     for label, value in lines:
         echo_line(f"{label:9} {value}")
@@ -191,11 +192,12 @@ def _described(name: bytes, reply: dict[bytes, Any]) -> dict[str, Any]:
 
 
 def _selector(reply: dict[bytes, Any]) -> dict[str, str]:
-    return {field: _text(reply[field.encode()]) for field in ("keys", "channels", "commands")}
+    limit = {"databases": _text(reply[b"databases"]) or "resetdbs"} if b"databases" in reply else {}
+    return {field: _text(reply[field.encode()]) for field in ("keys", "channels", "commands")} | limit
 
 
 def _rules(selector: dict[str, Any]) -> str:
-    return " ".join(filter(None, (selector[field] for field in ("keys", "channels", "commands"))))
+    return " ".join(filter(None, (selector.get(field) for field in ("keys", "channels", "databases", "commands"))))
 
 
 def _text(data: bytes) -> str:

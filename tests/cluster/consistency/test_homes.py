@@ -184,6 +184,25 @@ def test_a_pipeline_to_a_home_obeys_the_rules_of_its_user(regions: tuple[Region,
         assert there.keys() == [b"orders:own:n"]
 
 
+def test_a_limit_to_databases_holds_at_leaders_and_homes(regions: tuple[Region, Region]) -> None:
+    home, away = regions
+    script = "redis.call('get', KEYS[1]) return redis.call('select', ARGV[1])"
+    with closing(away.nodes[1].client()) as admin:
+        admin.execute_command("ACL", "SETUSER", "fifth", "on", "nopass", "~*", "+@all", "db=5")
+    for node in (*home.nodes, *away.nodes):
+        with closing(node.client()) as each:
+            eventually(lambda each=each: "fifth" in each.acl_users())
+    for node in away.nodes:
+        commands = [("AUTH", "fifth", "x"), ("SELECT", 5)]
+        for key in ("orders:limited", "limited"):
+            commands += [*(("EVAL", script, 1, key, number) for number in (5, 6, 5)), ("MOVE", key, 6)]
+        with Peer(node.redis_port) as peer:
+            peer.send(b"".join(request(*words) for words in commands))
+            replies = [peer.reply() for _ in commands][2:]
+        assert replies[::2] == [b"+OK\r\n"] * 4
+        assert all(b"No permissions to access database" in reply for reply in replies[1::2]), replies
+
+
 def test_every_protocol_sends_writes_home(regions: tuple[Region, Region]) -> None:
     home, away = regions
     python = everwrite.Client(f"{HOST}:{away.nodes[2].redis_port}")
