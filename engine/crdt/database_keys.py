@@ -12,6 +12,7 @@ __all__ = [
     "GENERATIONS",
     "LATE_MARK",
     "RECORD_MARK",
+    "SCOPE_PINS",
     "client_key",
     "database_number",
     "database_of",
@@ -39,6 +40,8 @@ RECORD_MARK: Final = b"\0ew.once\0"
 # The slots that begin so hold the late writes of a former owner.
 LATE_MARK: Final = RECORD_MARK + b"\xfflate"
 _RECORD_PREFIX_BYTES: Final = 23
+# The pins that put the regional keys of a pinned database into the partition of its global keys, with its number.
+SCOPE_PINS: Final = {_MARK + bytes([DATABASES + number]): number for number in range(1, DATABASES)}
 _REGION_TAGS: Final = (1 << 20) - 1
 # Of the bits of an id that the letters of an instance's prefix spell.
 _SHIFTS: Final = range(4, 32, 4)

@@ -2,12 +2,12 @@
 
 cimport cython
 from libc.stdint cimport uint8_t, uint16_t, uint64_t
-from libc.string cimport memchr, memcmp
+from libc.string cimport memchr, memcmp, memcpy
 
 import msgpack
 
 from everwrite.crdt.buckets cimport Buckets
-from everwrite.crdt.databases cimport database_number_of, database_of, without_database
+from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, database_number_of, database_of, without_database
 from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.crdt.state cimport SPACE_USER
 from everwrite.storage.table_format cimport KEY_HASH_SEED
@@ -15,7 +15,7 @@ from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.hashing cimport hash64_behind
 
-from everwrite.crdt.database_keys import database_pin, instances_prefix
+from everwrite.crdt.database_keys import SCOPE_PINS, database_pin
 from everwrite.errors import FormatError, shown_key
 
 cdef enum:
@@ -26,6 +26,7 @@ cdef enum:
     BITS_MAX = 12
     PINS_MAX = 64               # the rule must fit into a hello
     PIN_BYTES_MAX = 128
+    WITH_GLOBAL_KEYS = -1       # in place of the size of a pin
     # The key of an EW.ONCE record is a mark, a slot and a salt, followed by the key that the command wrote.
     RECORD_MARK_BYTES = 9
     RECORD_PREFIX_BYTES = 23
@@ -94,13 +95,17 @@ cdef class PlacementRule:
                 raise ValueError(f"the prefix of a pinned bucket has 1 to {PIN_BYTES_MAX} bytes: {pin!r}")
         # Negative for a pin that includes the prefix of a database. The prefix of database 0 is empty.
         prefixes = [b"" if pin == database_pin(0) else pin for pin in self.pins]
-        # The pin of a database covers its regional instances.
-        prefixes += [instances_prefix(number) for number in range(1, 16) if database_pin(number) in self.pins]
-        self.pinned = Buckets({pin: -len(pin) if database_of(bytes_slice(pin)) else len(pin) for pin in prefixes})
+        sizes = {pin: -len(pin) if database_of(bytes_slice(pin)) else len(pin) for pin in prefixes}
+        # The pin of a database covers its regional instances, which by default have a partition of their own.
+        for pin, number in SCOPE_PINS.items():
+            if database_pin(number) in self.pins:
+                sizes[pin] = <int>WITH_GLOBAL_KEYS if pin in self.pins else -len(pin)
+        self.pinned = Buckets(sizes)
 
     cdef uint64_t _tagged_position(self, Slice key, uint64_t key_hash) noexcept nogil:
         cdef uint64_t own_bits = ~<uint64_t>0 >> self.bits
         cdef int pin_size
+        cdef uint8_t shared[DATABASE_PREFIX_BYTES]
         while key.size >= RECORD_PREFIX_BYTES and memcmp(key.data, b"\0ew.once\0", RECORD_MARK_BYTES) == 0:
             key = slice_of(key.data + RECORD_PREFIX_BYTES, key.size - RECORD_PREFIX_BYTES)
         if self.pinned.count and self.pinned.buckets[0].prefix.size == 0 and database_number_of(key) == 0:
@@ -109,7 +114,11 @@ cdef class PlacementRule:
         if pin_size > 0 or (self.slots and pin_size == 0):
             key = without_database(key)
         # The tag of a pinned prefix counts, so that pinning `{a}:` agrees with the other keys of `{a}`.
-        if pin_size:
+        if pin_size == WITH_GLOBAL_KEYS:
+            memcpy(shared, key.data, DATABASE_PREFIX_BYTES)
+            shared[DATABASE_PREFIX_BYTES - 1] = database_number_of(key)
+            key = slice_of(shared, DATABASE_PREFIX_BYTES)
+        elif pin_size:
             key.size = abs(pin_size)
         if self.slots:
             return <uint64_t>cluster_slot(key) << (64 - CLUSTER_SLOT_BITS) & ~own_bits | key_hash & own_bits

@@ -1,6 +1,6 @@
 """Switching the placement rule; see relocation.pxd."""
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport uint64_t
 from libc.stdlib cimport free
 
 from everwrite.crdt.digest cimport (
@@ -11,13 +11,15 @@ from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER, Head, Sum, head_decode, head_free, head_init
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport LsmIterator
-from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice, slice_compare, slice_of
 from everwrite.util.status cimport Status, check, fault_corrupt
 
+from everwrite.crdt.database_keys import RECORD_MARK, SCOPE_PINS
 
-cdef int _sum_moves(Keyspace keys, PlacementRule rule, Sum* changes, bint* displaced) noexcept nogil:
-    """Add up what each leaf gains and loses. Returns 1 if a key moves, 0 if none does, or an error."""
-    cdef uint8_t space = SPACE_USER
+
+cdef int _sum_moves(Keyspace keys, PlacementRule rule, Slice prefix, Sum* changes, bint* displaced) noexcept nogil:
+    """Add up what each leaf gains and loses by the heads with a prefix. Returns whether a key moves, or an error."""
     cdef LsmIterator* it = keys.lsm.iterator()
     cdef Head head
     cdef Slice stored, key
@@ -28,10 +30,10 @@ cdef int _sum_moves(Keyspace keys, PlacementRule rule, Sum* changes, bint* displ
     if it == NULL:
         return Status.ERR_MEMORY
     head_init(&head)
-    status = keys.lsm.seek(it, slice_of(&space, 1))
+    status = keys.lsm.seek(it, prefix)
     while status == 1:
         stored = keys.lsm.key(it)
-        if stored.data[0] != SPACE_USER:
+        if slice_compare(slice_of(stored.data, min(stored.size, prefix.size)), prefix) != 0:
             break
         key = slice_of(stored.data + 1, stored.size - 1)
         place = digest_key(stored)
@@ -53,16 +55,26 @@ cdef int _sum_moves(Keyspace keys, PlacementRule rule, Sum* changes, bint* displ
 
 
 cdef bint relocate(Keyspace keys, PlacementRule rule) except -1:
+    differing = set(rule.pins) ^ set(keys.placement.pins)
+    # Scope pins are added to large stores under load, and concern few keys.
+    cdef bint narrow = (rule.bits, rule.name) == (keys.placement.bits, keys.placement.name) and (
+        differing <= set(SCOPE_PINS)
+    )
     cdef Sum* changes = leaves_new()
-    cdef bint displaced = False
+    cdef bint displaced = narrow and keys.displaced, moved = False
+    cdef Slice prefix
     cdef size_t leaf
-    cdef int moved
+    cdef int status
     if changes == NULL:
         raise MemoryError("out of memory for a digest")
     try:
-        with nogil:
-            moved = _sum_moves(keys, rule, changes, &displaced)
-        check(moved)
+        for each in [*differing, RECORD_MARK] if narrow else [b""]:
+            stored = bytes([SPACE_USER]) + each
+            prefix = bytes_slice(stored)
+            with nogil:
+                status = _sum_moves(keys, rule, prefix, changes, &displaced)
+            check(status)
+            moved |= status == 1
         for leaf in range(LEAVES):
             sum_add(&keys.leaves[leaf], changes[leaf])
     finally:

@@ -287,16 +287,15 @@ class Node:
         keeper = RingKeeper(regions.configuration, routing.ring, self.config.node, coordination.living_neighbours)
         parts = (
             credentials.certificates, coordination, routing.remote, self.intake, routing.serial, routing.recovery,
-            multi_node.missed_keys, regions.move_sync, regions.home_leases,
-            multi_node.watermarks, regions.convergence, regions.homes, regions.drains, regions.configuration,
-            conflicts.resolvers, conflicts.journal, regions.rights, failover.health, failover.failing.missed,
+            multi_node.missed_keys, multi_node.watermarks, *regions.agents,
+            conflicts.resolvers, conflicts.journal, failover.health, failover.failing.missed,
             credentials.tokens, coordination.gate, multi_node.orphan_waits, multi_node.listings, multi_node.sweeps,
             self.redis.access, self.messaging.pubsub, self.web.backups, keeper, failover.auto_join,
-            self.web.monitor, self.web.big_keys, self.web.address_lookup, regions.databases, regions.standby,
+            self.web.monitor, self.web.big_keys, self.web.address_lookup,
             self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
-            self.core.healer, self.web.scrubber, self.web.repairs, regions.first_settings, conflicts.lost_overrides,
+            self.core.healer, self.web.scrubber, self.web.repairs, conflicts.lost_overrides,
         )  # fmt: skip
-        return [part.run for part in (*parts, regions.presets) if part is not None]
+        return [part.run for part in parts if part is not None]
 
     async def _run_upkeep(self) -> None:
         """Watch the clock and the store's background work, remove expired keys, and forget abandoned waits."""

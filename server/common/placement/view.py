@@ -7,7 +7,7 @@ from typing import Annotated, Any, Protocol
 
 import msgspec
 
-from everwrite.crdt.database_keys import DATABASES, database_pin
+from everwrite.crdt.database_keys import DATABASES, SCOPE_PINS, database_pin
 from everwrite.crdt.placement import PlacementRule
 from everwrite.server.common.placement.plan import (
     Change,
@@ -159,7 +159,7 @@ def ring_shown(ring: Ring, states: Mapping[str, State], alive: Collection[str], 
 def placement_shown(rule: PlacementRule) -> dict[str, Any]:
     """The name of a placement rule, its pinned prefixes and, if there are any, its pinned databases."""
     databases = {pin: number for number in range(DATABASES) if (pin := database_pin(number)) in rule.pins}
-    prefixes = [pin.decode("utf-8", "backslashreplace") for pin in rule.pins if pin not in databases]
+    prefixes = [pin.decode("utf-8", "backslashreplace") for pin in rule.pins if pin not in databases | SCOPE_PINS]
     return {"rule": rule.name, "pinned": prefixes} | ({"pinned_databases": [*databases.values()]} if databases else {})
 
 

@@ -7,19 +7,24 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import trio
 
-from everwrite.errors import Unavailable
+from everwrite.crdt.database_keys import ALL_REGIONS, SCOPE_PINS, database_pin
+from everwrite.errors import ConfigError, Unavailable
+from everwrite.server.common.settings.global_settings import Settings, regional_in, regional_prefixes
+from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.replication.protocol.online_pins import with_pins
 
 if TYPE_CHECKING:
+    from everwrite.server.control.config_sync.config_agent import ConfigAgent
     from everwrite.server.replication.replicator.replication import Replicator
     from everwrite.server.replication.replicator.transport import Transport
 
-__all__ = ["Pinning"]
+__all__ = ["Pinning", "scope_pins"]
 
 STEP_SECONDS: Final = 1.0
 CONFIRM_SECONDS: Final = 5.0
 _TOPIC: Final = "prepare_pins"
+_IDLE_TOPIC: Final = "idle_scope_pins"
 
 
 class Surveyor(Protocol):
@@ -33,12 +38,17 @@ class Surveyor(Protocol):
 class Pinning:
     """Orders pins, and has this node follow the orders of all nodes."""
 
-    def __init__(self, replicator: Replicator, transport: Transport, surveyor: Surveyor) -> None:
+    def __init__(
+        self, replicator: Replicator, transport: Transport, surveyor: Surveyor, configuration: ConfigAgent
+    ) -> None:
         assert replicator.pins is not None, "a node has a database"
         self._replicator, self._pins, self._transport, self._surveyor = replicator, replicator.pins, transport, surveyor
         self._progress = trio.Event()
         self.watches_log = False
-        surveyor.topics[_TOPIC] = self._prepare
+        self._configuration = configuration
+        surveyor.topics |= {_TOPIC: self._prepare, _IDLE_TOPIC: self._pins.idle_scope_pins}
+        # After the check of a change of scope, and before the last hook, which cannot be undone.
+        configuration.before_change.insert(-1, self._pin_scopes)
         transport.watch_log(self)
 
     async def run(self) -> None:
@@ -64,6 +74,7 @@ class Pinning:
         if not self._replicator.membership.stores:
             raise ValueError("this node stores no keys, so no other node follows its log: ask a data node")
         rule = self._replicator.membership.placement
+        pins = {*pins, *scope_pins(pins, self._configuration.document.settings)}
         if new := set(pins) - set(rule.pins) - self._pins.ordered():
             if not rule.bits:
                 raise ValueError("the whole-key rule has no pins: stop the cluster and run `everwrite ring migrate`")
@@ -71,6 +82,36 @@ class Pinning:
             await self._survey()
             self._pins.order(new)
             self._transport.local_write()
+        return await self._unconfirmed()
+
+    async def _pin_scopes(self, before: Settings, after: Settings) -> None:
+        """Keep each pinned database in one partition, before it gets regional keys beside its global ones."""
+        rule = self._replicator.membership.placement
+        present = {*rule.pins, *self._pins.ordered()}
+        if not (needed := scope_pins(present, after) - scope_pins(present, before)):
+            return
+        missing: list[str] = []
+        if new := needed - present:
+            idle, missing = await self._surveyor.gather(_IDLE_TOPIC, set[bytes])
+            if used := new - new.intersection(*idle.values()):
+                raise ConfigError(
+                    f"no scope was changed: the pinned database {SCOPE_PINS[min(used)]} has sealed keys; discard them"
+                )
+            try:
+                with_pins(rule, present | new)
+            except ValueError as error:
+                raise ConfigError(f"no scope was changed: a pinned database needs a second pin, but {error}") from None
+            if not missing:
+                self._pins.order(new)
+                self._transport.local_write()
+        if missing := missing or await self._unconfirmed():
+            raise Unavailable(
+                f"no scope was changed: {', '.join(missing)} did not confirm the pins of regional keys: try again "
+                "(required 1, alive 0)",
+                required=1, alive=0,
+            )  # fmt: skip
+
+    async def _unconfirmed(self) -> list[str]:
         with trio.move_on_after(CONFIRM_SECONDS):
             while self._pins.awaited():
                 self.watches_log = True
@@ -97,3 +138,14 @@ class Pinning:
             region = self._replicator.identity.region
             return f"region {region} has had several leaders at once in the last ten minutes: try again in {seconds} s"
         return obstacle or ""
+
+
+def scope_pins(pins: Collection[bytes], settings: Settings) -> set[bytes]:
+    """The scope pins that these pins need. A later generation of a database already shares its instances' partition."""
+    mixed = {*SCOPE_PINS.values()} - {*regional_in(settings)} if regional_prefixes(settings) else set()
+    return {
+        pin
+        for pin, number in SCOPE_PINS.items()
+        if number in mixed and database_pin(number) in pins
+        if not instance_in(settings, number, ALL_REGIONS).generation
+    }

@@ -101,6 +101,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     `placement`: the speaker's encoded `PlacementRule`, and `provisional`: whether it would adopt another one.
     `address`: HOST:PORT at which the speaker accepts peers; empty: it does not know.
     `ordered_pins`: a bit for each pin of the rule, set if it was added online; see online_pins.py.
+    `scoped`: the speaker's settings make a prefix or a database regional.
     """
 
     protocol: Unsigned
@@ -124,6 +125,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     provisional: bool = False
     address: Annotated[str, msgspec.Meta(max_length=300)] = ""
     ordered_pins: Unsigned = 0
+    scoped: bool = False
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):

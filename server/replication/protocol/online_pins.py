@@ -5,6 +5,8 @@ nodes can switch rules one after another. An *order* for each new pin replicates
 when it has the order, and confirms that.
 
 Invariant: no ring change separates partitions until every node that an order names has confirmed it, or has left.
+
+A scope pin can also be added to a sharded cluster, as long as it covers no keys.
 """
 
 from __future__ import annotations
@@ -18,6 +20,8 @@ from typing import Final
 import msgspec
 
 from everwrite.api.database import Database
+from everwrite.bindings import access
+from everwrite.crdt.database_keys import SCOPE_PINS
 from everwrite.crdt.placement import PlacementRule
 from everwrite.server.common.placement.plan import is_uniform, moves_in_lockstep, surplus_nodes
 from everwrite.server.common.placement.ring import Ring
@@ -83,6 +87,10 @@ class OnlinePins:
         self._held_until = now + HOLD_SECONDS
         return None
 
+    def idle_scope_pins(self) -> list[bytes]:
+        """The scope pins that cover none of this node's keys."""
+        return [pin for pin in SCOPE_PINS if not any(k.startswith(pin) for k, _ in access.keys(self._store, pin, 1))]
+
     def ordered(self) -> set[bytes]:
         """The pins that have been ordered, as far as this node knows."""
         return set(ordered_pins(self._store))
@@ -137,7 +145,7 @@ class OnlinePins:
         """`Hello.ordered_pins`."""
         pins = self._store.placement.pins
         orders = ordered_pins(self._store) if pins else {}
-        return sum(1 << index for index, pin in enumerate(pins) if pin in orders)
+        return sum(1 << index for index, pin in enumerate(pins) if pin in orders or pin in SCOPE_PINS)
 
     def catch_up(self, theirs: PlacementRule, mask: int) -> None:
         """Add the pins that a peer has by order, unless the rules differ otherwise. Raises `StorageError`."""
@@ -149,7 +157,8 @@ class OnlinePins:
         """Whether a peer's rule lacks only pins that were ordered, so that it will `catch_up` or disconnect."""
         own = self._store.placement
         missing = set(own.pins) - set(theirs.pins)
-        return missing <= ordered_pins(self._store).keys() and theirs == with_pins(own, set(own.pins) - missing)
+        online = {*ordered_pins(self._store), *SCOPE_PINS}
+        return missing <= online and theirs == with_pins(own, set(own.pins) - missing)
 
     # -- helpers ----------------------------------------------------------------------------------
 
@@ -179,7 +188,7 @@ class OnlinePins:
             rule = with_pins(before, {*before.pins, *pins})
         except ValueError as error:
             return self._refuse(str(error))
-        if not self._can_switch():
+        if not (self._can_switch() or set(pins) <= {*before.pins, *self.idle_scope_pins()}):
             return self._refuse("it stores only some partitions")
         self._superseded.append(before)
         if not self._store.switch_placement(rule):

@@ -272,6 +272,7 @@ class PeerTable:
     def __init__(self, own_region: str, configured: Sequence[PeerAddress]) -> None:
         self.arranged = 0  # how often a ring has said who there is
         self.own_address = ""  # announced to peers
+        self.own_scoped = False  # `Hello.scoped`
         self._own_region = own_region
         self._peers = [Peer(peer.region, peer.node, peer.address) for peer in configured]
         self._given = {(peer.region, peer.node): peer.address for peer in configured}

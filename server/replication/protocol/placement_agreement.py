@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable
 
 from everwrite.api.database import Database
-from everwrite.crdt.database_keys import database_pin
+from everwrite.crdt.database_keys import SCOPE_PINS, database_pin
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import ConfigError, FormatError, PeerError
 from everwrite.replica.identity import PlacementState
@@ -50,7 +50,7 @@ def choose_placement(config: NodeConfig, store: Database) -> None:
     if unbound and not origin_names(store):
         store.set_placement(wanted, PlacementState.PROVISIONAL if automatic else PlacementState.FINAL)
     elif pins or not automatic:
-        differing = (set(wanted.pins) ^ set(store.placement.pins)) - ordered_pins(store).keys()
+        differing = (set(wanted.pins) ^ set(store.placement.pins)) - {*ordered_pins(store), *SCOPE_PINS}
         if differing or config.placement not in ("auto", store.placement.name):
             raise ConfigError(
                 f"{store.path} places keys by {store.placement}, but the settings placement, pinned_buckets and "

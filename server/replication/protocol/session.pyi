@@ -48,6 +48,7 @@ class Session:
         features: int = 0,
         placement: tuple[bytes, bool, int] = (b"", False, 0),
         address: str = "",
+        scoped: bool = False,
     ) -> bytes: ...
     def heartbeat(
         self,

@@ -122,13 +122,14 @@ cdef class Session:
 
     def greeting(
         self, own, store, applied, software, ring, route=messages.Route.DIRECT, system_ms=0, features=0,
-        placement=(b"", False, 0), address="",
+        placement=(b"", False, 0), address="", scoped=False,
     ):
         """The frame of this node's hello, which tells the vector `applied`; `ring`: see `Membership.greeting`."""
         hello = messages.Hello(
             messages.PROTOCOL_VERSION, own.cluster, own.region, own.node, store.store_id, store.origin, store.now_ms(),
             dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms, features=features,
             placement=placement[0], provisional=placement[1], address=address, ordered_pins=placement[2],
+            scoped=scoped,
         )
         return self.encode(hello)
 

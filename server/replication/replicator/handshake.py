@@ -148,7 +148,7 @@ class Handshake:
         ring = self.membership.greeting()
         frame = session.greeting(
             self.identity, store, applied, self.software, ring, link.route, self.driver.unconfirmed_ms(),
-            self.features.own, self.placement.greeting(), self.peers.own_address,
+            self.features.own, self.placement.greeting(), self.peers.own_address, self.peers.own_scoped,
         )  # fmt: skip
         self.path.send(link, [frame])
         return applied

@@ -68,6 +68,7 @@ class Failover:
             core.clock.ready_reasons,
             ReplicaCheck(coordination, membership, Level.parse(config.consistency)),
             lambda: sync.reasons(trio.current_time()),
+            regions.first_settings.ready_reasons,
             self.health.disk_failures,
             regions.move_sync.ready_reasons,
         )

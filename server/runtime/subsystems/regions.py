@@ -125,6 +125,11 @@ class Regions:
             written=transport.local_write,
         )
         self.databases, self.standby = self._instances(core, redis, messaging, routing, members)
+        # The parts with a background task.
+        self.agents = (
+            self.move_sync, self.home_leases, self.convergence, self.homes, self.drains, self.configuration,
+            self.rights, self.databases, self.standby, self.first_settings, self.presets,
+        )  # fmt: skip
 
     def _instances(
         self,
@@ -164,10 +169,10 @@ class Regions:
         configuration.after_change.append(databases.confirm)
         core.replicator.hello_checks.append(lambda hello: check_peer(hello, configuration.document.settings))
         self.first_settings = FirstSettings(
-            configuration, remote.ask, region, lambda on: redis.frontend.pause_clients(on, on)
-        )
-        if core.config.join:
-            core.replicator.hello_checks.append(self.first_settings.peer_greeted)
+            configuration, core.replicator.peers, remote.ask, lambda on: redis.frontend.pause_clients(on, on),
+            region=region, is_new=not store.key_count() and len({*core.origin_names().values()}) <= 1,
+        )  # fmt: skip
+        core.replicator.hello_checks.append(self.first_settings.peer_greeted)
         redis.control.info_fields["everwrite"].append(databases.info)
         jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals)
         seals = Seals(store, messaging.transport.local_write)

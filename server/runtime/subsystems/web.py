@@ -108,7 +108,7 @@ class Web:
         self.multi_key_traffic = MultiKeyTraffic(
             self.inspector, self.frontend.key_spread.report, lambda: store.placement
         )
-        self.pinning = Pinning(core.replicator, messaging.transport, self.inspector)
+        self.pinning = Pinning(core.replicator, messaging.transport, self.inspector, regions.configuration)
         self.pin = self.pinning.pin
         if failover.auto_join is not None:
             failover.auto_join.traffic = self.multi_key_traffic
@@ -134,6 +134,7 @@ class Web:
             config.request_timeout_ms / 1000,
         )
         self.http: HttpServer = self._server(redis.tls, budget)
+        self.guard.first_settings = regions.first_settings
 
     async def _alert(self, alert: Mapping[str, Any]) -> bool:
         alerts = self.health.alerts

@@ -23,6 +23,7 @@ from everwrite.server.services.web.execution import OPERATIONS
 from everwrite.server.services.web.operations import KEY
 
 if TYPE_CHECKING:
+    from everwrite.server.control.database_moves.first_settings import FirstSettings
     from everwrite.server.services.admin.access import Access
     from everwrite.server.services.web.origins import Origins
 
@@ -129,11 +130,12 @@ class Guard:
     """ASGI middleware that passes a request to `app` only if its origin and its user are allowed to make it.
 
     With `requires_certificate`, only the probes are served to a client without a verified TLS certificate. While
-    `loading` gives a reason, that holds for every client.
+    `loading` gives a reason, that holds for every client. Requests for keys wait for `first_settings`.
     """
 
     def __init__(self, app: ASGIApp, access: Access, origins: Origins, *, requires_certificate: bool = False) -> None:
         self.loading = ""
+        self.first_settings: FirstSettings | None = None
         self._requires_certificate = requires_certificate
         self._app, self._access, self._origins = app, access, origins
 
@@ -165,8 +167,11 @@ class Guard:
             return error_response(403, "foreign_origin", reason)
         if not command:
             return None
-        if self.loading:
-            return error_response(503, "recovering", self.loading, {"retry-after": "1"})
+        reason, first = self.loading, self.first_settings
+        if not reason and first is not None and first.holds and scope["path"].startswith(_WITH_KEYS):
+            reason = await first.refusal()
+        if reason:
+            return error_response(503, "recovering", reason, {"retry-after": "1"})
         if self._requires_certificate and not scope.get(CERTIFIED_KEY):
             return error_response(403, "certificate_required", "a TLS client certificate is required")
         client = "{}:{}".format(*scope.get("client") or ("unknown", 0))
@@ -202,6 +207,8 @@ class Guard:
         if self._origins.refusal(headers, method, anonymous=anonymous, probe=False):
             return None
         if self.loading or (self._requires_certificate and not certified):
+            return None
+        if self.first_settings is not None and self.first_settings.holds:
             return None
         if anonymous and b"authorization" not in headers:
             return DEFAULT

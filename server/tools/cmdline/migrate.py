@@ -49,6 +49,8 @@ def migrate(
     """
     import everwrite
     from everwrite.crdt.database_keys import database_pin
+    from everwrite.server.control.config_sync.config_agent import newest_in
+    from everwrite.server.control.rings.pinning import scope_pins
     from everwrite.server.replication.protocol import placement_migration
 
     with ExitStack() as stack:
@@ -60,6 +62,7 @@ def migrate(
             results = [placement_migration.Migration(store, exchange).cancel() for store in stores]
         else:
             prefixes = [*map(os.fsencode, pins), *map(database_pin, databases)]
+            prefixes += scope_pins(prefixes, newest_in(stores[0]).settings)
             results = placement_migration.migrate(
                 stores, exchange, hash_tags=rule != "whole-key", pins=prefixes, slots=rule == "slots"
             )

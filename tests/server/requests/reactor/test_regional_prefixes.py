@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from everwrite.crdt.database_keys import client_key, database_of, database_prefix, instance_id
+from everwrite.crdt.database_keys import SCOPE_PINS, client_key, database_of, database_pin, database_prefix, instance_id
+from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.feed.cursor import Selection
 from everwrite.feed.progress import starting_shard
@@ -64,6 +65,20 @@ def test_the_stored_keys():
     assert key_map.stored_prefixes(keeper) == [database_prefix(keeper), b"ka:"]
     for ordinary in (b"\0ew.db\0\x10aaaaaaak", b"\0ew.db\0\x10nezdmaak", b"\0ew.dc\0\x10nejdmaak"):
         assert (database_of(ordinary), key_map.lists(0, ordinary)) == (0, True)
+
+
+@pytest.mark.parametrize("slots", [False, True])
+def test_a_scope_pin_moves_only_regional_keys_to_the_partition_of_their_database(pair, slots):
+    (a, b), pins = pair, [database_pin(1), database_pin(2)]
+    before, after = PlacementRule(8, pins, slots), PlacementRule(8, [*pins, min(SCOPE_PINS)], slots)
+    a.store.set_placement(before)
+    a.run("select 1 / mset z 1 j:1 1 / select 2 / mset z 1 j:1 1")
+    old, new = ([rule.partition_of(key, 8) for key in a.store] for rule in (before, after))
+    assert (len({*old}), new) == (4, [old[0], old[1], old[0], old[3]])
+    for node in pair:
+        node.store.set_placement(after)
+    exchange(a.store, b.store)
+    assert a.store.digest_leaves() == b.store.digest_leaves()
 
 
 def test_replies_equal_those_without_prefixes_and_standby_copies_stay_untouched(pair, tmp_path):
