@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import tempfile
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
@@ -15,6 +16,7 @@ from statistics import median
 from processes import Server
 from servers import PIPELINES, measure
 
+from everwrite.server.requests.homes.regional_databases import FENCE_SECONDS
 from tests.cluster.consistency.test_regional_prefixes import make_regional
 from tests.cluster.processes import running_node
 
@@ -37,6 +39,7 @@ def main() -> None:
             if name == "with":
                 make_regional(node.http_port, *PREFIXES)
             servers.append(Server(name, node.redis_port, node.process.pid))
+        time.sleep(FENCE_SECONDS)  # until then each write also looks up the fences of the change of scope
         cells = measure(servers, "os", ("SET", "GET"), options)
     print("| Command | Pipeline | With prefixes, requests/s | Without | Ratio | CPU per request, us |")
     print("|---|--:|--:|--:|--:|--:|")

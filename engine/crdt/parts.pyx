@@ -70,6 +70,18 @@ def split_state(bytes state not None, size_t limit=0):
     return parts
 
 
+def states_by_key(states):
+    """Lists of the states of user keys, or of their parts, by key. Raises ProtocolError for a malformed one."""
+    cdef Change change
+    cdef bytes state
+    found = {}
+    for state in states:
+        if change_parse(slice_of(<const uint8_t*>state, len(state)), &change) != Status.OK:
+            raise ProtocolError("the state of a key is malformed")
+        found.setdefault(change.key.data[1 : change.key.size], []).append(state)
+    return found
+
+
 def as_body(list states not None):
     """The body of a batch of these states or parts."""
     cdef Buffer into

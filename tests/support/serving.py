@@ -273,8 +273,8 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     fetches = Fetches(store, coordination, remote, arrivals, regions=dict, holders=lambda _: (), timeout_seconds=0.2)
     sessions = Sessions(store, arrivals, fetches)
     marks = Watermarks(store, arrivals, own_region="local", regions=dict, required=lambda region: 0, call=nobody)
-    runs = HomeRuns(store, frontend, remote, homes, sessions, coordination.name_of)
-    writes = HomeWrites(runs, coordination, dict)
+    runs = HomeRuns(store, frontend, homes, sessions)
+    writes = HomeWrites(runs, coordination, remote, dict)
     stages = Stages(store, frontend, coordination, remote, homes, sessions, marks, writes, runs)
     return Intake(stages, 0.2), coordination.serial
 

@@ -9,12 +9,6 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command
 from everwrite.util.coding cimport Slice
 
-
-cdef inline bint has_stored_keys(const Command* command) noexcept nogil:
-    """Whether a command names its keys in stored form wherever it comes from: they may be of several databases."""
-    return command != NULL and (command.run == run_exec or command.run == run_versions)
-
-
 # Whether a command of a transaction is left to the client's node. Its element in the reply is a placeholder.
 cdef bint runs_at_client(const Command* command) noexcept nogil
 # The id of the database that is selected after a call, if `database` was before it.

@@ -16,7 +16,6 @@ from everwrite.server.commands.handlers.key_commands cimport run_deadline
 from everwrite.server.commands.handlers.noop_writes cimport (
     KeyMark, NoopRun, load_mark, noop_run_ending_at, noop_watch, same_digest,
 )
-from everwrite.server.commands.handlers.once_commands cimport run_once
 from everwrite.server.commands.handlers.reply_sizes cimport least_reply_bytes, may_outgrow
 from everwrite.server.commands.resp.dispatch cimport (
     Call, Command, Family, KeyWalk, check_call, command_of, keys_begin, keys_next, put_stored_key, require_types,
@@ -183,7 +182,7 @@ cdef int database_after(const Command* command, const Call* call, int database) 
     cdef int64_t number = 0
     cdef const Slice* args = call.args
     if command.run == NULL and call.count == 2 and is_word(args[0], b"SELECT") and parse_integer(args[1], &number):
-        return selected_id(call.databases, database, <int>number) if 0 <= number < DATABASES else database
+        return selected_id(call, <int>number) if 0 <= number < DATABASES else database
     return database
 
 
@@ -268,7 +267,7 @@ cdef int64_t _check(Group* group) noexcept nogil:
             return -1
         command = command_of(call.args, call.count)
         if (
-            command == NULL or command.run in (run_once, run_group) or has_stored_keys(command)
+            command == NULL or command.encloses or command.stored_keys
             or (not group.transaction and (command.run == NULL or not command.keyed))
             or (command.family == Family.FAMILY_WRITE and not may_write)
         ):

@@ -6,7 +6,7 @@ from everwrite.crdt.databases cimport DATABASES, database_number
 from everwrite.crdt.key_map cimport KeyTable
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.dispatch cimport Call, Command
+from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.util.coding cimport Slice
 
 cdef enum:
@@ -47,8 +47,3 @@ cdef void run_renamenx(Store store, Call* call) noexcept nogil
 cdef void run_copy(Store store, Call* call) noexcept nogil
 cdef void run_move(Store store, Call* call) noexcept nogil
 cdef void run_ew_move(Store store, Call* call) noexcept nogil
-
-
-cdef inline bint is_sweep(const Command* command) noexcept nogil:
-    """Whether a command visits all keys of a database."""
-    return command != NULL and command.routed and command.run in (run_keys, run_flushdb, run_flushall)

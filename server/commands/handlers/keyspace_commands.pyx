@@ -840,7 +840,7 @@ cdef void run_copy(Store store, Call* call) noexcept nogil:
     cdef int database, number = -1
     cdef bint replaces
     if _copy_options(call.reply, call.args, call.count, &number, &replaces):
-        database = call.database if number < 0 else selected_id(call.databases, call.database, number)
+        database = call.database if number < 0 else selected_id(call, number)
         if call.depth == 0:
             # The client's node has chosen the target.
             database = owning_instance(call.databases, call.args[2]) or database
@@ -850,9 +850,7 @@ cdef void run_copy(Store store, Call* call) noexcept nogil:
 cdef void run_move(Store store, Call* call) noexcept nogil:
     cdef int number = _database_argument(call.reply, call.args[2])
     if number >= 0:
-        _transfer_to(
-            store, call, selected_id(call.databases, call.database, number), without_database(call.args[1]), False, True
-        )
+        _transfer_to(store, call, selected_id(call, number), without_database(call.args[1]), False, True)
 
 
 cdef void run_ew_move(Store store, Call* call) noexcept nogil:

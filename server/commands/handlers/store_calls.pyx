@@ -8,7 +8,7 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.reply_sizes cimport least_reply_bytes, may_outgrow
 from everwrite.server.commands.resp.dispatch cimport (
     Call, Command, Family, KeyWalk, client_key, command_of, keys_begin, keys_next, put_stored_key, require_json,
-    require_types, run_nested,
+    require_types, run_nested, selected_id,
 )
 from everwrite.server.commands.resp.replies cimport reply_status
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Reply, reply_raw
@@ -99,10 +99,10 @@ cdef class StoreCall:
         self.live().database = database
 
     def database_id(self, int number):
-        """The id that a database number has in this region. Raises CommandError unless it is 0 to 15."""
+        """The id that a database number has for the client. Raises CommandError unless it is 0 to 15."""
         if not 0 <= number < DATABASES:
             raise CommandError("ERR DB index is out of range")
-        return self.live().databases.ids[number]
+        return selected_id(self.live(), number)
 
     @property
     def depth(self):

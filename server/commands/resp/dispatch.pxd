@@ -7,8 +7,8 @@ exactly one reply; a command without a handler goes up to Python.
 from cpython.ref cimport PyObject
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.databases cimport REGION_TAG_MASK, database_number_of, put_database_prefix, without_database
-from everwrite.crdt.key_map cimport KeyTable, mixes_scopes, stored_id
+from everwrite.crdt.databases cimport database_number_of, put_database_prefix, without_database
+from everwrite.crdt.key_map cimport KeyTable, stored_id
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.cursors cimport Cursors
 from everwrite.server.commands.resp.replies cimport reply_status
@@ -68,6 +68,9 @@ cdef struct Command:
     Handler run             # NULL: answered by Python
     bint keyed              # it has key specifications, or is routed like the empty key
     bint routed             # it may use keys that it does not name
+    bint sweeps             # it visits all keys of a database
+    bint stored_keys        # it names its keys in stored form
+    bint encloses           # its arguments contain other commands
     bint has_subcommands
     bint atomic             # its changes are logged as one group
     bint noscript
@@ -94,6 +97,7 @@ cdef struct Call:
     const Command* command
     int database            # its id; the keys in `args` are in stored form
     const KeyTable* databases   # NULL: no key is mapped
+    const int* selectable   # the id of each database in the client's region; NULL: that is this region
     Slice user              # empty: the default user
     uint64_t client_id      # of the connection at this node
     uint64_t features       # that all members have
@@ -213,15 +217,9 @@ cdef inline Slice client_key(const Call* call, Slice key) noexcept nogil:
     return key
 
 
-cdef inline int selected_id(const KeyTable* table, int database, int number) noexcept nogil:
-    """The id that a number selects for a command of `database`, which this region may be running for another."""
-    cdef int each, tag = database & REGION_TAG_MASK
-    if tag == 0 or tag == table.own[0] & REGION_TAG_MASK or not mixes_scopes(table, number):
-        return table.ids[number]
-    for each in table.ids:
-        if each == database:    # taken over, and so selected by this region's clients
-            return table.ids[number]
-    return tag | number
+cdef inline int selected_id(const Call* call, int number) noexcept nogil:
+    """The id that a database number selects for the call's client."""
+    return call.databases.ids[number] if call.selectable == NULL else call.selectable[number]
 
 
 cdef inline bint maps_keys(

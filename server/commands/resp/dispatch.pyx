@@ -375,6 +375,9 @@ cdef int _describe(Command* command, row) except -1:
     command.arity = row.arity
     command.keyed = row.keyed
     command.routed = "routed" in row.flags
+    command.sweeps = "sweeps" in row.flags
+    command.stored_keys = "stored_keys" in row.flags
+    command.encloses = row.encloses
     command.atomic = row.atomic
     command.everywhere = "everywhere" in row.flags
     command.noscript = "noscript" in row.flags

@@ -163,7 +163,7 @@ cdef void _select(Session* session, Slice argument) noexcept nogil:
     if not 0 <= number < DATABASES:
         reply_error(&session.reply, b"ERR DB index is out of range")
     elif number == 0 or require_types(&session.call):
-        session.call.database = selected_id(session.call.databases, session.call.database, <int>number)
+        session.call.database = selected_id(&session.call, <int>number)
         reply_ok(&session.reply)
 
 

@@ -18,4 +18,5 @@ cdef class Client:
     cdef public str lib_name
     cdef public str lib_version
     cdef int regions
+    cdef int selectable[16]
     cdef object trace                   # see `Frontend.serve_forward`

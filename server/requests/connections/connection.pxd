@@ -192,6 +192,7 @@ cdef struct Connection:
     uint64_t request_id         # of a forwarded batch whose replies are recorded; 0: they are not
     uint64_t tenure             # such a batch is refused once this node has begun a later tenure
     bint traced                 # its `Client` has a trace; see `Frontend.serve_forward`
+    const int* selectable       # `Call.selectable`, in the memory of its `Client`
     bint loops                  # its token is the number of a batch of this node itself
     bint roams                  # a connection with a token, whose commands may be forwarded
     bint refused                # a connection with a token, whose next command this node doesn't serve

@@ -4,7 +4,6 @@ from libc.stdint cimport int64_t, uint8_t, uintptr_t
 
 from everwrite.crdt.databases cimport DATABASES, INSTANCE_PREFIX_BYTES, database_number, database_of, without_database
 from everwrite.crdt.key_map cimport KeyTable, owning_instance, stored_id
-from everwrite.server.commands.handlers.group_commands cimport has_stored_keys
 from everwrite.server.commands.handlers.keyspace_commands cimport copy_database, reserved_key_error, run_copy, run_move
 from everwrite.server.commands.resp.dispatch cimport (
     Command, KeyWalk, arity_fits, command_of, find_command, keys_begin, keys_next, put_stored_key,
@@ -36,7 +35,7 @@ cdef const char* rewrite_keys(
     cdef size_t room = 0
     cdef bint maps = database > 0
     cdef int target
-    if has_stored_keys(command[0]) or not arity_fits(command[0], parsed.count):
+    if command[0].stored_keys or not arity_fits(command[0], parsed.count):
         return NULL
     while keys_next(&walk):
         if database >= 0 and database_number(database) == 0:

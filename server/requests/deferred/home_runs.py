@@ -13,26 +13,18 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 import trio
-from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
-from everwrite.crdt.database_keys import database_number
 from everwrite.crdt.tokens import lack_of, positions_in
-from everwrite.errors import Behind, EverwriteError, Unavailable
+from everwrite.errors import Behind, EverwriteError
 from everwrite.replica.read_repair import question_about
-from everwrite.server.commands.handlers.command_table import has_flag, is_write, keys_of, row_of
+from everwrite.server.commands.handlers.command_table import has_flag, keys_of, row_of
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import RespParser
 from everwrite.server.commands.scripting.catalog import Catalog, sha_of
-from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE
-from everwrite.server.requests.deferred.messages import Batch, Command, Done
-from everwrite.server.requests.quorum.error_replies import error_reply
-from everwrite.server.requests.quorum.remote import Remote, request_of
-from everwrite.server.requests.quorum.repair_waits import read_repaired
-from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, no_answer, not_done, seconds_until
-from everwrite.server.requests.reactor.pipelined import split_replies
+from everwrite.server.requests.deferred.messages import Command, Origin
+from everwrite.server.requests.quorum.rpc import not_done
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -41,17 +33,10 @@ if TYPE_CHECKING:
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.requests.sessions.causal_sessions import Sessions
 
-__all__ = ["BYTES_MAX", "HomeRuns", "Trace", "keys_in", "undeclaring"]
+__all__ = ["HomeRuns", "Trace", "keys_in", "question_for", "undeclaring"]
 
-# Of a batch's commands, and of the replies and states after which the home starts no further run.
-BYTES_MAX: Final = 1 << 20
-# Runs grow from this length, so that large replies end a batch early.
-FIRST_RUN_COMMANDS: Final = 16
-# Of a batch's time, the part in which the home starts runs.
-STARTING_PART: Final = 0.25
 # A log that takes longer has a backlog.
 LOG_SECONDS: Final = 0.1
-_DONE: Final = msgspec.msgpack.Decoder(Done)
 
 
 @dataclass(slots=True)
@@ -60,7 +45,7 @@ class Trace:
 
     after: Mapping[int, int]
     is_home: Callable[[bytes], bool]
-    is_foreign: Callable[[bytes], object] = lambda _key: False  # only the client's region may write it
+    is_foreign: Callable[[bytes], bool]  # only the client's region may write it
     crossed: bool = False  # a command has tried to
     fetched: set[bytes | None] = field(default_factory=set)
     lacking: set[bytes | None] = field(default_factory=set)
@@ -80,28 +65,32 @@ class Trace:
 
 @dataclass(slots=True, eq=False)
 class HomeRuns:
-    """Gets what forwarded commands depend on, and runs their batches. `name_of` names a member by its number."""
+    """Gets what forwarded commands depend on."""
 
     store: Database
     frontend: Frontend
-    remote: Remote
     homes: Homes
     sessions: Sessions
-    name_of: Callable[[int], str]
     _overdue: dict[int, int] = field(default_factory=dict)  # log positions that did not arrive in time
 
-    async def prepare(
-        self,
-        commands: list[list[bytes]],
-        request: Command | Batch,
-        contexts: Mapping[bytes, Mapping[int, int]],
-        deadline: float,
-    ) -> Trace:
-        """Get the declared keys, up to their `contexts` or else to `request.after`. Raises `Unavailable`."""
-        trace = Trace(await self._await_log(request.after), self.homes.is_home)
-        own_view = self.frontend.key_map.view(self.frontend.databases[database_number(request.view)])
-        if request.view not in (0, own_view) and not request.writes_view:
-            trace.is_foreign = self.frontend.key_map.instance_of
+    def runnable(self, command: Command) -> list[list[bytes]]:
+        """A command, and those following it up to the first that this node cannot run."""
+
+        def may_run(words: list[bytes]) -> bool:
+            # A single EVALSHA takes along a script that has not replicated yet.
+            if has_flag(words, "script_sha") and Catalog(self.store).script(words[1].lower()) is None:
+                return False
+            keys = keys_of(words)
+            return not any(self.frontend.targets(keys, command.level)) and self.homes.home_of_all(keys) is None
+
+        return [command.words, *takewhile(may_run, command.following if may_run(command.words) else ())]
+
+    async def prepare(self, commands: list[list[bytes]], origin: Origin, deadline: float) -> Trace:
+        """Get the declared keys, up to their contexts or else to `origin.after`. Raises `Unavailable`."""
+        key_map, contexts = self.frontend.key_map, origin.contexts
+        foreign = {*origin.selectable}.difference([0], origin.writable, map(key_map.view, key_map.ids))
+        after = await self._await_log(origin.after)
+        trace = Trace(after, self.homes.is_home, lambda key: key_map.instance_of(key) in foreign)
         keys = keys_in(commands) if contexts or trace.after else []
         if stale := [key for key in keys if key in contexts and lack_of(self._context([key]), contexts[key])]:
             await self._reach(merge({}, *(contexts[key] for key in stale)), stale, deadline)
@@ -109,7 +98,7 @@ class HomeRuns:
             trace.lacking.update(key for key in keys if key not in contexts and not self.homes.is_home(key))
             if any("@keyspace" in row.categories and not row.keys for each in commands for row in undeclaring(each)):
                 trace.lacking.add(None)
-            if any(request.code.get(name) not in (None, b"", sha) for name, sha in self.code_of(commands).items()):
+            if any(origin.code.get(name) not in (None, b"", sha) for name, sha in self.code_of(commands).items()):
                 trace.lacking.add(None)  # only the log brings code
             await self.fetch(trace, deadline)
         return trace
@@ -162,71 +151,6 @@ class HomeRuns:
     def _context(self, keys: list[bytes]) -> dict[int, int]:
         return positions_in(self.store.question(keys))
 
-    # -- batches
-
-    async def send(self, batch: Batch, nodes: Sequence[str], deadline: float) -> Done:
-        """Have one of the nodes run a batch, at most once."""
-        request = Request(self.remote.ask, HOME_PIPELINE, msgspec.msgpack.encode(batch), _DONE.decode)
-        replies = await call_peers(request, InTurn(lambda: nodes, idempotent=False), deadline)
-        return replies.first or Done(_unknown(batch.commands) if replies.maybe_executed else [])
-
-    async def run(self, batch: Batch, deadline: float) -> Done:
-        """Run the first commands of a batch in order, as consecutive runs at the leaders of their keys."""
-        start_by = trio.current_time() + seconds_until(deadline) * STARTING_PART
-        if batch.is_run:
-            return await self._run_here(batch, start_by, deadline)
-        done, length, size = Done(), FIRST_RUN_COMMANDS, 0
-        while size < BYTES_MAX and trio.current_time() <= start_by:
-            leader, run = self._next_run(batch, len(done.replies), length)
-            if leader < 0 or not (count := len(run.commands)):
-                break
-            if leader == 0:
-                part = await self._run_here(run, start_by, deadline)
-            else:
-                part = await self.send(run, [self.name_of(leader)], deadline)
-            done.replies += part.replies
-            done.states |= part.states
-            done.transactions = merge(done.transactions, part.transactions)
-            if len(part.replies) < count or not part.states:
-                break
-            part_size = sum(len(each) for group in (part.replies, *part.states.values()) for each in group)
-            size += part_size
-            length = max(1, min(4 * count + FIRST_RUN_COMMANDS, BYTES_MAX * count // part_size))
-        return done
-
-    def _next_run(self, batch: Batch, start: int, length: int) -> tuple[int, Batch]:
-        """The member that runs the command at `start`, and the commands up to the first that it does not run."""
-        commands, targets = batch.commands[start : start + length], self.frontend.targets
-        leader = targets(keys_of(commands[0]), batch.level)[0] if commands else -1
-        led = takewhile(lambda words: {*targets(keys_of(words), batch.level)} == {leader}, commands)
-        return leader, replace(batch, commands=[*led], is_run=True)
-
-    async def _run_here(self, run: Batch, start_by: float, deadline: float) -> Done:
-        catalog, trace = Catalog(self.store), Trace({}, self.homes.is_home)
-        replies: list[bytes] = []
-
-        def may_run(words: list[bytes]) -> bool:
-            # A single EVALSHA takes along a script that has not replicated yet.
-            if has_flag(words, "script_sha") and catalog.script(words[1].lower()) is None:
-                return False
-            return self.homes.home_of_all(keys_of(words)) is None
-
-        with suppress(Unavailable):
-            trace = await self.prepare(run.commands, run, {}, start_by)
-            while not self.frontend.is_draining and (commands := [*takewhile(may_run, run.commands[len(replies) :])]):
-                text, seconds = b"".join(map(request_of, commands)), seconds_until(deadline)
-                data, refused = await self.remote.run_pipeline(
-                    text, run.level, run.protocol, seconds, user=run.user, trace=trace, view=run.view
-                )
-                found = split_replies(data)
-                replies += found if refused else found + _unknown(commands[len(found) :])
-                if not await self.fetch(trace, start_by):
-                    break
-        keys, beyond = keys_in(run.commands[: len(replies)]), self.homes.beyond
-        states = await read_repaired(lambda: {k: beyond(question_about(k, {})) for k in keys}, deadline, wrote=True)
-        needed = self.needed([state for each in states.values() for state in each], trace)
-        return Done(replies, {key: [] for key in trace.written} | states, needed)
-
 
 def _queued(words: list[bytes]) -> list[list[bytes]]:
     """The commands of a transaction, or else the command itself."""
@@ -242,10 +166,11 @@ def undeclaring(words: list[bytes]) -> list[Row]:
     return [row for row in rows if row is not None and ("routed" in row.flags or "listing" in row.flags)]
 
 
+def question_for(commands: Iterable[list[bytes]]) -> bytes:
+    """The `Command.question` of a node that has none of these commands' keys."""
+    return b"".join(question_about(key, {}) for key in keys_in(commands))
+
+
 def keys_in(commands: Iterable[list[bytes]]) -> list[bytes]:
     """The distinct keys of some commands."""
     return [*dict.fromkeys(key for words in commands for key in keys_of(words))]
-
-
-def _unknown(commands: Iterable[list[bytes]]) -> list[bytes]:
-    return [error_reply(no_answer(writes=is_write(words))) for words in commands]

@@ -1,13 +1,13 @@
 """Sending writes to their home region, and showing the results in the client's region before it gets the replies.
 
-A pipeline's commands stay in the client's input until they are answered, so whatever a batch cannot do is left to the
-path of single commands.
+A pipeline's commands stay in the client's input until they are answered, so the home may run only the first of them.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
+from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
@@ -16,20 +16,22 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
-from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.database_keys import database_prefix, is_regional_id
+from everwrite.crdt.parts import states_by_key
 from everwrite.crdt.tokens import positions_in
-from everwrite.errors import EverwriteError, Unavailable
+from everwrite.errors import EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
 from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE, SESSION
-from everwrite.server.requests.deferred.home_runs import BYTES_MAX, STARTING_PART, HomeRuns, keys_in, undeclaring
-from everwrite.server.requests.deferred.messages import Answer, Batch, Command, Done, Show
+from everwrite.server.requests.deferred.home_runs import HomeRuns, keys_in, question_for, undeclaring
+from everwrite.server.requests.deferred.messages import Answer, Batch, Command, Done, Origin, Show, failed
 from everwrite.server.requests.homes.homes import THERE_PART, not_shown
 from everwrite.server.requests.quorum.error_replies import error_reply
-from everwrite.server.requests.quorum.remote import request_of
+from everwrite.server.requests.quorum.remote import Remote, request_of
 from everwrite.server.requests.quorum.repair_waits import once_repaired
-from everwrite.server.requests.quorum.rpc import not_done, seconds_until
+from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, no_answer, not_done, seconds_until
+from everwrite.server.requests.reactor.pipelined import split_replies
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
@@ -38,6 +40,13 @@ if TYPE_CHECKING:
 __all__ = ["HomeWrites"]
 
 COMMANDS_MAX: Final = 1024
+# Of a batch's commands, and of the replies and states after which the home starts no further run.
+BYTES_MAX: Final = 1 << 20
+# Runs grow from this length, so that large replies end a batch early.
+FIRST_RUN_COMMANDS: Final = 16
+# Of a batch's time, the part in which the home starts runs.
+STARTING_PART: Final = 0.25
+_DONE: Final = msgspec.msgpack.Decoder(Done)
 _SHOWN: Final = b"\1"
 _REQUESTS: Final = msgspec.msgpack.Decoder(Batch | Show)
 
@@ -46,16 +55,66 @@ class HomeWrites:
     """Sends commands and pipelines. `regions()` gives the nodes of other regions that take batches directly."""
 
     def __init__(
-        self, runs: HomeRuns, coordination: Coordination, regions: Callable[[], Mapping[str, Sequence[str]]]
+        self, runs: HomeRuns, coordination: Coordination, remote: Remote, regions: Callable[[], dict[str, list[str]]]
     ) -> None:
-        self._store, self._frontend, self._remote, self._homes = runs.store, runs.frontend, runs.remote, runs.homes
+        self._store, self._frontend, self._remote, self._homes = runs.store, runs.frontend, remote, runs.homes
         self._runs, self._coordination, self._regions = runs, coordination, regions
         self._remote.servers[HOME_PIPELINE] = self._serve
 
-    async def send(self, command: Command, keys: list[bytes], deadline: float) -> Answer:
-        """Have the home run a command whose keys this node leads. Raises what `Homes.write` and `show` raise."""
-        homes, words, level = self._homes, command.words, command.level
-        shared = keys if homes.is_drained() else [key for key in keys if homes.home_of(key) is None]
+    async def send(self, command: Command, deadline: float) -> Answer:
+        """Have the home run a pipeline, or a command whose keys this node leads. Raises what `Homes.write` raises."""
+        homes, words, level, keys = self._homes, command.words, command.level, keys_of(command.words)
+        sent = replace(command, origin=await self._origin_of(command, deadline))
+        if command.following:
+            answer = await self._send_batch(sent, deadline)
+        else:
+            payload = msgspec.msgpack.encode(replace(sent, question=homes.question(keys)))
+            data = await homes.write(keys, SESSION, payload, level, seconds_until(deadline))
+            answer = msgspec.msgpack.decode(data, type=Answer)
+            if _lacks_script(words, answer) and (body := Catalog(self._store).script(words[1].lower())) is not None:
+                return await self.send(replace(command, words=[b"eval", body, *words[2:]]), deadline)
+        replies = split_replies(answer.reply)
+        ran = [words, *command.following][: len(replies)]
+        level = Level.ONE if all(reply[:1] == b"-" for reply in replies) else level  # an error promises nothing
+        if unshown := await self._show(keys_in(ran), answer, level, deadline):
+            for at, each in enumerate(ran):
+                if is_write(each) and replies[at][:1] != b"-" and (undeclaring(each) or unshown.keys() & keys_of(each)):
+                    replies[at] = error_reply(next(iter(unshown.values())))
+        return replace(answer, reply=b"".join(replies))
+
+    async def send_pipeline(self, client: Client, first: Command, deadline: float) -> bytes:
+        """The replies to a client's write and to the commands behind it that went along. Empty: nothing was run."""
+        frontend, level, home = self._frontend, first.level, self._homes.home_of(keys_of(first.words)[0])
+
+        def joins(words: list[bytes]) -> bool:
+            keys = [words[at] for at in key_positions(words)]
+            return (
+                {*map(self._homes.home_of, keys)} == {home}
+                and not has_flag(words, "resolves")
+                and (client.level or frontend.level_of_keys(keys)) == level
+                and min(frontend.targets(keys, level)) >= 0  # or this region could not show the result
+            )
+
+        piped = home and not level.of_regions and frontend.pipelined.peek(client, 1, BYTES_MAX)
+        if not (piped and self._regions().get(str(home)) and first.writes and joins(first.words)):
+            return b""
+        peeked = frontend.pipelined.peek(client, COMMANDS_MAX - 1, BYTES_MAX)
+        following, replies = [*takewhile(joins, (words for words, _ in peeked))], b""
+        with suppress(Unavailable):
+            replies = (await self.send(replace(first, following=following), deadline)).reply if following else b""
+        if (count := len(split_replies(replies)) - 1) > 0:
+            frontend.pipelined.consume(client, count, peeked[count - 1][1])
+        for key in keys_in(filter(is_write, [first.words, *following][: count + 1])):
+            self._coordination.wrote(key)
+        return replies
+
+    async def _origin_of(self, command: Command, deadline: float) -> Origin:
+        homes, key_map, keys, level = self._homes, self._frontend.key_map, keys_of(command.words), command.level
+        commands, drained = [command.words, *command.following], homes.is_drained()
+        views, home = command.origin.selectable or [*map(key_map.view, key_map.ids)], homes.home_of_all(keys)
+        writable = [each for each in views if is_regional_id(each) and homes.home_of(database_prefix(each)) == home]
+        # A pipeline's keys may be on other nodes, so log positions stand for their contexts.
+        shared = [] if command.following else [key for key in keys if drained or homes.home_of(key) is None]
         leaders = self._coordination.leadership.shown
         if shared and level.routed_as is not Level.ONE and (leaders.catching_up or not leaders.leased):
             # This node may lack acknowledged writes, which a read fetches.
@@ -63,112 +122,80 @@ class HomeWrites:
             reply = await self._remote.run_here(read, Level.LOCAL_QUORUM, 2, seconds_until(deadline))
             if not reply or reply.startswith(b"-"):
                 raise not_done("the keys without a home could not be read in this region")
-        nodes = [self._coordination.node] if self._follows_log(words, command.view) else []
-        after = merge(command.after, await homes.log_positions(nodes, seconds_until(deadline)))
+        # By the keys of the commands that may use this region's writes without a context.
+        logged = keys_in(commands if drained and command.following else filter(undeclaring, commands))
+        logged = [key for key in logged if command.view or drained or not homes.table.has_database_home(key)]
+        nodes = {self._coordination.name_of(max(to, 0)) for to in self._frontend.targets(logged, level.routed_as)}
+        after = merge(command.origin.after, await homes.log_positions(nodes, seconds_until(deadline) * STARTING_PART))
         contexts = {key: positions_in(homes.question([key])) for key in shared}
-        code = self._runs.code_of([words]) if after else {}
-        sent = replace(command, question=homes.question(keys), contexts=contexts, after=after, code=code)
-        payload = msgspec.msgpack.encode(replace(sent, writes_view=self._writes_view(command)))
-        data = await homes.write(keys, SESSION, payload, level, seconds_until(deadline))
-        answer = msgspec.msgpack.decode(data, type=Answer)
-        # The call may have overtaken the replication of a script that was just loaded here.
-        overtook = answer.reply.startswith(b"-NOSCRIPT") and has_flag(words, "script_sha")
-        if overtook and (body := Catalog(self._store).script(words[1].lower())) is not None:
-            return await self.send(replace(command, words=[b"eval", body, *words[2:]]), keys, deadline)
-        level = Level.ONE if answer.reply.startswith(b"-") else level  # an error promises nothing
-        led = {key for key in answer.undeclared if self._frontend.executes(key, level.routed_as)}
-        await self._show_here(Show([*keys, *led], answer.states, level, answer.transactions), deadline)
-        others = Done([], {key: [] for key in answer.undeclared if key not in led}, answer.transactions)
-        if others.states and await self._show(others, level.routed_as, deadline):
-            raise not_shown(0, 1)
-        return answer
-
-    async def send_pipeline(self, client: Client, first: Command, deadline: float) -> bytes:
-        """The replies to a client's write and to the commands behind it that went along. Empty: nothing was run."""
-        frontend, homes, level, key = self._frontend, self._homes, first.level, keys_of(first.words)[0]
-        if (
-            (home := homes.home_of(key)) is None
-            or level.of_regions
-            or not frontend.pipelined.peek(client, 1, BYTES_MAX)
-        ):
-            return b""
-
-        def joins(words: list[bytes]) -> bool:
-            keys = [words[at] for at in key_positions(words)]
-            return (
-                {*map(homes.home_of, keys)} == {home}
-                and not has_flag(words, "resolves")
-                and (client.level or frontend.level_of_keys(keys)) == level
-                and min(frontend.targets(keys, level)) >= 0  # or this region could not show the result
-            )
-
-        if not ((nodes := self._regions().get(home)) and is_write(first.words) and joins(first.words)):
-            return b""
-        began, peeked = trio.current_time(), frontend.pipelined.peek(client, COMMANDS_MAX - 1, BYTES_MAX)
-        commands = [first.words, *takewhile(joins, (words for words, _ in peeked))]
-        if len(commands) == 1 or (after := await self._log_positions(commands, first, deadline)) is None:
-            return b""
-        homes.round_trips[home] += 1
         code = self._runs.code_of(commands) if after else {}
-        batch = Batch(
-            commands, level, first.protocol, first.user, False, after, first.view, self._writes_view(first), code
-        )
-        done = await self._runs.send(batch, self._remote.choice.in_order(began, nodes, key), deadline)
-        writes = {at: words for at, words in enumerate(commands[: len(done.replies)]) if is_write(words)}
-        homes.writes[home] += len(writes)
-        homes.seconds[home] += len(writes) * (trio.current_time() - began)
-        unshown = await self._show(done, level, deadline)
-        for at, words in writes.items() if unshown else ():
-            if done.replies[at][:1] != b"-" and (undeclaring(words) or unshown.intersection(keys_of(words))):
-                done.replies[at] = error_reply(not_shown(0, 1))
-        for written in keys_in(writes.values()):
-            self._coordination.wrote(written)
-        if len(done.replies) > 1:
-            frontend.pipelined.consume(client, len(done.replies) - 1, peeked[len(done.replies) - 2][1])
-        return b"".join(done.replies)
+        return Origin(contexts, after, code, views, [*{*writable, *command.origin.writable}])
 
-    def _writes_view(self, command: Command) -> bool:
-        keys, homes = keys_of(command.words), self._homes
-        if command.writes_view or any(map(self._frontend.key_map.instance_of, keys)):
-            return True
-        return homes.home_of(database_prefix(command.view)) == homes.home_of_all(keys)
+    async def _send_batch(self, command: Command, deadline: float) -> Answer:
+        homes, commands, key = self._homes, [command.words, *command.following], keys_of(command.words)[0]
+        home, began = homes.home_of(key) or "", trio.current_time()
+        if not (nodes := self._remote.choice.in_order(began, self._regions().get(home, ()), key)):
+            raise not_done("the home has moved, or cannot be reached")
+        batch = Batch(commands, command.level, command.protocol, command.user, False, command.view, command.origin)
+        request = Request(self._remote.ask, HOME_PIPELINE, msgspec.msgpack.encode(batch), _DONE.decode)
+        homes.round_trips[home] += 1
+        replies = await call_peers(request, InTurn(lambda: nodes, idempotent=False), deadline)
+        if (done := replies.first) is None:
+            return failed(command, no_answer(writes=True)) if replies.maybe_executed else Answer(b"", {})
+        homes.writes[home] += (writes := sum(map(is_write, commands[: len(done.replies)])))
+        homes.seconds[home] += writes * (trio.current_time() - began)
+        states = [state for each in done.states.values() for state in each]
+        return Answer(b"".join(done.replies), {}, "", states, transactions=done.transactions, undeclared=[*done.states])
 
-    def _follows_log(self, words: list[bytes], view: int) -> bool:
-        """Whether a command may use this region's writes to keys that it does not declare."""
-        if not undeclaring(words):
-            return False
-        return (
-            bool(view) or self._homes.is_drained() or not all(map(self._homes.table.has_database_home, keys_of(words)))
-        )
+    async def _serve_batch(self, batch: Batch, deadline: float) -> Done:
+        """Hand the first unanswered command to the router. Its leader also runs those that follow, as far as it can."""
+        done, length, size = Done(), FIRST_RUN_COMMANDS, 0
+        start_by = trio.current_time() + seconds_until(deadline) * STARTING_PART
+        while (run := batch.commands[len(done.replies) :][:length]) and size < BYTES_MAX:
+            if trio.current_time() > start_by or self._homes.home_of_all(keys_of(run[0])) is not None:
+                break
+            command = Command(
+                run[0], batch.level, batch.protocol, None, question=question_for(run[:1]),
+                user=batch.user, view=batch.view, origin=batch.origin, following=run[1:],
+            )  # fmt: skip
+            data = await self._homes.carriers[SESSION](msgspec.msgpack.encode(command), seconds_until(deadline))
+            answer = msgspec.msgpack.decode(data, type=Answer)
+            count, size = len(replies := split_replies(answer.reply)), size + len(data)
+            if count == 1 and _lacks_script(run[0], answer):
+                break
+            done.replies += replies
+            done.states = {key: [] for key in keys_in(run[:count]) + answer.undeclared} | done.states
+            done.states |= states_by_key(answer.states)
+            done.transactions = merge(done.transactions, answer.transactions)
+            length = max(1, min(4 * count + FIRST_RUN_COMMANDS, BYTES_MAX * count // len(data)))
+        return done
 
-    async def _log_positions(
-        self, commands: list[list[bytes]], first: Command, deadline: float
-    ) -> dict[int, int] | None:
-        following = commands if self._homes.is_drained() else [c for c in commands if self._follows_log(c, first.view)]
-        leaders = map(self._coordination.name_of, {*self._frontend.targets(keys_in(following), first.level)})
-        try:
-            return await self._homes.log_positions([*leaders], seconds_until(deadline) * STARTING_PART)
-        except Unavailable:
-            return None
-
-    async def _show(self, done: Done, level: Level, deadline: float) -> set[bytes]:
-        """Show the states at their leaders in this region. Returns the keys for which that has failed."""
-        by_leader: defaultdict[int, list[bytes]] = defaultdict(list)
-        for key, leader in zip(done.states, self._frontend.targets(list(done.states), level), strict=True):
+    async def _show(
+        self, keys: list[bytes], answer: Answer, level: Level, deadline: float
+    ) -> dict[bytes, WriteTimeout]:
+        """Show what was written at the keys' leaders in this region. Returns the errors by key."""
+        states = {key: list[bytes]() for key in keys + answer.undeclared} | states_by_key(answer.states)
+        by_leader, unshown = defaultdict[int, list[bytes]](list), dict[bytes, WriteTimeout]()
+        for key, leader in zip(states, self._frontend.targets([*states], level.routed_as), strict=True):
             by_leader[leader].append(key)
-        unshown: set[bytes] = set()
 
-        async def show(keys: list[bytes], seconds: float) -> None:
-            states = [state for key in keys for state in done.states[key]]
-            payload = msgspec.msgpack.encode(Show(keys, states, level, done.transactions))
+        async def show(leader: int, keys: list[bytes]) -> None:
+            asked = Show(keys, [state for key in keys for state in states[key]], level, answer.transactions)
             try:
-                await self._remote.route(keys[0], HOME_PIPELINE, payload, writes=False, seconds=seconds, level=level)
-            except EverwriteError:
-                unshown.update(() if level is Level.ONE else keys)
+                if leader == 0:
+                    await self._show_here(asked, deadline)
+                else:
+                    request = keys[0], HOME_PIPELINE, msgspec.msgpack.encode(asked)
+                    await self._remote.route(
+                        *request, writes=False, seconds=seconds_until(deadline), level=level.routed_as
+                    )
+            except EverwriteError as error:
+                failure = error if isinstance(error, WriteTimeout) else not_shown(0, 1)
+                unshown.update({} if level is Level.ONE else dict.fromkeys(keys, failure))
 
         async with trio.open_nursery() as nursery:
-            for keys in by_leader.values():
-                nursery.start_soon(show, keys, seconds_until(deadline))
+            for each in by_leader.items():
+                nursery.start_soon(show, *each)
         return unshown
 
     async def _show_here(self, asked: Show, deadline: float) -> None:
@@ -180,8 +207,13 @@ class HomeWrites:
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
         asked = _REQUESTS.decode(payload)
         if isinstance(asked, Batch):
-            return msgspec.msgpack.encode(await self._runs.run(asked, trio.current_time() + seconds * THERE_PART))
+            return msgspec.msgpack.encode(await self._serve_batch(asked, trio.current_time() + seconds * THERE_PART))
         if not all(map(self._coordination.serves, asked.keys)):
             raise Unavailable("this node does not serve the key", required=1, alive=0)
         await self._show_here(asked, trio.current_time() + seconds * THERE_PART)
         return _SHOWN
+
+
+def _lacks_script(words: list[bytes], answer: Answer) -> bool:
+    """Whether a call may have overtaken the replication of a script that was just loaded."""
+    return answer.reply.startswith(b"-NOSCRIPT") and has_flag(words, "script_sha")

@@ -22,7 +22,7 @@ from everwrite.server.commands.handlers.command_table import has_flag, is_write,
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_kinds import SESSION
-from everwrite.server.requests.deferred.messages import Answer, Command
+from everwrite.server.requests.deferred.messages import Answer, Command, failed
 from everwrite.server.requests.deferred.splitting import Split
 from everwrite.server.requests.quorum.admission_queue import BUSY
 from everwrite.server.requests.quorum.error_replies import error_reply
@@ -243,7 +243,7 @@ class Intake:
         answers = [Answer(b"", {})] * len(split.parts)
 
         async def route(index: int, words: list[bytes]) -> None:
-            answers[index] = await self._route_part(replace(command, words=words), deadline)
+            answers[index] = await self._route_part(replace(command, words=words, following=[]), deadline)
 
         async with trio.open_nursery() as nursery:
             for part in enumerate(split.parts):
@@ -259,12 +259,12 @@ class Intake:
     async def _route_part(self, command: Command, deadline: float) -> Answer:
         if (answer := await self._stages.run(command, deadline)) is not None:
             return answer
-        keys, writes, level = keys_of(command.words), is_write(command.words), self._stages.routed_as(command)
+        keys, writes, level = keys_of(command.words), command.writes, self._stages.routed_as(command)
         payload, seconds = msgspec.msgpack.encode(self._stages.bounded(command, deadline)), seconds_until(deadline)
         try:
             data = await self._remote.route(keys[0], SESSION, payload, writes=writes, seconds=seconds, level=level)
         except EverwriteError as error:
-            return Answer(error_reply(error), {})
+            return failed(command, error)
         finally:
             for key in keys[1:] if writes else ():  # the reactor knows only the first
                 self._coordination.wrote(key)

@@ -4,9 +4,23 @@ from __future__ import annotations
 
 import msgspec
 
+from everwrite.errors import EverwriteError, Unavailable
+from everwrite.server.commands.handlers.command_table import is_write
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.requests.quorum.error_replies import error_reply
+from everwrite.server.requests.quorum.rpc import no_answer
 
-__all__ = ["Answer", "Batch", "Command", "Done", "Show"]
+__all__ = ["Answer", "Batch", "Command", "Done", "Origin", "Show", "failed"]
+
+
+class Origin(msgspec.Struct, array_like=True, frozen=True):
+    """What a home has to know of the client's region."""
+
+    contexts: dict[bytes, dict[int, int]] = {}  # the causal contexts of declared keys that it must see
+    after: dict[int, int] = {}  # log positions that cover the other keys
+    code: dict[bytes, bytes] = {}  # `HomeRuns.code_of` there
+    selectable: list[int] = []  # the `KeyMap.view` of each database there
+    writable: list[int] = []  # those of them that this home writes, as after a drain or takeover
 
 
 class Command(msgspec.Struct, array_like=True, frozen=True):
@@ -22,12 +36,14 @@ class Command(msgspec.Struct, array_like=True, frozen=True):
     relay: bool = False  # a node that does not lead all its keys may pass it on, once
     user: bytes = b""  # whose rules apply to the commands inside it; empty: all are allowed
     database: int = 0  # of a command that names no key
-    # What the home must see: the causal contexts of declared keys, and log positions for the undeclared ones.
-    contexts: dict[bytes, dict[int, int]] = {}
-    after: dict[int, int] = {}
     view: int = 0  # the client's `KeyMap.view` if its database has regional keys, for the undeclared ones
-    writes_view: bool = False  # the home also writes these regional keys, as after a drain
-    code: dict[bytes, bytes] = {}  # `HomeRuns.code_of` at the sender
+    origin: Origin = Origin()
+    following: list[list[bytes]] = []  # the rest of its pipeline; those without a reply in the `Answer` were not run
+
+    @property
+    def writes(self) -> bool:
+        """Whether it, or a following command, may change the store."""
+        return any(map(is_write, (self.words, *self.following)))
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
@@ -43,25 +59,27 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
     undeclared: list[bytes] = []  # other keys that it wrote at its home
 
 
+def failed(command: Command, error: EverwriteError) -> Answer:
+    """The answer for an error. Unless nothing was done, the following commands have an unknown outcome."""
+    unknown = () if isinstance(error, Unavailable) else command.following
+    rest = (error_reply(no_answer(writes=is_write(words))) for words in unknown)
+    return Answer(error_reply(error, writes=is_write(command.words)) + b"".join(rest), {})
+
+
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=1):
-    """Pipelined commands for a home. `is_run`: a node of the home has sent them to the leader of all their keys."""
+    """A `Command` with those that follow it, in the form that every release with pipelines takes."""
 
     commands: list[list[bytes]]
     level: Level
     protocol: int
     user: bytes
-    is_run: bool = False
-    after: dict[int, int] = {}  # as in `Command`, but also for declared keys
+    is_run: bool = False  # only release 0.3 uses it
     view: int = 0
-    writes_view: bool = False
-    code: dict[bytes, bytes] = {}
+    origin: Origin = Origin()
 
 
 class Done(msgspec.Struct, array_like=True):
-    """The replies to the first commands of a `Batch`, the small states of their keys, and the positions these need.
-
-    A command without a reply was not run, and neither was any behind it.
-    """
+    """The `Answer` to a `Batch`, with the states by key."""
 
     replies: list[bytes] = []
     states: dict[bytes, list[bytes]] = {}

@@ -14,16 +14,16 @@ from everwrite.errors import EverwriteError, TokenError
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
-from everwrite.server.requests.deferred.messages import Answer, Command
-from everwrite.server.requests.quorum.error_replies import error_reply
-from everwrite.server.requests.quorum.remote import request_in
+from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, question_for
+from everwrite.server.requests.deferred.messages import Answer, Command, failed
+from everwrite.server.requests.quorum.remote import request_in, request_of
 from everwrite.server.requests.quorum.repair_waits import once_repaired, read_repaired
 from everwrite.server.requests.quorum.rpc import no_answer, seconds_until
 from everwrite.server.requests.quorum.serial import TIMESTAMP_MAX
+from everwrite.server.requests.reactor.pipelined import split_replies
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace
     from everwrite.server.requests.deferred.home_writes import HomeWrites
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.quorum.coordinator import Coordination
@@ -80,7 +80,7 @@ class Stages:
                 return None
             return await self._run(command, keys, deadline)
         except EverwriteError as error:
-            return Answer(error_reply(error, writes=is_write(command.words)), {})
+            return failed(command, error)
 
     def _runs_here(self, command: Command, keys: list[bytes]) -> bool:
         level = self.routed_as(command)
@@ -90,11 +90,13 @@ class Stages:
         return here
 
     async def _run(self, command: Command, keys: list[bytes], deadline: float) -> Answer | None:
-        words, writes, trace = command.words, is_write(command.words), None
-        if command.question:
-            trace = await self.home_runs.prepare([words], command, command.contexts, deadline)
+        words, writes, question, trace = command.words, command.writes, command.question, None
+        if question:
+            commands = self.home_runs.runnable(command)
+            command = replace(command, following=commands[1:])
+            trace = await self.home_runs.prepare(commands, command.origin, deadline)
         if self.home_of(words) is not None:
-            return await self.home_writes.send(self.bounded(command, deadline), keys, deadline)
+            return await self.home_writes.send(self.bounded(replace(command, following=[]), deadline), deadline)
         ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
         while (reply := await self._run_at_level(command, keys, trace, deadline)) is None:
             if trace is not None and trace.crossed and not trace.lacking:
@@ -105,7 +107,9 @@ class Stages:
             raise no_answer(writes=writes)
         # The session must not wait for what may never come of a failed command.
         seen = {} if command.positions is None or reply[:1] == b"-" else self.sessions.seen(command.positions, keys)
-        states = await read_repaired(partial(self.homes.beyond, command.question), deadline, wrote=writes)
+        if command.following:
+            question = question_for([words, *command.following][: len(split_replies(reply))])
+        states = await read_repaired(partial(self.homes.beyond, question), deadline, wrote=writes)
         answer = Answer(reply, seen, self.coordination.node, states, ages)
         if trace is None:
             return answer
@@ -143,10 +147,17 @@ class Stages:
         if command.level is Level.SERIAL and serial is not None:
             return await serial.operate(words, seconds, protocol, until=command.until or TIMESTAMP_MAX)
         text, flags = request_in(command.database, words, user)
-        options = {"flags": flags, "user": user, "trace": trace, "view": command.view if key_positions(words) else 0}
+        text += b"".join(map(request_of, command.following))
+        view = command.view if key_positions(words) else 0
 
         async def run(level: Level, seconds: float) -> bytes | None:
-            return await self.remote.run_here(text, level, protocol, seconds, **options)
+            replies, refused = await self.remote.run_pipeline(
+                text, level, protocol, seconds,
+                flags=flags, user=user, trace=trace, view=view, selectable=command.origin.selectable,
+            )  # fmt: skip
+            if command.following and not refused and len(split_replies(replies)) <= len(command.following):
+                raise no_answer(writes=command.writes)
+            return (replies or None) if refused else replies
 
         if not command.level.of_regions or across is None:
             return await run(command.level.within_region, seconds)

@@ -14,6 +14,7 @@ from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.arguments import word
 from everwrite.server.commands.resp.resp import reply_elements
+from everwrite.server.commands.table.events import EVENT_RULES
 from everwrite.server.requests.pubsub.topics import CHANNEL, REGIONAL, Publication
 
 __all__ = ["KeyState", "Notifications", "split_database"]
@@ -145,12 +146,12 @@ def _with_lifetimes(events: list[Event]) -> Iterator[Event]:
 @cache
 def _rule_of(row: Row) -> Callable[[_Command], list[Event]]:
     """By default a command has one event, named after it, on its destination or else its first key."""
-    if row.name in _RULES:
-        return _RULES[row.name]
+    if row.name in EVENT_RULES:
+        return _RULES[EVENT_RULES[row.name]]
     name = row.event
-    kind = "l" if row.name == "sort" else next((_CLASSES[each] for each in row.categories if each in _CLASSES), "g")
-    stores = name.endswith("store") or row.name == "bitop"
-    at = -1 if name in ("sortstore", "georadiusstore") else 0
+    kind = next((kind for category, kind in _CLASSES.items() if category in row.categories), "g")
+    stores = len(row.keys) > 1 and any("OW" in spec.flags for spec in row.keys)
+    at = -1 if stores and "OW" not in row.keys[0].flags else 0
 
     def rule(command: _Command) -> list[Event]:
         state = command.keys[at]
@@ -252,22 +253,18 @@ def _change_fields(command: _Command) -> list[Event]:
 
 
 _RULES: Final[dict[str, Callable[[_Command], list[Event]]]] = {
-    command: rule
-    for commands, rule in {
-        "set setex psetex": _set,
-        "mset msetnx msetex": _set_many,
-        "del unlink getdel delex": _delete,
-        "expire pexpire expireat pexpireat getex": _expire,
-        "rename renamenx move ew.move": _rename,
-        "copy": _copy,
-        "json.mset": lambda command: [("d", "json.mset", state) for state in command.keys],
-        "restore": lambda command: [("g", "restore", command.keys[0])] if command.keys[0][2] else _delete(command),
-        "lmove blmove rpoplpush brpoplpush": _move_item,
-        "smove": _move_member,
-        "blpop brpop lmpop blmpop bzpopmin bzpopmax zmpop bzmpop": _pop_first,
-        "zadd": _add_scored,
-        "hexpire hpexpire hexpireat hpexpireat": _expire_fields,
-        "hsetex hgetex": _change_fields,
-    }.items()
-    for command in commands.split()
+    "set": _set,
+    "set many": _set_many,
+    "set documents": lambda command: [("d", "json.mset", state) for state in command.keys],
+    "delete": _delete,
+    "expire": _expire,
+    "rename": _rename,
+    "copy": _copy,
+    "restore": lambda command: [("g", "restore", command.keys[0])] if command.keys[0][2] else _delete(command),
+    "move item": _move_item,
+    "move member": _move_member,
+    "pop first": _pop_first,
+    "add scored": _add_scored,
+    "expire fields": _expire_fields,
+    "change fields": _change_fields,
 }

@@ -9,7 +9,7 @@ from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_
 from everwrite.crdt.databases cimport REGION_TAG_MASK, is_instance
 from everwrite.server.commands.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, authorize_nested
 from everwrite.server.commands.handlers.keyspace_commands cimport (
-    ALL_DATABASES, count_takes_long, is_sweep, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
+    ALL_DATABASES, count_takes_long, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
 )
 from everwrite.server.commands.handlers.noop_writes cimport NOOP_RUNS, NoopRun
 from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, cursors_init
@@ -440,7 +440,7 @@ cdef class Executor:
                 c.refused, c.credit, c.state = True, 0, ConnectionState.CONNECTION_CLOSING
         elif (c.stamped and c.credit == 0 and self._overdue(c)) or self._is_scattered(c, command):
             pass
-        elif (is_sweep(command) and self._needs_steps(c, command)) or _counts_in_steps(self, c, command):
+        elif (command != NULL and command.sweeps and self._needs_steps(c, command)) or _counts_in_steps(self, c, command):
             self._split(c)
         elif (c.across or c.behind or self.levels.wants_regions(c)) and is_data_command(command, &c.parser):
             self._split(c)
@@ -818,7 +818,9 @@ cdef class Executor:
         if c.in_session and is_data_command(command, &c.parser):
             ready = session_begin(self.store, self.levels, c, command, &self.seen)
         if ready:
+            self.call.selectable = c.selectable
             run_command(self.store, command, &self.call)
+            self.call.selectable = NULL
         if self.events.has_staged:
             self.events.settle(c, &self.call, level, start, self.store.keyspace.last_timestamp() != before)
         if leased:

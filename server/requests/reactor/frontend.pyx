@@ -11,7 +11,7 @@ from cpython.ref cimport PyObject
 from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.databases cimport is_database_id
+from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.cursors cimport cursors_find
@@ -681,7 +681,7 @@ cdef class Frontend:
 
     def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,
                       bint roams=False, bint bypass=False, int flags=0, bytes user not None=b"", bint expires=False,
-                      uint64_t request_id=0, uint64_t tenure=0, trace=None, int view=0):
+                      uint64_t request_id=0, uint64_t tenure=0, trace=None, int view=0, selectable=()):
         """Run commands as a client's, at this level, each waiting at most `timeout_ns`; 0: the default of either.
 
         `on_served(token, replies, more, refused, wrote_at)` is called once or several times, not before this returns;
@@ -696,7 +696,10 @@ cdef class Frontend:
 
         `trace(key, writes)` is told of each undeclared key that a command uses; None stands for all keys. If it returns
         False, the command is rolled back and refused. `view` is the `KeyMap.view` that maps such keys.
+        `selectable`: for a client of another region, the id of each database there. Raises ValueError for a bad one.
         """
+        if selectable and (len(selectable) != DATABASES or not all([is_database_id(each) for each in selectable])):
+            raise ValueError(f"not the ids of {DATABASES} databases: {selectable[:20]}")
         if flags & FLAG_BLOCKING:
             self.blocking.serve(token, level, flags, text)
             return True
@@ -705,6 +708,10 @@ cdef class Frontend:
         if self.executor.reply_log is not None:
             self.connections.first.request_id, self.connections.first.tenure = request_id, tenure
         self.connections.first.database = view if is_database_id(view) else 0
+        if selectable:
+            client = self.connections.client_of(self.connections.first)
+            client.selectable = selectable
+            self.connections.first.selectable = client.selectable
         if trace is not None:
             self.connections.client_of(self.connections.first).trace = trace
             self.connections.first.traced = True

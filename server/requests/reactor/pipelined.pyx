@@ -13,7 +13,7 @@ from everwrite.server.requests.connections.client cimport Client
 from everwrite.server.requests.connections.connection cimport (
     Connection, ConnectionState, Muting, has_sequel, input_drop, input_waiting,
 )
-from everwrite.server.requests.connections.databases cimport store_keys
+from everwrite.server.requests.connections.databases cimport key_database, store_keys
 from everwrite.server.requests.reactor.executor cimport Executor
 from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -42,8 +42,10 @@ cdef class Pipelined:
         cdef size_t at = 0, consumed = 0, i
         cdef Slice waiting
         cdef list found = []
-        if c == NULL or c.state != ConnectionState.CONNECTION_OPEN or not c.deferred or c.token:
+        if c == NULL or c.state != ConnectionState.CONNECTION_OPEN or not c.deferred:
             return found
+        if c.token and (c.flags or c.expires_ns or not c.roams):
+            return found    # not a client of this node
         if c.awaits or has_sequel(c) or c.in_session or c.across or c.tracking or c.subscribed or c.readmitted:
             return found
         if c.muted > Muting.MUTE_ALL or self.executor.connections.pause:
@@ -75,7 +77,7 @@ cdef class Pipelined:
             return False
         if judge_command(executor.policy, c, command, &self.parser).verdict != ALLOWED:
             return False
-        if store_keys(&self.parser, c.database, executor.levels.databases, &command) != NULL:
+        if store_keys(&self.parser, key_database(c), executor.levels.databases, &command) != NULL:
             return False
         walk = keys_begin(command, self.parser.args, self.parser.count)
         while keys_next(&walk):

@@ -6,8 +6,6 @@ from libc.stdlib cimport free
 from libc.string cimport strlen
 
 from everwrite.server.commands.auth.policy cimport ALLOWED, Policy
-from everwrite.server.commands.handlers.group_commands cimport has_stored_keys
-from everwrite.server.commands.handlers.keyspace_commands cimport is_sweep
 from everwrite.server.commands.resp.dispatch cimport FAMILY_WRITE, Command, command_at, command_of, maps_keys
 from everwrite.server.commands.resp.resp cimport (
     REPLY_BYTES_MAX, Parsed, Reply, parser_free, parser_init, parser_next, parser_restart,
@@ -43,7 +41,7 @@ cdef enum:
 
 cdef inline bint _names_instance(Forwarder forwarder, const Command* command) noexcept nogil:
     """Whether the scout's command, of database 0, has a key that is stored under another name."""
-    return command != NULL and not has_stored_keys(command) and maps_keys(
+    return command != NULL and not command.stored_keys and maps_keys(
         command, forwarder.scout.args, forwarder.scout.count, forwarder.levels.databases, 0
     )
 
@@ -226,7 +224,7 @@ cdef class Forwarder:
             if wraps and put_command(&self.wrapped, c, &self.scout):
                 break
             if store_keys(&self.scout, database, self.levels.databases, &command) != NULL or (
-                commands and is_sweep(command)
+                commands and command != NULL and command.sweeps
             ):
                 break
             # At the leader each would take a round trip to its home, all within the deadline of this run.

@@ -73,7 +73,7 @@ cdef class Levels:
         return (
             self.across
             and c.level == 0
-            and c.source.descriptor >= 0
+            and (c.source.descriptor >= 0 or c.roams)
             and self.level_of(c, command, &c.parser) > LEVEL_ALL
         )
 

@@ -78,7 +78,7 @@ cdef class Levels:
     cdef bint crosses_homes(self, const Command* command, const Parser* parsed) noexcept nogil:
         cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)
         cdef int home, first = 0
-        while command.family == FAMILY_WRITE and keys_next(&walk):
+        while command.family == FAMILY_WRITE and not command.only_key and keys_next(&walk):
             home = self.homes.level(walk.key)
             if home and first and home != first:
                 return True

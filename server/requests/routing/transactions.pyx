@@ -103,7 +103,7 @@ cdef class Transactions:
         call.count = parsed.count
         call.reply = reply
         call.features = self.template.features
-        call.databases = self.template.databases
+        call.databases, call.selectable = self.template.databases, NULL
         if verb == VERB_EXEC and parsed.count > 1:
             self.end(c)
             reply_error(

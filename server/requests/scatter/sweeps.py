@@ -14,6 +14,7 @@ import hiredis
 import trio
 
 from everwrite.crdt.database_keys import DATABASES
+from everwrite.server.commands.handlers.command_table import has_flag
 from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, CommandError, word
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
@@ -89,7 +90,7 @@ class Sweeps:
         if [word(arg) for arg in args[1:]] not in ([], ["async"], ["sync"]):
             raise CommandError(SYNTAX)
         scopes = [self._scope(client)]
-        if word(args[0]) == "flushall":
+        if has_flag(args, "all_databases"):
             count = DATABASES if self._frontend.features & Feature.REDIS_TYPES else 1
             scopes = [scopes[0]._replace(database=database) for database in self._frontend.databases[:count]]
         self._send.send_nowait((client.id, partial(self._flush, scopes)))

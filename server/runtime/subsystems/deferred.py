@@ -36,8 +36,8 @@ def assemble_intake(
         holders=lambda positions: [called(core.config.region, peer) for peer in peers.holding(positions)],
     )  # fmt: skip
     sessions = Sessions(store, messaging.arrivals, fetches, core.membership.rings, peers.ahead)
-    runs = HomeRuns(store, frontend, remote, homes, sessions, coordination.name_of)
-    writes = HomeWrites(runs, coordination, direct)
+    runs = HomeRuns(store, frontend, homes, sessions)
+    writes = HomeWrites(runs, coordination, remote, direct)
     stages = Stages(store, frontend, coordination, remote, homes, sessions, multi_node.watermarks, writes, runs)
     stages.is_damaged = core.replicator.refetches.is_damaged
     return Intake(stages, seconds)

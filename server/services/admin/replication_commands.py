@@ -108,7 +108,7 @@ class ReplicationCommands:
             )
         if command:
             info = row_of(command)
-            if info is None or "readonly" not in info.flags or not info.keys or info.name == "ew.why":
+            if info is None or "readonly" not in info.flags or not info.keys or info.run is None:
                 raise CommandError("ERR EW.FRESH: the command has to be one that reads keys; nothing was done")
             options = command[: min(key_positions(command), default=0)]
             if "blocking" in info.flags and "block" in map(word, options):

@@ -174,6 +174,14 @@ def test_clients_of_a_taken_over_region_keep_their_keys_and_messages(lab, client
             apac.pipeline().flushdb().execute()
         apac.pipeline().eval(ENQUEUE, 1, "jobs:wait", "theirs:", "x").publish("jobs:done", "yes").execute()
         assert [subscriber.get_message(timeout=20)["data"] for _ in range(5)][3:] == [b"jobs:wait", b"yes"]
+        selecting = "redis.call('select', ARGV[1]) return redis.call(ARGV[2], 'jobs:id')"
+        with client(lab.port("apac"), db=2) as other:
+            other.set("jobs:id", 20)
+        assert [apac.eval(selecting, 1, "jobs:wait", number, "get") for number in (0, 2, 9)] == [b"2", b"20", None]
+        assert [holder.eval(selecting, 1, "jobs:wait", number, "get") for number in (0, 2, 9)] == [None, None, b"2"]
+        assert apac.eval(selecting, 1, "jobs:wait", 0, "incr") == 3
+        with pytest.raises(redis.ResponseError, match="cannot write a regional key"):
+            apac.eval(selecting, 1, "jobs:wait", 2, "incr")
         assert (holder.lpop("jobs:wait"), holder.get("theirs:3")) == (b"3", b"x")
     east.config_set("notify-keyspace-events", "")
     done(lab, "apac", "hand-back", database=0)
@@ -225,10 +233,10 @@ def test_a_region_that_is_added_later_starts_with_its_own_keys(tmp_path):
         cluster.command("r0", 0, "MSET", "jobs:id", 7, "login", 1)
         make_regional(cluster.nodes[0].http_port, "jobs:", keeper="r0")
         cluster.start(cluster.add("r1", 1))
-        cluster.wait_ready()
-        eventually(lambda: cluster.command("r1", 0, "EXISTS", "login"))
-        eventually(lambda: "buckets" in cluster.get(cluster.nodes[1], "/v1/config")["settings"])
+        send(cluster.nodes[1].http_port, "PUT", "/v1/keys/jobs:first", "r1")
         assert [cluster.command(region, 0, "INCR", "jobs:id") for region in ("r1", "r0")] == [1, 8]
+        cluster.wait_ready()
+        assert [cluster.command(region, 0, "EXISTS", "jobs:first") for region in ("r1", "r0")] == [1, 0]
 
         # The first reply of a joining node is already about its region's keys.
         [joining] = cluster.add("r1", 1, "--join=true")
@@ -315,3 +323,26 @@ def test_every_node_of_a_region_maps_alike(tmp_path, options):
             assert len([*cluster.scan_iter(count=1000)]) == 16_002
         assert clients[-1].flushall()
         assert clients[0].dbsize() == 0
+
+
+@pytest.mark.soak
+def test_pinned_databases_mix_scopes_in_a_sharded_region(tmp_path):
+    numbers = range(1, 6)
+    options = "--partitions=16", "--replication-factor=2", "--pinned-databases=1,2,3,4,5"
+    with running_region(tmp_path, 3, *options, api=1) as region:
+
+        def enqueue(node, number):
+            with node.client(db=number) as each:
+                return each.pipeline().incr("login").eval(ENQUEUE, 1, "jobs:wait", "jobs:", "x").execute()
+
+        region.wait_leaders()
+        for number in numbers:
+            with region.nodes[0].client(db=number) as each:
+                each.set("login", 10)
+        make_regional(region.api[0].http_port, "jobs:")
+        for count, node in enumerate((*region.api, *region.nodes), 1):
+            assert [enqueue(node, number) for number in numbers] == [[10 + count, count]] * 5
+        region.nodes[0].end()
+        region.nodes[0].start()
+        region.wait_leaders()
+        assert [enqueue(region.nodes[0], number) for number in numbers] == [[15, 5]] * 5
