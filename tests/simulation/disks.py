@@ -63,6 +63,7 @@ class EngineDisk:
         self._random = random
         self._durability = durability
         self.files = MemoryFiles()
+        self.max_clock_drift_ms = 500
         self.boots = 0  # of the machine; 0: the store keeps no watermark
         self.next_crash: str | None = None  # "kill" or "power cut"; otherwise either
         self._memtable_bytes = random.choice((4 << 10, 16 << 10, 1 << 20))
@@ -78,6 +79,7 @@ class EngineDisk:
                 background=False,
                 store_id=self.number,
                 now_ms=now_ms,
+                max_clock_drift_ms=self.max_clock_drift_ms,
                 memtable_bytes=self._memtable_bytes,
                 segment_bytes=self._segment_bytes,
                 log_keep_bytes=self._log_keep_bytes,

@@ -13,6 +13,11 @@ import trio
 from trio._core import _run
 
 
+async def _run_inline(function: Callable[..., Any], *arguments: Any, **_options: Any) -> Any:
+    await trio.lowlevel.checkpoint()
+    return function(*arguments)
+
+
 class GuestLoop(trio.abc.Clock):
     """A guest run on the clock `now`. Everything that uses trio must be called within `entered`."""
 
@@ -47,14 +52,16 @@ class GuestLoop(trio.abc.Clock):
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Make this the thread's trio run, with a seeded order of tasks."""
+        """Make this the thread's trio run, with a seeded order of tasks and without worker threads."""
         current, before = vars(_run.GLOBAL_RUN_CONTEXT), (_run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING)
         assert not current, "another trio run is active"
         current.update(self._context)
         _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING = self._random, True
+        in_thread, trio.to_thread.run_sync = trio.to_thread.run_sync, _run_inline
         try:
             yield
         finally:
+            trio.to_thread.run_sync = in_thread
             self._context = dict(current)
             current.clear()
             _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING = before

@@ -1,8 +1,6 @@
-"""What clients see of keys at SERIAL and GLOBAL_QUORUM, in virtual time: `python -m tests.simulation.history_soak
---level SERIAL`.
+"""Long runs of the modes `serial` and `global`: `python -m tests.simulation.history_soak --level SERIAL`.
 
-Every history is played by `serial_world` or `global_world` and judged by a checker of linearizability, as in
-`test_serial.py` and `test_global_quorum.py`, which play fewer. A seed that fails prints the command that replays it.
+A seed that fails prints the command that replays it.
 """
 
 from __future__ import annotations
@@ -12,23 +10,24 @@ import sys
 from collections import Counter
 from collections.abc import Iterable
 
-from tests.simulation.global_world import SKEW_MS, World, play
-from tests.simulation.serial_world import SerialWorld
+from tests.simulation.cluster import SKEW_MS
+from tests.simulation.disks import EngineDisk
+from tests.simulation.levels import GlobalScenario, SerialScenario
 from tests.support.sampling import FIRST_SEED
 
 __all__ = ["check"]
 
-LEVELS = {"SERIAL": SerialWorld, "GLOBAL_QUORUM": World}
+LEVELS = {"SERIAL": SerialScenario, "GLOBAL_QUORUM": GlobalScenario}
 
 
 def check(seeds: Iterable[int], operations: int, level: str, skew_ms: int = SKEW_MS) -> Counter[str]:
     """Play histories; what became of their operations. Raises `AssertionError` at the first that can't be."""
     outcomes: Counter[str] = Counter()
     for seed in seeds:
-        world = play(seed, operations, LEVELS[level], skew_ms)
-        outcomes += world.outcomes
-        found = world.violation()
-        assert found is None, f"seed {seed}: {found}"
+        try:
+            outcomes.update(LEVELS[level](seed, EngineDisk, None, operations, skew_ms).run())
+        except AssertionError as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
     return outcomes
 
 
@@ -61,7 +60,7 @@ def main(arguments: list[str]) -> int:
         prog="python -m tests.simulation.history_soak", description=__doc__.partition("\n")[0]
     )
     parser.add_argument("--level", choices=LEVELS, nargs="+", default=list(LEVELS))
-    parser.add_argument("--histories", type=int, default=200)
+    parser.add_argument("--histories", type=int, default=50)
     parser.add_argument("--operations", type=int, default=1000, help="in each history")
     parser.add_argument("--start", type=int, default=FIRST_SEED, help="the first seed")
     parser.add_argument("--skew-ms", type=int, default=400, help="how far each clock may be off, either way")

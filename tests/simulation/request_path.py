@@ -10,7 +10,7 @@ import atexit
 import math
 import select
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
@@ -34,6 +34,7 @@ from everwrite.server.requests.connections.connection import set_monotonic_ns
 from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.quorum.remote import request_of
 from everwrite.server.requests.reactor.frontend import Frontend
+from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.deferred import assemble_intake
 from everwrite.server.runtime.subsystems.routing import Routing
 from tests.simulation.guest_loop import GuestLoop
@@ -54,10 +55,28 @@ def probe(key: bytes, number: int, *, writes: bool) -> list[bytes]:
     return [b"EW.BATCH" if writes else b"JSON.GET", key, b"%d" % number]
 
 
+def may_have_run(error: Exception) -> bool:
+    """Whether an error reply leaves the outcome of a write open."""
+    return str(error).startswith("WRITETIMEOUT")
+
+
+class NodeCore(Core):
+    """The store and the replicator of a simulated node, for the server's subsystems."""
+
+    def __init__(self, node: ServingNode) -> None:
+        self.store, self.replicator, self.membership = node.store.database, node.replicator, node.replicator.membership
+        self.identity, self.healer, settings = node.identity, SimpleNamespace(poll=bool), node.settings
+        self.config = NodeConfig(
+            region=node.identity.region, node=node.identity.node, partitions=PARTITIONS_MIN, buckets=node.buckets,
+            request_timeout_ms=int(settings.request_timeout * 1000), max_clock_drift_ms=settings.max_clock_drift_ms,
+        )  # fmt: skip
+
+
 class ServingNode(Node):
     """A node with a request path."""
 
     path: RequestPath
+    buckets: tuple[Any, ...] = ()
     sync_seconds: tuple[float, ...] = (0.0, 0.0, 0.002, 0.01)
 
     @property
@@ -115,7 +134,7 @@ class RequestPath:
         self._wake_at, self._pending = math.inf, 0
         self._served: set[tuple[int, int]] = set()
         self.subscribers: dict[type, Callable[[Any], object]] = {}
-        store, settings = node.store.database, node.settings
+        store, core = node.store.database, NodeCore(node)
         self.arrivals = Arrivals(store, self._admits_states)
         self.frontend = Frontend(store, lambda client, args: self._intake(client, args))
         self._poller = select.poll()
@@ -124,31 +143,24 @@ class RequestPath:
             self.frontend.syncer.stop_thread()
         self._loop = GuestLoop(lambda: node.steady, self._world.random.getrandbits(32))
         _open.append(self)
-        config = NodeConfig(
-            region=node.identity.region, node=node.identity.node, partitions=PARTITIONS_MIN,
-            request_timeout_ms=int(settings.request_timeout * 1000), max_clock_drift_ms=settings.max_clock_drift_ms,
-        )  # fmt: skip
-        core = SimpleNamespace(
-            config=config,
-            store=store,
-            replicator=node.replicator,
-            membership=node.replicator.membership,
-            reachable=dict,
-        )
         pubsub = SimpleNamespace(leaders_changed=lambda _: None)
         with self._entered():
             messaging = SimpleNamespace(transport=self, arrivals=self.arrivals, pubsub=pubsub)
             self.routing = routing = Routing(core, self, messaging)
             routing.subscribe(self)
-            homes = Homes(
-                store, self.arrivals, routing.coordination, routing.remote, region=config.region, configured={},
-                regions=dict, neighbours=list, changed=self.frontend.set_homes, joined=self.local_write,
-            )  # fmt: skip
-            others = SimpleNamespace(watermarks=None, homes=homes)
-            self._intake = assemble_intake(core, self, messaging, routing, others, others)
-            for part in filter(None, (routing.coordination, routing.remote, routing.recovery, self._intake)):
+            for part in filter(None, (routing.coordination, routing.remote, routing.recovery)):
                 self._loop.start_soon(part.run)
+            self._intake = assemble_intake(core, self, messaging, routing, *self._assemble_regions(core, messaging))
+            self._loop.start_soon(self._intake.run)
             self._loop.step()
+
+    def _assemble_regions(self, core: Any, messaging: Any) -> tuple[Any, Any]:
+        """The subsystems `MultiNode` and `Regions`. Clients of one region need only an empty table of homes."""
+        homes = Homes(
+            core.store, self.arrivals, self.routing.coordination, self.routing.remote, region=core.config.region,
+            configured={}, regions=dict, neighbours=list, changed=self.frontend.set_homes, joined=self.local_write,
+        )  # fmt: skip
+        return SimpleNamespace(watermarks=None), SimpleNamespace(homes=homes)
 
     @property
     def idle(self) -> bool:
@@ -166,32 +178,46 @@ class RequestPath:
 
         With a session's `token`, which it advances, one command takes the deferred path.
         """
+        self.send_pipeline(commands, Level.LOCAL_QUORUM, seconds, lambda replies: done(replies[-1]), token)
+
+    def send_pipeline(
+        self,
+        commands: Sequence[Sequence[bytes]],
+        level: int,
+        seconds: float,
+        done: Callable[[list[Any]], object],
+        token: dict[int, int] | None = None,
+    ) -> None:
+        """As `send`, at a level or with 0 at that of each bucket. `done` gets all replies."""
 
         def finish(data: bytes) -> None:
             self._pending -= 1
             replies = self._release(data)
             assert len(replies) == len(commands), f"{commands} got {replies}"
-            if isinstance(replies[-1], hiredis.ReplyError):
-                code = str(replies[-1]).split()[0]
-                assert code in ERRORS or self._node.expects(code), f"{commands} got {replies[-1]}"
+            for error in (each for each in replies if isinstance(each, hiredis.ReplyError)):
+                code = str(error).split()[0]
+                assert code in ERRORS or self._node.expects(code), f"{commands} got {error}"
                 self._world.count(ERRORS.get(code, "other errors"))
-            done(replies[-1])
+            done(replies)
 
         def answered(data: bytes, _wrote_at: int) -> None:
             self._outputs.append(partial(finish, data))
 
         async def defer(positions: dict[int, int]) -> None:
-            result = await self._intake.execute(*commands, Level.LOCAL_QUORUM, positions)
+            result = await self._intake.execute(*commands, Level(level), positions)
             token.update(result.positions)
             answered(result.reply, 0)
 
         self._pending += 1
         if token is not None:
             self._world.count("deferred commands")
-            self.run(partial(self._loop.start_soon, partial(defer, dict(token))))
+            self.start_soon(partial(defer, dict(token)))
             return
         text = b"".join(map(request_of, commands))
-        self.run(partial(self.routing.remote.run_commands, text, Level.LOCAL_QUORUM, 2, seconds, answered))
+        self.run(partial(self.routing.remote.run_commands, text, level, 2, seconds, answered))
+
+    def start_soon(self, task: Callable[[], Awaitable[object]]) -> None:
+        self.run(partial(self._loop.start_soon, task))
 
     def tell(self, effect: Any) -> None:
         if getattr(effect, "forward", None) and effect.forward.kind == COMMANDS:
@@ -284,7 +310,7 @@ class RequestPath:
         reader.feed(data)
         while (reply := reader.gets()) is not False:
             replies.append(reply)
-            if isinstance(last := reply[-1] if isinstance(reply, list) else reply, int):
+            if isinstance(last := reply[-1] if reply and isinstance(reply, list) else reply, int):
                 self._node.released(last)
         return replies
 

@@ -11,7 +11,9 @@ from tests.simulation.clocks import ClockScenario
 from tests.simulation.direct import DirectScenario
 from tests.simulation.disks import EngineDisk, ModelDisk
 from tests.simulation.expiry import ExpiryScenario
+from tests.simulation.homes import HomeScenario
 from tests.simulation.leases import LeaseScenario
+from tests.simulation.levels import GlobalScenario, SerialScenario
 from tests.simulation.policies import PoliciesScenario
 from tests.simulation.quorum import QuorumScenario
 from tests.simulation.regions import RegionsScenario
@@ -28,6 +30,7 @@ MODES: Final = {
     "bandwidth": BandwidthScenario, "expiry": ExpiryScenario, "leases": LeaseScenario,
     "transactions": TransactionScenario, "storage": StorageScenario, "storage-transactions": StorageTransactionScenario,
     "tables": TableScenario, "tables-transactions": TableTransactionScenario,
+    "global": GlobalScenario, "serial": SerialScenario, "homes": HomeScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
 

@@ -16,7 +16,7 @@ from everwrite.server.replication.protocol.request_kinds import SESSION
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.homes.moves import Move
-from tests.simulation.global_world import World, WorldNode, run_in_virtual_time
+from tests.support.quorum_peers import World, WorldNode, run_in_virtual_time
 
 KEY = b"orders:1"
 FAR = 0xABCD0001
@@ -41,7 +41,7 @@ def homes_of(node: WorldNode) -> Homes:
 
 def play(main: Callable[[World], Awaitable[None]]) -> None:
     """Run something in a region `r0` of three nodes, beside the home `r1` of one, where no message is lost."""
-    worlds = (World(seed, 0) for seed in range(100))
+    worlds = (World(seed) for seed in range(100))
     world = next(world for world in worlds if [len(names) for names in world.regions.values()] == [3, 1, 2])
     world.loss = 0.0
 

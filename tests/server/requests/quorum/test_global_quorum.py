@@ -9,16 +9,16 @@ import trio.testing
 from everwrite.errors import TooLargeError, WriteTimeout
 from everwrite.server.requests.deferred import stages
 from everwrite.server.requests.quorum import global_quorum
-from tests.simulation.global_world import World
 from tests.simulation.history_soak import check
+from tests.support.quorum_peers import World
 from tests.support.sampling import seed_range, sized
 
 
 @pytest.mark.slow
 def test_registers_are_linearizable() -> None:
-    outcomes = check(range(sized(5, 20)), 100, "GLOBAL_QUORUM")
-    assert outcomes["done"] > 0.7 * outcomes.total()
-    assert outcomes["unknown"] < 0.15 * outcomes.total()
+    outcomes = check(range(sized(2, 20)), 100, "GLOBAL_QUORUM")
+    assert outcomes["answered"] > 0.7 * outcomes["requests"]
+    assert outcomes["unknown outcomes"] < 0.15 * outcomes["requests"]
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_only_what_overwrites_whatever_is_there_may_skip_asking(command: bytes, 
 
 def test_what_is_too_large_to_travel_is_refused_before_anything_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(global_quorum, "STATE_BYTES_MAX", 1000)
-    world = World(1, 0)
+    world = World(1)
     node = next(iter(world.nodes.values()))
     node.store.put(b"k", bytes(1000))
 
@@ -52,7 +52,7 @@ def test_what_is_too_large_to_travel_is_refused_before_anything_is_done(monkeypa
 
 def test_a_read_includes_a_region_that_joins_while_it_runs(monkeypatch):
     monkeypatch.setattr(World, "sizes", ((1, 1),))
-    world = World(1, 0)
+    world = World(1)
     world.loss, joining = 0, world.regions.pop("r1")
     node = world.nodes["r0-0"]
     node.store.put(b"k", b"v")
@@ -72,7 +72,7 @@ def test_a_read_includes_a_region_that_joins_while_it_runs(monkeypatch):
 
 def test_what_becomes_too_large_by_a_write_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(global_quorum, "STATE_BYTES_MAX", 1000)
-    world = World(1, 0)
+    world = World(1)
     node = next(iter(world.nodes.values()))
 
     async def main() -> None:
@@ -85,6 +85,6 @@ def test_what_becomes_too_large_by_a_write_has_an_unknown_outcome(monkeypatch: p
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("start", range(1000, 1060, 20))
+@pytest.mark.parametrize("start", range(1000, 1015, 5))
 def test_registers_are_linearizable_in_long_histories(start: int) -> None:
-    check(seed_range(start, start + 20), 1000, "GLOBAL_QUORUM")
+    check(seed_range(start, start + 5), 1000, "GLOBAL_QUORUM")

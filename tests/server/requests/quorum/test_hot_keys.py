@@ -18,7 +18,7 @@ from everwrite.server.requests.quorum import global_quorum
 from everwrite.server.requests.quorum.read_tracker import Shown
 from everwrite.server.requests.quorum.rpc import Outcome
 from tests.server.requests.quorum.test_overtaken import three_nodes
-from tests.simulation.global_world import World, WorldNode, run_in_virtual_time
+from tests.support.quorum_peers import World, WorldNode, run_in_virtual_time
 from tests.support.stores import open_store
 
 ONE_WAY_SECONDS = 0.04
@@ -81,7 +81,7 @@ class TwoRegions(World):
 
 @pytest.mark.parametrize("asked_first", [True, False])
 def test_a_write_is_either_unseen_or_read(monkeypatch: pytest.MonkeyPatch, asked_first: bool) -> None:
-    world = TwoRegions(0, 0)
+    world = TwoRegions(0)
     node, other = world.nodes.values()
     node.skew_ms, other.skew_ms = -200, 200
     calls = since = 0
@@ -207,7 +207,7 @@ class OneRegion(World):
 
 
 def test_replicas_are_told_of_many_keys_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = OneRegion(0, 0)
+    world = OneRegion(0)
     node, *others = (world.nodes[name] for name in world.regions["r0"])
     keys = [b"%d" % number for number in range(300)]
     for key in keys:

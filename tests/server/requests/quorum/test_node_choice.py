@@ -31,8 +31,8 @@ from everwrite.server.requests.quorum.node_choice import (
     NodeChoice,
 )
 from everwrite.server.requests.quorum.region_calls import Reach, RegionCalls
-from tests.simulation.global_world import run_in_virtual_time
 from tests.support.links import Links
+from tests.support.quorum_peers import run_in_virtual_time
 from tests.support.stores import open_store
 
 NODES = ["us/us-0", "us/us-1", "us/us-2"]

@@ -11,7 +11,7 @@ from everwrite.server.commands.handlers.windowed import newest_register
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.quorum import read_tracker
 from everwrite.server.requests.quorum.read_tracker import Shown
-from tests.simulation.global_world import World, WorldNode, play, run_in_virtual_time
+from tests.support.quorum_peers import World, WorldNode, run_in_virtual_time
 
 # A question of somebody who knows nothing of it.
 ABOUT_K = question_about(b"k", {})
@@ -25,7 +25,7 @@ class SmallWorld(World):
 
 def three_nodes() -> tuple[World, list[WorldNode]]:
     """Three nodes that lose nothing."""
-    world = SmallWorld(0, 0)
+    world = SmallWorld(0)
     world.loss = 0.0
     return world, list(world.nodes.values())
 
@@ -83,7 +83,7 @@ class WideWorld(World):
 
 
 def test_a_region_tells_what_its_replicas_have_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = WideWorld(0, 0)
+    world = WideWorld(0)
     world.loss = 0.0
     asked, *others = (world.nodes[name] for name in world.regions["r0"])
     asked.store.put(b"k", b"first")
@@ -123,27 +123,6 @@ def test_a_read_runs_again_when_something_has_come_meanwhile() -> None:
             world.nursery.cancel_scope.cancel()
 
     run_in_virtual_time(0, main)
-
-
-class HastyWorld(World):
-    """No write of two regions asks first, and the log is late."""
-
-    sizes = ((1, 1),) * 6
-
-    def __init__(self, seed: int, operations: int, skew_ms: int) -> None:
-        super().__init__(seed, operations, skew_ms)
-        self.dispute_ms, self.log_seconds = -(10**9), 1.0
-        for node in self.nodes.values():
-            node.begin()
-
-
-def test_what_was_seen_must_not_run_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    seeds = (6, 58, 62)
-    worlds = [play(seed, 150, HastyWorld) for seed in seeds]
-    assert [world.violation() for world in worlds] == [None] * len(seeds)
-    assert sum(world.outcomes["written again"] for world in worlds) > 5
-    monkeypatch.setattr(Shown, "is_unseen", lambda *_: True)
-    assert any(play(seed, 150, HastyWorld).violation() for seed in seeds)
 
 
 def test_nodes_of_older_builds_are_understood() -> None:

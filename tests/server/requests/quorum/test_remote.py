@@ -21,9 +21,9 @@ from everwrite.server.replication.protocol.request_kinds import HOME, OPERATE
 from everwrite.server.requests.quorum.region_calls import Reach
 from everwrite.server.requests.quorum.rpc import no_answer
 from everwrite.server.requests.quorum.serial import Serial
-from tests.simulation.global_world import run_in_virtual_time
 from tests.support.leased import Leased
 from tests.support.links import Links
+from tests.support.quorum_peers import run_in_virtual_time
 from tests.support.serving import ticking
 from tests.support.stores import open_store
 

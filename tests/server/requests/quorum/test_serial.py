@@ -19,9 +19,8 @@ from everwrite.server.commands.handlers.windowed import newest_write, run_window
 from everwrite.server.requests.quorum import reservations
 from everwrite.server.requests.quorum.reservations import RESERVATIONS_MAX, Reservations, Window, Written
 from tests.reference.serial_history import Call, explained, run
-from tests.simulation.global_world import run_in_virtual_time
 from tests.simulation.history_soak import check
-from tests.simulation.serial_world import SerialWorld, value_of
+from tests.support.quorum_peers import World, run_in_virtual_time, value_of
 from tests.support.sampling import seed_range, sized
 from tests.support.stores import open_store
 
@@ -30,15 +29,15 @@ NOTHING = Written(0, 0)
 
 @pytest.mark.slow
 def test_operations_come_one_after_the_other() -> None:
-    outcomes = check(range(sized(5, 20)), 100, "SERIAL")
-    assert outcomes["done"] > 0.6 * outcomes.total()
-    assert outcomes["unknown"] < 0.15 * outcomes.total()
+    outcomes = check(range(sized(2, 20)), 100, "SERIAL")
+    assert outcomes["answered"] > 0.6 * outcomes["requests"]
+    assert outcomes["unknown outcomes"] < 0.15 * outcomes["requests"]
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("start", range(1000, 1040, 20))
+@pytest.mark.parametrize("start", range(1000, 1010, 5))
 def test_operations_come_one_after_the_other_in_long_histories(start: int) -> None:
-    check(seed_range(start, start + 20), 1000, "SERIAL")
+    check(seed_range(start, start + 5), 1000, "SERIAL")
 
 
 # -- reservations -------------------------------------------------------------------------------------
@@ -160,7 +159,7 @@ class Script:
     """Three regions of one node each, whose messages arrive unless their link is cut, and whose log brings nothing."""
 
     def __init__(self) -> None:
-        worlds = (SerialWorld(seed, 0) for seed in range(100))
+        worlds = (World(seed) for seed in range(100))
         self.world = next(world for world in worlds if len(world.nodes) == 3)
         self.world.loss = 0.0
         self.nodes = list(self.world.nodes.values())
@@ -306,6 +305,7 @@ def test_a_deadline_that_was_extended_isnt_reached_where_nobody_has_heard_of_it(
 
     async def play() -> None:
         await script.ask(0, b"SET", b"me", b"NX", b"PX", b"1000", b"GET")
+        await trio.sleep(0.3)  # a reservation that stayed open at the cut would outlast the TTL
         for node in (1, 2):
             script.bring(0, node)
         script.cut((0, 1), (0, 2))

@@ -1,25 +1,22 @@
-"""Regions of nodes with real stores whose clients read and write registers at GLOBAL_QUORUM, in virtual time.
+"""Test doubles for the unit tests of `GlobalQuorum` and `Serial`, which script each message and have no log.
 
-The protocol is the server's (`GlobalQuorum`). The rest of a node is small: a local quorum asks other replicas and joins
-what they have, a write is acknowledged once a majority of them has it, and the log is states that arrive at random
-times. Meanwhile links are cut, messages lost, and nodes stand still, or end and start.
+tests/simulation/levels.py runs these protocols on whole nodes.
 """
 
 from __future__ import annotations
 
-import math
 import random
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 import trio.testing
 
 from everwrite.api.database import Database
-from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
+from everwrite.errors import EverwriteError, ReadTimeout, WriteTimeout
 from everwrite.replica.read_repair import question_about
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.common.settings.consistency import Level
@@ -29,7 +26,6 @@ from everwrite.server.requests.quorum.node_choice import TIMED, NodeChoice
 from everwrite.server.requests.quorum.region_calls import Reach
 from everwrite.server.requests.quorum.rpc import Outcome
 from everwrite.server.requests.quorum.serial import Serial
-from tests.reference.linearizability import Operation, violation
 from tests.support.stores import open_store
 
 EPOCH_MS = 1_700_000_000_000
@@ -101,6 +97,7 @@ class WorldNode:
 
     def reachable(self) -> dict[str, list[str]]:
         world = self.world
+        self.at_its_time()  # or retries that reach no other node would never see time pass
         return {
             region: [name for name in names if not world.is_cut(self.node, name)]
             for region, names in world.regions.items()
@@ -252,14 +249,14 @@ class WorldNode:
 
 
 class World:
-    """Regions, what is cut between their nodes, and what clients saw, by key."""
+    """Regions, and the links that are cut between their nodes."""
 
     nursery: trio.Nursery
     # How many nodes the regions may have.
     sizes: Sequence[tuple[int, ...]] = ((1, 1, 1), (1, 1, 1), (3, 3, 3), (3, 1, 2), (1, 1), (3, 1, 1, 1, 1))
 
-    def __init__(self, seed: int, operations: int, skew_ms: int = SKEW_MS) -> None:
-        self.skew_ms = skew_ms
+    def __init__(self, seed: int) -> None:
+        self.skew_ms = skew_ms = SKEW_MS
         self.random = random.Random(seed)
         choice = self.random
         sizes = choice.choice(self.sizes)
@@ -270,15 +267,10 @@ class World:
             name: WorldNode(self, region, name, number + 1, choice.randint(-skew_ms, skew_ms))
             for number, (region, name) in enumerate((r, name) for r, names in self.regions.items() for name in names)
         }
-        # How many messages are lost, and how long the log takes to bring something.
+        # How many messages are lost.
         self.loss = choice.choice([0.002, 0.002, 0.05])
-        self.log_seconds = choice.choice([0.03, 0.03, 1.0])
-        self.operations = operations
-        self.history: dict[bytes, list[Operation]] = defaultdict(list)
         self.outcomes: Counter[str] = Counter()
         self.cuts: set[frozenset[str]] = set()
-        self.written = 0
-        self.stop_seconds = choice.choice([1.5, 5.0])
 
     def now_ms(self) -> int:
         return EPOCH_MS + round(trio.current_time() * 1000)
@@ -302,89 +294,6 @@ class World:
         if self.nodes[name].paused_until > trio.current_time():
             await trio.sleep_until(self.nodes[name].paused_until)
 
-    async def spread(self) -> None:
-        """The log: what a node has gets to another one, some time."""
-        while True:
-            await trio.sleep(self.random.expovariate(1 / self.log_seconds))
-            one, other = self.random.sample(sorted(self.nodes), 2)
-            if not self.is_cut(one, other):
-                for key in list(self.history):
-                    self.nodes[other].at_its_time()
-                    states = self.nodes[one].store.answer(self.nodes[other].store.question([key]))
-                    self.nodes[other].store.join_states(states)
-
-    async def stop_nodes(self) -> None:
-        """Let nodes stand still for a while, or end and start."""
-        while True:
-            await trio.sleep(self.random.expovariate(1 / self.stop_seconds))
-            node = self.nodes[self.random.choice(sorted(self.nodes))]
-            if self.random.random() < 0.5:
-                node.paused_until = trio.current_time() + self.random.expovariate(1 / 0.7)
-            else:
-                await node.restart()
-
-    async def cut_links(self) -> None:
-        """Cut something, and heal it."""
-        names = [*self.regions, *self.nodes]
-        while True:
-            await trio.sleep(self.random.expovariate(1 / 2.0))
-            cut = frozenset(self.random.sample(names, 2))
-            self.cuts.add(cut)
-            await trio.sleep(self.random.expovariate(1 / 1.0))
-            self.cuts.discard(cut)
-
-    async def client(self, keys: Sequence[bytes]) -> None:
-        """Read and write, at any node, one thing after the other."""
-        while self.operations > 0:
-            self.operations -= 1
-            await trio.sleep(self.random.expovariate(1 / 0.05))
-            key, node = self.random.choice(keys), self.nodes[self.random.choice(sorted(self.nodes))]
-            value = None
-            if self.random.random() < 0.5:
-                self.written += 1
-                value = b"%d" % self.written
-            self.history[key]
-            start = trio.current_time()
-            end = math.inf
-            seen = value
-            try:
-                with node.running():
-                    seen = await node.operate(key, value)
-                    end = trio.current_time()
-                    self.outcomes["done"] += 1
-            except (Unavailable, ReadTimeout) as error:
-                self.outcomes[type(error).__name__] += 1
-                continue
-            except WriteTimeout:
-                pass
-            if end == math.inf:
-                self.outcomes["unknown"] += 1
-                if value is None:
-                    continue
-            self.history[key].append(Operation(value is not None, seen, start, end))
-
-    def violation(self) -> str | None:
-        """What clients can't have seen, if they have; None: all is well."""
-        found = {key: violation(history) for key, history in self.history.items()}
-        return next((f"key {key!r}: {what}" for key, what in found.items() if what is not None), None)
-
-    async def run(self) -> None:
-        keys = [b"a", b"b", b"c"][: self.random.randint(1, 3)]
-        async with trio.open_nursery() as nursery:
-            self.nursery = nursery
-            for node in self.nodes.values():
-                nursery.start_soon(node.run)
-            nursery.start_soon(self.spread)
-            nursery.start_soon(self.cut_links)
-            nursery.start_soon(self.stop_nodes)
-            async with trio.open_nursery() as clients:
-                for _ in range(self.random.randint(2, 8)):
-                    clients.start_soon(self.client, keys)
-            nursery.cancel_scope.cancel()
-
-
-Played = TypeVar("Played", bound=World)
-
 
 def run_in_virtual_time(seed: int, main: Callable[[], Awaitable[None]]) -> None:
     """Run something with trio; the same seed gives the same."""
@@ -395,8 +304,11 @@ def run_in_virtual_time(seed: int, main: Callable[[], Awaitable[None]]) -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def play(seed: int, operations: int, kind: type[Played], skew_ms: int = SKEW_MS) -> Played:
-    """What became of one run; the same seed gives the same."""
-    world = kind(seed, operations, skew_ms)
-    run_in_virtual_time(seed, world.run)
-    return world
+def value_of(reply: bytes) -> bytes | int | None:
+    """A reply in RESP3: a bulk string, a number or nothing."""
+    if reply.startswith(b"_"):
+        return None
+    if reply.startswith(b":"):
+        return int(reply[1:])
+    assert reply.startswith(b"$"), reply
+    return reply.partition(b"\r\n")[2][:-2]

@@ -1,0 +1,109 @@
+"""Homes and cross-region levels on whole simulated nodes: random runs, scripted faults and planted bugs."""
+
+import pytest
+
+from everwrite.server.control.config_sync.config_agent import Wish
+from everwrite.server.requests.deferred import home_writes
+from everwrite.server.requests.deferred.messages import Answer
+from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.requests.quorum.read_tracker import Shown
+from tests.simulation.disks import EngineDisk
+from tests.simulation.homes import KEYS, PREFIX, HomeScenario
+from tests.simulation.levels import GlobalScenario
+from tests.simulation.runner import run_seeds
+from tests.support.sampling import seed_range, sized
+
+pytestmark = pytest.mark.slow
+
+
+def started(*sizes):
+    cluster = type("Sized", (HomeScenario,), {"sizes": (sizes,)})(0, EngineDisk)
+    cluster.late_seconds = 0.002
+    cluster.begin()
+    return cluster
+
+
+def test_homed_writes_run_once_and_in_order():
+    counts = run_seeds("homes", "engine", seed_range(0, sized(2, 200)))
+    assert counts["pipelined writes"]
+    assert counts["answered"] > 0.7 * counts["requests"]
+
+
+def test_a_pipeline_whose_answer_is_lost_is_not_repeated(monkeypatch):
+    def items():
+        cluster = started(1, 1)
+        home, away = cluster.nodes
+        cluster.network.cut_one_way(home, away)
+        cluster.send(away, [[b"RPUSH", KEYS[0], b"%d" % number] for number in range(3)], bool)
+        cluster.wait(3)
+        return cluster.ask(home, b"LLEN", KEYS[0])
+
+    assert items() == 3
+    monkeypatch.setattr(home_writes, "failed", lambda *_: Answer(b"-WRITETIMEOUT\r\n", {}))
+    assert items() == 5
+
+
+def test_a_new_region_holds_its_clients_until_it_has_the_scopes():
+    cluster = started(1, 1)
+    old, new = cluster.nodes
+    wish = Wish({"buckets.q:.scope": "regional"})
+    cluster.administer(old, "changes", lambda regions: regions.configuration.change(wish))
+    cluster.wait(5)
+    new.crash()
+    new.disk, new.files = EngineDisk(3, cluster.random, "always"), type(new.files)(new.files.default_factory)
+    cluster.network.slow_down([old, new], 0.4)
+    new.start()
+    for _ in range(500):
+        assert new.path.regions.first_settings.holds or new.path.frontend.key_map.prefixes == [b"q:"]
+        cluster.wait(0.01)
+    assert not new.path.regions.first_settings.holds
+
+
+@pytest.mark.soak
+def test_a_home_fails_over_without_its_late_write():
+    cluster = started(1, 3, 1)
+    lost, survivor, *_ = cluster.nodes
+    cluster.administer(lost, "moves", lambda regions: regions.homes.move(PREFIX, "r0", automatic=True))
+    cluster.wait(8)
+    assert cluster.ask(survivor, b"RPUSH", KEYS[0], b"first") == 1
+    cluster.wait(1)
+    for peer in lost.peers:
+        cluster.network.cut(lost, peer)
+    assert cluster.ask(lost, b"RPUSH", KEYS[0], b"late") == 2
+    cluster.wait(10)
+    assert cluster.ask(survivor, b"RPUSH", KEYS[0], b"second", seconds=0.1) == 2
+    refused = []
+    cluster.send(lost, [[b"RPUSH", KEYS[0], b"refused"]], refused.extend)
+    cluster.wait(3)
+    assert str(refused[0]).startswith("UNAVAILABLE")
+    cluster.settle()
+    for node in cluster.nodes:
+        assert cluster.ask(node, b"LRANGE", KEYS[0], b"0", b"-1") == [b"first", b"second"]
+
+
+@pytest.mark.soak
+def test_a_write_that_is_not_shown_in_its_region_is_found(monkeypatch):
+    async def nothing(*_):
+        pass
+
+    monkeypatch.setattr(Homes, "show", nothing)
+    with pytest.raises(AssertionError, match="a stale read"):
+        run_seeds("homes", "engine", range(20))
+
+
+class Hasty(GlobalScenario):
+    """No write of two regions reads first."""
+
+    sizes = ((1, 1),)
+
+    def begin(self):
+        self.dispute_ms, self.late_seconds = -(10**9), 0.3
+        super().begin()
+
+
+@pytest.mark.soak
+def test_a_rerun_of_a_global_write_that_was_read_is_found(monkeypatch):
+    monkeypatch.setattr(Shown, "is_unseen", lambda *_: True)
+    runs = (Hasty(seed, EngineDisk, operations=150).run() for seed in range(25))
+    with pytest.raises(AssertionError, match="not linearizable"):
+        list(runs)
