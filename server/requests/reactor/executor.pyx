@@ -440,7 +440,7 @@ cdef class Executor:
                 c.refused, c.credit, c.state = True, 0, ConnectionState.CONNECTION_CLOSING
         elif (c.stamped and c.credit == 0 and self._overdue(c)) or self._is_scattered(c, command):
             pass
-        elif (command != NULL and command.sweeps and self._needs_steps(c, command)) or _counts_in_steps(self, c, command):
+        elif (command and command.sweeps and self._needs_steps(c, command)) or _counts_in_steps(self, c, command):
             self._split(c)
         elif (c.across or c.behind or self.levels.wants_regions(c)) and is_data_command(command, &c.parser):
             self._split(c)
