@@ -46,6 +46,7 @@ from everwrite.api.reconcile_messages import (
 )
 from everwrite.crdt.batch import STATES, decode_batch, encode_batch
 from everwrite.crdt.clock import compare, covers, merge
+from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
@@ -53,6 +54,7 @@ from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
 from everwrite.replica import exchange
 from everwrite.replica.leaf_scan import ITEM, finished, scan_portions, sum_portions
 from everwrite.replica.store import Store
+from everwrite.replica.withholding import unheld_keys
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -159,11 +161,13 @@ class Contents:
     """What one store holds, as sums: of the leaves at once, below them after a scan of the leaves asked for.
 
     Once `sum_up` has been given a horizon, what the keys' contexts have above it counts, too. `placement` maps keys to
-    leaves; None is the store's own rule.
+    leaves; None is the store's own rule. The `withheld` keys do not count.
     """
 
-    def __init__(self, store: Store, placement: PlacementRule | None = None) -> None:
-        self.store = store
+    def __init__(self, store: Store, placement: PlacementRule | None = None, withheld: KeyFilter = NO_KEYS) -> None:
+        self.store, self._withheld = store, withheld
+        # Whether the sums that the store maintains include keys that must not count.
+        self.hides_keys = bool(withheld and withheld - unheld_keys(store))
         self.placement = placement or store.placement
         self._horizon: dict[int, int] | None = None
         self._sums = b""
@@ -180,7 +184,7 @@ class Contents:
             leaves = leaves[_in_bitmap(partitions)[leaves >> (LEAF_BITS - bits)]]
         self._horizon = horizon
         if len(leaves) > WINDOW_LEAVES:
-            self._sums = yield from sum_portions(self.store, leaves, horizon, self.placement)
+            self._sums = yield from sum_portions(self.store, leaves, horizon, self.placement, self._withheld)
             return
         # A scan reads the whole store, so one scan serves both the sums and the descent when its keys fit a window.
         yield from self._scan(leaves)
@@ -193,7 +197,7 @@ class Contents:
         same = self.placement == self.store.placement or (
             self.placement == WHOLE_KEY and not self.store.has_displaced_keys
         )
-        if not same and not self._sums:
+        if (self.hides_keys or not same) and not self._sums:
             yield from self.sum_up(partitions, bits, None)
 
     def root(self, partitions: bytes = b"", bits: int = 0) -> bytes:
@@ -222,7 +226,9 @@ class Contents:
             yield from self._scan(leaves)
 
     def _scan(self, leaves: NDArray[np.int64]) -> Portions[None]:
-        self._items, self._keys = yield from scan_portions(self.store, leaves, self._horizon, placement=self.placement)
+        self._items, self._keys = yield from scan_portions(
+            self.store, leaves, self._horizon, placement=self.placement, withheld=self._withheld
+        )
         self._hashes = np.ascontiguousarray(self._items["hash"])
         self._scanned, self._summed_from_scan = leaves, False
 
@@ -270,6 +276,7 @@ class Initiator:
     update of these keys that the other had seen when it began. In a `dry_run` it only finds out what differs.
     A thorough one calls `on_horizon` with the other store's horizon, before it reads any key of its own store.
     It ignores contexts behind `stable` too: the horizons of other stores whose states this one has joined.
+    The `withheld` keys are neither compared, named nor sent.
 
     Not thread-safe; the store may be used by others meanwhile. After an exception it is of no further use.
     """
@@ -284,15 +291,16 @@ class Initiator:
         dry_run: bool = False,
         on_horizon: Callable[[Mapping[int, int]], None] | None = None,
         stable: Mapping[int, int] | None = None,
+        withheld: KeyFilter = NO_KEYS,
     ) -> None:
         self._store = store
-        self._on_horizon = on_horizon
+        self._on_horizon, self._withheld = on_horizon, withheld
         self._stable = stable or {}
         self._thorough = thorough
         self._dry_run = dry_run
         self._partitions = partitions or b""
         self._bits = bits
-        self._contents = Contents(store, store.placement if partitions else WHOLE_KEY)
+        self._contents = Contents(store, store.placement if partitions else WHOLE_KEY, withheld)
         self._outbox = _Outbox(store)
         self._conversation = self._converse()
         self._counts = Counter[str]()
@@ -360,6 +368,9 @@ class Initiator:
         else:
             root = self._contents.root(partitions, bits)
             answer = _expect((yield Root(root, partitions, bits, None, placement)), Root)
+            if self._contents.hides_keys:
+                yield from self._contents.prepare_sums(partitions, bits)
+                root = self._contents.root(partitions, bits)
         if answer.root == root:
             return
         yield from self._contents.prepare_sums(partitions, bits)
@@ -441,7 +452,7 @@ class Initiator:
         # Of a key that was collected here, the state is that nothing is left of it.
         if not horizon and not set(answer.wanted) <= offers.keys():
             raise ProtocolError("malformed answer: it wants keys that weren't offered")
-        wanted, left = list(answer.wanted), list(answer.left)
+        wanted, left = ([key for key in each if key not in self._withheld] for each in (answer.wanted, answer.left))
         while wanted or left:
             batch, taken = self._outbox.collect(wanted)
             self._counts["sent"] += taken
@@ -472,14 +483,14 @@ class Initiator:
 
 class Responder:
     """The side that answers. Any message may be the last one; nothing is kept that matters but for speed, and what
-    the first message says: whether the conversation is thorough, and its placement rule.
+    the first message says: whether the conversation is thorough, and its placement rule. `withheld`: see `Initiator`.
 
     Not thread-safe; the store may be used by others meanwhile.
     """
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._contents = Contents(store, WHOLE_KEY)
+    def __init__(self, store: Store, withheld: KeyFilter = NO_KEYS) -> None:
+        self._store, self._withheld = store, withheld
+        self._contents = Contents(store, WHOLE_KEY, withheld)
         self._outbox = _Outbox(store)
 
     def receive(self, data: bytes) -> bytes:
@@ -494,7 +505,7 @@ class Responder:
         """`receive`, portion by portion."""
         message = decode_message(data)
         if isinstance(message, Root):
-            self._contents = Contents(self._store, message.placement)
+            self._contents = Contents(self._store, message.placement, self._withheld)
         match message:
             case Root(_, partitions, bits, None):
                 if partitions:
@@ -510,7 +521,7 @@ class Responder:
                 answer = yield from self._offered(message)
             case Push():
                 _join(self._store, message.batch, self)
-                answer = self._states(list(message.fetch), [])
+                answer = self._states([key for key in message.fetch if key not in self._withheld], [])
             case _:
                 raise ProtocolError(f"malformed message: a {type(message).__name__} is an answer, not a question")
         return encode_message(answer)
@@ -542,7 +553,7 @@ class Responder:
         if len(offer.hashes) > OFFERED_MAX:
             raise ProtocolError(f"a message offers {len(offer.hashes)} hashes; the limit is {OFFERED_MAX}")
         yield from self._contents.scan(offer.hashes)
-        offered = list(offer.keys)
+        offered = [key for key in offer.keys if key not in self._withheld]
         others = [key for key in self._contents.keys(offer.hashes.tolist()) if key not in offer.keys]
         wanted: list[bytes] = []
         give: list[bytes] = []

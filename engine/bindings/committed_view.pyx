@@ -100,6 +100,7 @@ cdef class CommittedView:
         keys.lsm.dead_ranges.clear()
         keys.applied.size = keys.horizon.size = 0
         leaf_set_free(&keys.unfilled)
+        keys.unheld = None
         if (checkpoint := flushed_checkpoint(keys)) is not None:
             restore_checkpoint(keys, {**checkpoint, "reserved_keys": source.reserved_keys})
         keys.placement = source.placement

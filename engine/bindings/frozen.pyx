@@ -127,6 +127,7 @@ cdef class FrozenStore(StoreMapping):
             copied = vector_merge(&self.keyspace.horizon, &parent.keyspace.horizon)
             check(copied)
             leaf_set_load(&self.keyspace.unfilled, leaf_set_bytes(&parent.keyspace.unfilled))
+            self.keyspace.unheld = parent.keyspace.unheld
             self.pinned = pinned
             self.keyspace.lsm = _view(parent.keyspace.lsm, pinned)
             self.parent = parent

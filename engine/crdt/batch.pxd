@@ -14,6 +14,10 @@ cdef enum BatchKind:
     BATCH_SELECTED_CLAIM = 5
 
 
+cdef enum:
+    SCOPE_HAS_FILTER = 128              # the first byte of a selected claim that leaves out some keys
+
+
 cdef enum Packing:
     PACKING_RAW                         # as PACKING_FAST for a body over 128 KiB
     PACKING_FAST

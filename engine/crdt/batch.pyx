@@ -19,6 +19,7 @@ from everwrite.crdt.change cimport (
     PART_CLEAR, PART_EDIT, PART_ELEMENT, PART_ELEMENT_STATE, PART_EXPIRY, PART_HEAD, PART_REPLACEMENT, Change, Part,
     change_parse, part_next,
 )
+from everwrite.crdt.key_filter cimport decode_filter
 from everwrite.crdt.state cimport (
     KIND_MAP, KIND_STREAM, Element, Head, Row, element_decode, element_free, element_init, head_decode, head_free,
     head_init,
@@ -325,7 +326,11 @@ def decode_horizon(body):
 def decode_scope(body):
     """The partitions and the version vector in the body of a selected claim. Raises ProtocolError."""
     try:
-        scope = PartitionSet(body[1 : 1 + ((1 << body[0]) + 7) // 8], body[0])
+        ignored = None
+        if body[0] == SCOPE_HAS_FILTER:
+            end = 5 + int.from_bytes(body[1:5], "little")
+            ignored, body = decode_filter(body[5:end]), body[end:]
+        scope = PartitionSet(body[1 : 1 + ((1 << body[0]) + 7) // 8], body[0], None, ignored)
         return scope, decode_horizon(body[1 + len(scope.bitmap) :])
     except (IndexError, ValueError, struct.error) as error:
         raise _refuse(f"the partitions of a claim ({error})") from None

@@ -1,6 +1,7 @@
 """The compaction filter that drops causally stable metadata."""
 
 from everwrite.crdt.clock cimport Vector
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport Element, Head, Row
@@ -19,6 +20,7 @@ cdef class Collector(CompactionFilter):
     cdef Vector horizon
     cdef Vector holders                 # store id -> its newest origin that is known to hold the horizon
     cdef LeafSet spared
+    cdef KeyFilter unheld
     cdef PlacementRule placement
     # Whether the horizon covers all that had led to the oldest table when that was written; set before the merge.
     cdef bint oldest_settled

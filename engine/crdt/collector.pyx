@@ -6,6 +6,7 @@ from libc.string cimport memcmp
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise,
 )
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
 from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
@@ -77,12 +78,14 @@ cdef class Collector(CompactionFilter):
     Totals of elements go, too, when their entry has come from the oldest table as it is, and the horizon covers all
     that had led to that one: a key that is written all the time may never be settled.
 
-    Nothing goes from the leaves in `spared`, a bitmap that may be empty; `placement` maps keys to leaves.
+    Nothing goes from the leaves in `spared`, a bitmap that may be empty; `placement` maps keys to leaves. Nor does
+    anything go from the `unheld` keys.
 
     `elements` is a second merge of the same tables, to look elsewhere in them.
     """
 
-    def __cinit__(self, horizon, holders, bytes spared, PlacementRule placement=None):
+    def __cinit__(self, horizon, holders, bytes spared, PlacementRule placement=None, KeyFilter unheld=None):
+        self.unheld = unheld
         self.placement = PlacementRule() if placement is None else placement
         vector_init(&self.horizon)
         vector_init(&self.holders)
@@ -163,6 +166,8 @@ cdef class Collector(CompactionFilter):
 
     cdef bint _is_spared(self, Slice key) noexcept nogil:
         """Whether the horizon doesn't speak for what is gone of this key."""
+        if self.unheld is not None and self.unheld.has(key):
+            return True
         return self.spared.words != NULL and leaf_set_has(&self.spared, self.placement.leaf(key))
 
     # ---- heads ----

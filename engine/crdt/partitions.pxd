@@ -6,6 +6,7 @@ Thread safety: a `PartitionSet` never changes; a `LeafSet` has its owner's lock.
 from libc.stdint cimport uint8_t
 
 from everwrite.crdt.digest cimport LEAF_BITS
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER
 from everwrite.util.coding cimport Slice, slice_of
@@ -16,6 +17,7 @@ cdef class PartitionSet:
     cdef readonly int bits
     cdef const uint8_t* words           # into `bitmap`
     cdef PlacementRule placement
+    cdef KeyFilter ignored              # of a claim: the keys that it is not about, or None
 
     cdef inline bint has(self, size_t partition) noexcept nogil:
         return self.words[partition >> 3] >> (partition & 7) & 1

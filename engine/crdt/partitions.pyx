@@ -5,6 +5,7 @@ from libc.stdlib cimport calloc, free
 from libc.string cimport memcpy
 
 from everwrite.crdt.digest cimport LEAF_BITS, LEAVES
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.util.status cimport Status
 
@@ -19,13 +20,14 @@ cdef class PartitionSet:
     Raises ValueError unless `bits` is 0 to 14 and the bitmap has exactly as many bits, in whole bytes.
     """
 
-    def __init__(self, bytes bitmap not None, int bits, PlacementRule placement=None):
+    def __init__(self, bytes bitmap not None, int bits, PlacementRule placement=None, KeyFilter ignored=None):
         if not 0 <= bits <= LEAF_BITS:
             raise ValueError(f"{bits} bits of a partition's number; it has 0 to {LEAF_BITS}")
         if len(bitmap) != (1 << bits) + 7 >> 3 or (bits < 3 and bitmap[0] >> (1 << bits)):
             raise ValueError(f"a bitmap of {len(bitmap)} bytes, which doesn't fit {1 << bits} partitions")
         self.bitmap = bitmap
         self.bits = bits
+        self.ignored = ignored
         self.placement = WHOLE_KEY if placement is None else placement
         self.words = <const uint8_t*>bitmap
 

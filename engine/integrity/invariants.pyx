@@ -22,7 +22,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE,
-    FRAME_STATE,
+    FRAME_STATE, FRAME_UNHELD,
 )
 from everwrite.keys.pending_index cimport pending_index_check
 from everwrite.keys.ranks cimport SPAN_MAX
@@ -636,7 +636,7 @@ cdef int _check_frame(Slice payload) noexcept nogil:
     elif kind == FRAME_PURGE:
         while reader_left(&r) and not r.failed:
             get_slice(&r)
-    else:
+    elif kind != FRAME_UNHELD:
         return Status.ERR_DECODE
     return Status.ERR_DECODE if r.failed else Status.OK
 

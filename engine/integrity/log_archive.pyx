@@ -10,7 +10,7 @@ from everwrite.crdt.change cimport Change, change_parse, change_validate, is_sta
 from everwrite.crdt.clock cimport Vector, vector_covers, vector_free, vector_init, vector_raise
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.keys.change_log cimport (
-    FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE, FRAME_STATE,
+    FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_STATE, FRAME_UNHELD,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards, merge_change
@@ -58,6 +58,8 @@ def read_frames(Store store not None, uint64_t start, uint64_t limit, size_t byt
                         last_gap.size = 0
                         if put_bytes(&last_gap, payload.data, payload.size):
                             status = Status.ERR_MEMORY
+                    elif _kind(payload) == FRAME_UNHELD:
+                        resynced = True
                     elif _kind(payload) == FRAME_CLAIM:
                         # A stream of some partitions claims what it skipped, right after noting that as a gap.
                         resynced |= not _covers(buffer_slice(&last_gap), payload)
@@ -184,7 +186,7 @@ cdef class Replay:
             self._group(r)
         elif kind == FRAME_STATE:
             self._change(slice_of(r.at, reader_left(&r)), False)
-        elif not FRAME_CHANGES <= kind <= FRAME_PURGE:
+        elif not FRAME_CHANGES <= kind <= FRAME_UNHELD:
             raise self._damaged()
         # The other frames are about other partitions, or about garbage collection, which may lag.
         pieces_free(&self.pieces)

@@ -22,6 +22,7 @@ cdef enum FrameKind:
     FRAME_GAP = 7          # varint count + dots: some updates up to these may be in no frame
     FRAME_HOLDINGS = 8     # a Holding, bits, a set of partitions; see holdings.pxd
     FRAME_PURGE = 9        # varint length + user's key (twice if empty), repeated: all that was held of them is gone
+    FRAME_UNHELD = 10      # an encoded KeyFilter: `Keyspace.unheld` from here on
     FRAME_JOIN = 6         # varint number of the pieces before it, then as FRAME_CHANGES: their states come first
 
 

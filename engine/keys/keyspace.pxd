@@ -15,6 +15,7 @@ from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport HybridClock, Vector, vector_get
 from everwrite.crdt.databases cimport REGION_TAG_MASK, database_of, reserved_range_of
 from everwrite.crdt.digest cimport LEAF_BITS, DigestKey
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport KIND_LAST, MAX_KEY, SHOWN_BYTES, Element, Head, Sum
@@ -145,6 +146,7 @@ cdef class Keyspace:
     cdef tuple held_by
     cdef Vector nothing
     cdef LeafSet unfilled               # leaves of which this store may lack anything: there, the horizon says nothing
+    cdef KeyFilter unheld               # keys of which the same holds, also for `applied`; None: there are none
     # Whether some updates of `applied` were never wanted here: then a key's own context alone tells what it includes.
     cdef bint selective
     cdef LeafSet left                   # leaves that were purged at some time: totals of this origin may be forgotten
@@ -285,6 +287,9 @@ cdef class Keyspace:
     cdef int kind_of(self, Slice key, Head* head) noexcept nogil  # of any decoded head, field TTLs applied
     # As op_get, of a decoded head that hasn't expired. One with bit writes must be the loaded key's.
     cdef int show_string(self, const Head* head, Slice* value) noexcept nogil
+
+    cdef inline bint is_unheld(self, Slice entry_key) noexcept nogil:
+        return self.unheld is not None and self.unheld.has_entry(entry_key)
 
     cdef inline bint keeps_siblings(self, Slice key) noexcept nogil:
         return self.has_policies and Policy.POLICY_SIBLINGS <= self.policies.level(key) <= Policy.POLICY_CUSTOM

@@ -167,7 +167,7 @@ cdef class Keyspace:
     # ---- the loaded key's causal context ----
 
     cdef const Vector* background(self) noexcept nogil:
-        if (
+        if self.is_unheld(buffer_slice(&self.key)) or (
             self.unfilled.words != NULL
             and self.key.data[0] == SPACE_USER
             and leaf_set_has(&self.unfilled, self.placement.leaf(self.loaded_key()))
@@ -181,6 +181,7 @@ cdef class Keyspace:
     cdef bint includes(self, uint64_t origin, uint64_t timestamp) noexcept nogil:
         return self.key_context(origin) >= timestamp or (
             not self.selective and vector_covers(&self.applied, origin, timestamp)
+            and not self.is_unheld(buffer_slice(&self.key))
         )
 
 

@@ -6,6 +6,7 @@ import zstandard
 from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.databases cimport count_reserved
 from everwrite.crdt.digest cimport leaves_bytes, leaves_load
+from everwrite.crdt.key_filter cimport decode_filter
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER, put_entry_key, head_decode, head_kind
@@ -19,6 +20,8 @@ cdef object encode_checkpoint(Keyspace keys, position):
     partitions = {}
     if keys.selective:
         partitions["partitions"] = [leaf_set_bytes(&keys.unfilled), leaf_set_bytes(&keys.left)]
+    if keys.unheld is not None:
+        partitions["unheld"] = keys.unheld.encode()
     if keys.placement.bits:
         partitions["placement"] = [keys.placement.encode(), keys.displaced]
     cdef list reserved = keys.reserved_keys
@@ -57,6 +60,7 @@ cdef int restore_checkpoint(Keyspace keys, dict checkpoint) except -1:
         keys.reserved_keys = checkpoint["reserved_keys"]
     else:
         _count_reserved_keys(keys)
+    keys.unheld = decode_filter(checkpoint.get("unheld", b""))
     if "partitions" in checkpoint:
         keys.selective = True
         unfilled, left = checkpoint["partitions"]

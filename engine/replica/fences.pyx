@@ -40,7 +40,8 @@ cdef class Fences:
     """The fences of `store`.
 
     `must_join(key, origin)` decides on a late state that also has earlier writes which this store lacks. `origin` is
-    that of the change which needs the state, or 0. It is called with the store's lock.
+    that of the change which needs the state, or 0. It is called with the store's lock. So is the attribute
+    `exempts(key)`, if set: no fence applies to such a key.
     """
 
     cdef Keyspace keys
@@ -48,6 +49,7 @@ cdef class Fences:
     cdef list rows
     cdef dict by_store, ends
     cdef object must_join
+    cdef public object exempts
 
     def __init__(self, Store store not None, must_join=None):
         self.keys, self.must_join, self.ends = store.keyspace, must_join, {}
@@ -199,6 +201,8 @@ cdef class Fences:
 
     cdef list _guards_of(self, bytes key, fence):
         guards = () if key.startswith(LATE_MARK) else self.rows[self.places.level_of(recorded_key(key))]
+        if guards and self.exempts is not None and self.exempts(key):
+            return []
         return [guard for guard in guards if fence is None or guard.fence == fence]
 
     cdef object _end_of(self, guard):

@@ -4,9 +4,10 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Change, change_check, change_parse
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_raise
+from everwrite.crdt.key_filter cimport decode_filter
 from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE,
-    FRAME_STATE,
+    FRAME_STATE, FRAME_UNHELD,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport apply_change, lacks_base, merge_change
@@ -88,6 +89,8 @@ cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nog
         bits = get_u8(&r)
         if r.failed or mark_partitions(keys, kind, bits, slice_of(r.at, reader_left(&r))) < 0:
             return fault_corrupt(b"log", 0, b"a set of partitions in the log can't be decoded")
+    elif kind == FRAME_UNHELD:
+        status = _replay_unheld(keys, slice_of(r.at, reader_left(&r)))
     elif kind == FRAME_PURGE:
         status = forget_keys(keys, slice_of(r.at, reader_left(&r)))
         if status == Status.ERR_DECODE:
@@ -107,6 +110,15 @@ cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nog
     if status == Status.ERR_DECODE or status == Status.ERR_GUARD:
         return fault_corrupt(b"log", 0, b"a change or state in the log can't be applied")
     return status if status < 0 else Status.OK
+
+
+cdef int _replay_unheld(Keyspace keys, Slice encoded) noexcept with gil:
+    try:
+        keys.unheld = decode_filter(encoded.data[: encoded.size])
+    except (ValueError, MemoryError) as error:
+        return Status.ERR_MEMORY if isinstance(error, MemoryError) else Status.ERR_DECODE
+    keys.marked_at = keys.log.wal.end
+    return Status.OK
 
 
 cdef int _replay_changes(Keyspace keys, Reader* r) noexcept nogil:

@@ -110,7 +110,7 @@ cdef class Settler:
         settling = self.settlings.get(resync)
         if settling is None:
             if scope is not None:
-                scope = PartitionSet(scope.bitmap, scope.bits, self.keys.placement)
+                scope = PartitionSet(scope.bitmap, scope.bits, self.keys.placement, scope.ignored)
             settling = self.settlings[resync] = Settling(horizon, scope)
         keys = self.noted
         buffer_init(&self.noted)
@@ -181,6 +181,11 @@ cdef class Settler:
         if stored.data[0] != SPACE_USER:
             return 0
         if settling.scope is not None and not settling.scope.has_entry(stored):
+            return 1
+        if self.keys.is_unheld(stored) or (
+            settling.scope is not None and settling.scope.ignored is not None
+            and settling.scope.ignored.has_entry(stored)
+        ):
             return 1
         # Only looked at: joining loads it again.
         if head_decode(&self.keys.theirs, self.keys.lsm.value(it)) < 0:

@@ -4,6 +4,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.placement import PlacementRule
 from everwrite.replica.store import Store
 
@@ -18,9 +19,14 @@ def scan_portions(
     *,
     by_hash: bool | None = None,
     placement: PlacementRule | None = None,
+    withheld: KeyFilter | None = None,
 ) -> Generator[None, None, tuple[NDArray[Any], list[bytes]]]: ...
 def sum_portions(
-    store: Store, leaves: NDArray[np.int64], horizon: Mapping[int, int] | None, placement: PlacementRule | None = None
+    store: Store,
+    leaves: NDArray[np.int64],
+    horizon: Mapping[int, int] | None,
+    placement: PlacementRule | None = None,
+    withheld: KeyFilter | None = None,
 ) -> Generator[None, None, bytes]: ...
 def keys_in(keyspace: object, leaves: Sequence[int] | NDArray[np.int64] | NDArray[np.uint64]) -> list[bytes]: ...
 def keys_from(

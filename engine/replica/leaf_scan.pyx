@@ -26,6 +26,7 @@ from everwrite.crdt.digest cimport (
     leaves_new,
     sum_add,
 )
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER, Head, Sum, head_decode, head_free, head_init
 from everwrite.keys.keyspace cimport Keyspace
@@ -70,6 +71,7 @@ cdef class _Leaves:
     """Which leaves are wanted, and what was found of them: items and keys, or, when `sums` is there, these alone."""
 
     cdef PlacementRule placement
+    cdef KeyFilter withheld
     cdef bytes bitmap
     cdef const uint8_t* bits
     cdef Buffer items
@@ -86,8 +88,8 @@ cdef class _Leaves:
         vector_init(&self.horizon)
         self.sums = NULL
 
-    def __init__(self, PlacementRule placement not None, leaves, horizon, bint summed):
-        self.placement = placement
+    def __init__(self, PlacementRule placement not None, leaves, horizon, bint summed, KeyFilter withheld=None):
+        self.placement, self.withheld = placement, withheld or None
         wanted = np.zeros(LEAVES, np.uint8)
         wanted[leaves] = 1
         self.bitmap = np.packbits(wanted, bitorder="little").tobytes()
@@ -112,7 +114,9 @@ cdef class _Leaves:
 
     cdef bint has(self, Slice stored, uint64_t key_hash) noexcept nogil:
         cdef uint64_t leaf = self.position(stored, key_hash) >> (64 - LEAF_BITS)
-        return (self.bits[leaf >> 3] >> (leaf & 7)) & 1
+        return (self.bits[leaf >> 3] >> (leaf & 7)) & 1 and (
+            self.withheld is None or not self.withheld.has_entry(stored)
+        )
 
     cdef int add_name(self, Slice stored) noexcept nogil:
         """Note a users' key by its entry's key."""
@@ -346,7 +350,7 @@ cdef bint _are_few(Keyspace keyspace, size_t leaves) noexcept nogil:
     return looked_at * BY_HASH_COST < entries
 
 
-def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None, PlacementRule placement=None):
+def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None, placement=None, withheld=None):
     """What a store has in these leaves of its tree, a portion each time that this generator is resumed.
 
     `leaves` is an array of their numbers. Returns (items, keys), both in order of the keys' hashes: `items` is an array
@@ -354,10 +358,10 @@ def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None, P
     meanwhile may be in or not. `by_hash`: whether to go by the tables' hash index or through all keys; None: as costs
     less. Where there is a `horizon` (a dict, origin to timestamp), what a key's context has above it counts, too: so
     an item may be other than (0, 0) although nothing is alive, and differs by updates that left nothing behind.
-    Leaves and hashes are those of `placement`; None: the store's own rule.
+    Leaves and hashes are those of `placement`; None: the store's own rule. The `withheld` keys are left out.
     """
     wanted = np.unique(np.asarray(leaves, np.uint64))
-    cdef _Leaves found = _Leaves(placement or store.keyspace.placement, wanted, horizon, False)
+    cdef _Leaves found = _Leaves(placement or store.keyspace.placement, wanted, horizon, False, withheld)
     if not len(wanted):
         return found.take_items(), []
     if found.placement.bits and (store.keyspace.displaced or found.placement != store.keyspace.placement):
@@ -375,9 +379,9 @@ def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None, P
     return items[order], [keys[at] for at in order.tolist()]
 
 
-def sum_portions(Store store not None, leaves, horizon, PlacementRule placement=None):
+def sum_portions(Store store not None, leaves, horizon, PlacementRule placement=None, KeyFilter withheld=None):
     """The sums of the items of `scan_portions` in these leaves, portion by portion; as in `Store.digest_leaves`."""
-    cdef _Leaves found = _Leaves(placement or store.keyspace.placement, leaves, horizon, True)
+    cdef _Leaves found = _Leaves(placement or store.keyspace.placement, leaves, horizon, True, withheld)
     while _scan_portion(store.keyspace, found):
         yield
     return leaves_bytes(found.sums)

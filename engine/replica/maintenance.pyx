@@ -310,7 +310,7 @@ cdef class Maintenance:
             return False
         merged = []
         horizon = partial(flushed_horizon, self.keys)
-        collector = partial(Collector, placement=self.keys.placement)
+        collector = self._collector
         self.keys.errors.attempt(NO_SPACE_TO_COMPACT, lambda: merged.append(self.keys.lsm.compact(horizon, collector)))
         return bool(merged and merged[0])
 
@@ -334,8 +334,10 @@ cdef class Maintenance:
         self.keys.errors.check(status)
 
     def _merge_all(self):
-        collector = partial(Collector, placement=self.keys.placement)
-        self.keys.lsm.compact_all(partial(flushed_horizon, self.keys), collector)
+        self.keys.lsm.compact_all(partial(flushed_horizon, self.keys), self._collector)
+
+    def _collector(self, horizon, holders, spared):
+        return Collector(horizon, holders, spared, self.keys.placement, self.keys.unheld)
 
     # ---- returning disk space; as the methods of `Store` ----
 

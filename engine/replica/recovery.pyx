@@ -123,6 +123,7 @@ cdef int rebuild_memory(Keyspace keys) except -1:
         memset(keys.leaves, 0, LEAVES * sizeof(Sum))
         leaf_set_free(&keys.unfilled)
         leaf_set_free(&keys.left)
+        keys.unheld = None
         keys.log.index = index[:1]
         if checkpoint is not None:
             restore_checkpoint(keys, checkpoint)

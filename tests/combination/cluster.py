@@ -88,7 +88,7 @@ class Cluster:
         """Make new members, without starting them."""
         for _ in range(nodes):
             node = self._node(f"{region}-{sum(each.region == region for each in self._options)}", region)
-            files = certs.make_node(self.folder / "certs", region=region, node=node.name)
+            files = node.certs = certs.make_node(self.folder / "certs", region=region, node=node.name)
             self._options[node] = [
                 *(f"--region={region}", f"--node={node.name}", f"--peer-address={self.network.address(node)}"),
                 *(f"--certs-ca={files.ca}", f"--certs-cert={files.cert}", f"--certs-key={files.key}"),

@@ -39,7 +39,8 @@ def _socket_name(connection):
 
 
 class Network:
-    def __init__(self, between_regions=None):
+    def __init__(self, between_regions=None, recorder=None):
+        self.recorder = recorder
         self.pids = {}  # by node
         self._between_regions = between_regions
         self._listeners, self._connections, self._speeds = {}, {}, {}
@@ -101,21 +102,27 @@ class Network:
         with near, suppress(OSError), socket.create_connection((HOST, target.peer_port)) as far:
             source = self._dialler(near)
             self._connections[near, far] = source.name, target.name
-            back = self._spawn(self._carry, far, near, target, source)
-            self._carry(near, far, source, target)
+            recode = None
+            if self.recorder is not None:
+                self._wait_open((source.name, target.name))
+                recode = self.recorder.attach(near, far, source, target)
+            back = self._spawn(self._carry, far, near, target, source, recode)
+            self._carry(near, far, source, target, recode)
             back.join()
             del self._connections[near, far]
 
-    def _carry(self, source, sink, sender, receiver):
+    def _carry(self, source, sink, sender, receiver, recode):
         pair = sender.name, receiver.name
         usual = self._between_regions if sender.region != receiver.region else None
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if recode:  # what came with the end of the handshake
+                sink.sendall(recode(sender, receiver, b""))
             while data := source.recv(1 << 15):
                 if speed := self._speeds.get(pair, usual):
                     time.sleep(speed.delay_seconds + len(data) / speed.bytes_per_second)
                 self._wait_open(pair)
-                sink.sendall(data)
+                sink.sendall(recode(sender, receiver, data) if recode else data)
         self._wait_open(pair)
         _shut(source, sink)
 

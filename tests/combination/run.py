@@ -17,6 +17,7 @@ from tests.combination.ledger import Ledger, OneOf
 from tests.combination.load import Load
 from tests.combination.network import WIDE_AREA, Network
 from tests.combination.observers import Feed, Probe, Subscriber
+from tests.combination.recorder import Recorder
 from tests.combination.sink import Sink
 from tests.combination.tables.clusters import REPLICAS, TOPOLOGIES
 from tests.combination.tables.data import CACHE_BYTES, GLOBAL_LEVELS, MOVE_DATABASE, SCOPES, SWAP_DATABASES, Place
@@ -122,7 +123,8 @@ class Run:
         broker = stack.enter_context(running_broker(self._folder)) if plan.needs_kafka else None
         options = ["--notify-keyspace-events=E$", "--moves-at-once=64"]
         options += [f"--kafka-brokers={broker.address}"] if plan.transport == "kafka" else []
-        network = stack.enter_context(closing(Network(WIDE_AREA if plan.transport == "wide area" else None)))
+        recorder = Recorder() if any(step.operation == "residency" for step in plan.steps) else None
+        network = stack.enter_context(closing(Network(WIDE_AREA if plan.transport == "wide area" else None, recorder)))
         cluster = self.cluster = stack.enter_context(
             closing(Cluster(self._folder, self._python, network, options, plan.policies))
         )

@@ -18,6 +18,7 @@ from tests.simulation.policies import PoliciesScenario
 from tests.simulation.quorum import QuorumScenario
 from tests.simulation.regions import RegionsScenario
 from tests.simulation.relayed import RelayScenario
+from tests.simulation.residency import ResidencyScenario
 from tests.simulation.scenario import MakeDisk, Scenario
 from tests.simulation.sharded import ShardScenario
 from tests.simulation.storage import StorageScenario, StorageTransactionScenario
@@ -30,7 +31,7 @@ MODES: Final = {
     "bandwidth": BandwidthScenario, "expiry": ExpiryScenario, "leases": LeaseScenario,
     "transactions": TransactionScenario, "storage": StorageScenario, "storage-transactions": StorageTransactionScenario,
     "tables": TableScenario, "tables-transactions": TableTransactionScenario,
-    "global": GlobalScenario, "serial": SerialScenario, "homes": HomeScenario,
+    "global": GlobalScenario, "serial": SerialScenario, "homes": HomeScenario, "residency": ResidencyScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
 

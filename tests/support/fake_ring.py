@@ -37,6 +37,9 @@ class FakeRing:
         self.leaders = LeadersChanged()
         self.counters: dict[str, int] = {}
 
+    def left_out(self) -> str:
+        return ""
+
     def leadership(self) -> Leadership:
         return Leadership("a", 16, self.leaders, self.counters, {"a": 0xA, "b": 0xB, "c": 0xC})
 

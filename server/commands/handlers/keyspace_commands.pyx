@@ -22,6 +22,7 @@ from everwrite.server.commands.resp.dispatch cimport (
     KEY_BYTES_MAX, Call, client_key, put_stored_key, require_types, selected_id,
 )
 from everwrite.server.commands.resp.glob cimport glob_literal_prefix, glob_match
+from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.resp.replies cimport is_word, reply_not_integer, reply_status, reply_syntax_error
 from everwrite.server.commands.resp.resp cimport (
     Reply, reply_array, reply_bulk, reply_error, reply_integer, reply_null, reply_ok, reply_raw,
@@ -761,7 +762,10 @@ cdef void _transfer_to(Store store, Call* call, int database, Slice name, bint r
         reply_status(call.reply, Status.ERR_MEMORY)
         return
     target = buffer_slice(call.scratch)
-    if database_number(database) == 0 and database_of(name):
+    cdef const char* refusal = (<KeyGate>call.gate).check_key(target, False) if call.gate != NULL else NULL
+    if refusal != NULL:
+        reply_error(call.reply, refusal)
+    elif database_number(database) == 0 and database_of(name):
         reply_error(call.reply, reserved_key_error())
     elif target.size > KEY_BYTES_MAX:
         reply_error(call.reply, b"ERR key is too long: keys may have 65536 bytes")

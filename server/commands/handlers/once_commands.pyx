@@ -11,6 +11,7 @@ from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command, Family, check_call, command_of, run_checked
+from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.resp.replies cimport reply_error_about, reply_status
 from everwrite.server.commands.resp.resp cimport Reply, reply_bulk, reply_error, reply_null, reply_raw
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -207,6 +208,7 @@ cdef void _run_recorded(
 cdef void run_once(Store store, Call* call) noexcept nogil:
     cdef const Command* command
     cdef Call inner = call[0]
+    cdef const char* refusal
     cdef Slice record
     cdef uint64_t hash = 0
     cdef uint32_t salt
@@ -227,6 +229,11 @@ cdef void run_once(Store store, Call* call) noexcept nogil:
         reply_error_about(call.reply, b"ERR EW.ONCE: '", inner.args[0], b"' with several keys can't be recorded; "
                           b"send it key by key")
         return
+    if call.gate != NULL and not call.command.only_key:
+        refusal = (<KeyGate>call.gate).check_record(call.command, call.args, call.count)
+        if refusal != NULL:
+            reply_error(call.reply, refusal)
+            return
     if _hash_command(&inner, &hash) or put_record_key(call.scratch, call.args[1], inner.args[1], call.partition_bits):
         reply_status(call.reply, Status.ERR_MEMORY)
         return

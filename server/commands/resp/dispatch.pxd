@@ -113,6 +113,7 @@ cdef struct Call:
     void* scripts           # the node's Lua interpreter, borrowed; NULL: there is none
     void* noop_runs         # the table of handlers/noop_writes.pxd; NULL: there is none
     void* memory            # the node's `MemoryLimits`, borrowed; NULL: it has no limit and no policy
+    void* gate              # the node's `KeyGate`, borrowed; NULL: it serves every key
     bint allows_oom         # the enclosing script may write to a full database
     Observer prepare        # called before each handler, with `changed` False; NULL: none
     Observer observe        # called after it

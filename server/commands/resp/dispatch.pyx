@@ -12,6 +12,7 @@ from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.claiming cimport run_claiming
+from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits, oom_error
 from everwrite.server.commands.resp.replies cimport (
     is_word, reply_error_about, reply_sent, reply_status, reply_wrong_arity,
@@ -230,9 +231,15 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     cdef bint writes = command.family == Family.FAMILY_WRITE or command.atomic
     cdef int status = Status.OK
     cdef Fault* fault = last_fault()
+    cdef const char* refusal
     call.command = command
     call.scratch.size = 0
     call.aborted = False
+    if call.gate != NULL:
+        refusal = (<KeyGate>call.gate).check_command(command, call.args, call.count, False)
+        if refusal != NULL:
+            reply_error(call.reply, refusal)
+            return
     if call.memory != NULL and not _admit(store, command, call):
         return
     if call.prepare != NULL:

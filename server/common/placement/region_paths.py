@@ -86,7 +86,7 @@ class Paths:
         """The regions that what `source` writes comes through on its way to `target`, these two included."""
         way = self._found.get((source, target))
         if way is None:
-            way = next(filter(self._is_open, self._ways(source, target)), (source, target))
+            way = next(filter(self._is_open, self.all_ways(source, target)), (source, target))
             self._found[source, target] = way
         return way
 
@@ -95,7 +95,7 @@ class Paths:
         way = self.way(source, target)
         if not self._is_open(way):
             # Without a link to the second hub, the source does not hear whom that reaches. The first hub does.
-            unheard = (each for each in self._ways(source, target) if len(each) > 3 and not self.reach.get(each[2]))
+            unheard = (each for each in self.all_ways(source, target) if len(each) > 3 and not self.reach.get(each[2]))
             way = next((each for each in unheard if self._is_open(each[:3])), way)
         return way[1] if len(way) > 2 else None
 
@@ -103,7 +103,7 @@ class Paths:
         """Whether `target` gets from `own` what `source` has written."""
         return source != target and self.way(source, target)[-2] == own
 
-    def _ways(self, source: str, target: str) -> tuple[tuple[str, ...], ...]:
+    def all_ways(self, source: str, target: str) -> tuple[tuple[str, ...], ...]:
         """All ways that the topology has, the best first."""
         if not self.topology.passes_on:
             return ()

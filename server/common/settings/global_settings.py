@@ -30,6 +30,7 @@ from everwrite.server.common.settings.memory_settings import (
 from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.common.settings.policies import Policy, check_policy
 from everwrite.server.common.settings.priorities import LOW, NORMAL
+from everwrite.server.common.settings.residency_settings import check_rules, normalize_regions, normalize_standby
 from everwrite.util.choices import parse_choice, parse_switch
 from everwrite.util.quantities import parse_duration
 
@@ -129,6 +130,14 @@ def _switch(given: object) -> Value:
 _SIZE: Final = "a size such as 512mb, or 0"
 _EVICTION: Final = f"one of {', '.join(EVICTION_POLICIES)}"
 _LEVELS: Final = tuple(level.name for level in Level)
+_REGIONS: Final = _Kind("REGION,OTHER ...", normalize_regions, "all", "the only regions that store these keys")
+_STANDBY: Final = _Kind(
+    "none, or OWNER:REGION,OTHER ...;OWNER:REGION ...", normalize_standby, "all",
+    "with a regional scope, the regions that store a copy of each region's instance; unlisted regions have none",
+)  # fmt: skip
+_ELSEWHERE: Final = _Kind(
+    "refuse or forward", _word("refuse", "forward"), "refuse", "what the regions outside `regions` do with a request"
+)
 KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("buckets", "policy"): _Kind(
         f"one of {', '.join(POLICIES)}, {NO_POLICY}", _word(*POLICIES, NO_POLICY), "the node's, or `lww`",
@@ -162,6 +171,12 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         "a region", _of_node, "none",
         "the region that keeps the existing keys when the prefix becomes regional; set it together with `scope`",
     ),
+    ("buckets", "regions"): _REGIONS,
+    ("buckets", "standby"): _STANDBY,
+    ("buckets", "elsewhere"): _ELSEWHERE,
+    ("databases", "regions"): _REGIONS,
+    ("databases", "standby"): _STANDBY,
+    ("databases", "elsewhere"): _ELSEWHERE,
     ("databases", "scope"): _Kind(
         "global or regional", _word("global", "regional"), "global",
         "`regional`: each region has its own keys in this Redis database; changes only while it is empty",
@@ -372,6 +387,7 @@ def check(settings: Settings, before: Settings, *, regions: Collection[str], res
                     "the global database: use the prefix as clients name it"
                 )
     _check_prefix_scopes(settings, before, regions)
+    check_rules(settings, before, regions)
     held = policies_in(before)
     for prefix, policy in policies_in(settings).items():
         if policy != held.get(prefix):

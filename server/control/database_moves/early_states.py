@@ -58,13 +58,16 @@ class EarlyStates:
         """
         deposed, states, heard = move.fences[-1].region, set[bytes](), 0
         needed = len(move.voters) // 2 + 1 if move.voters else 0
+        voters = self._homes.table.residency.voters_of(move.prefix, dict.fromkeys(move.voters))
+        if len(voters) < len(move.voters):
+            needed = (len(voters) + 1) // 2  # enough to meet every majority of the regions that store the keys
         for region in sorted(self._homes.reachable(), key=deposed.__eq__):
             # The former owner can still look reachable, and a request to it would wait for the link's timeout.
             if region != deposed or heard < needed:
                 new = [each for each in move.fences if not self._homes.table.has_reached(move, each, "adopted")]
                 found, is_complete = await self.ask(move, region, new)
                 states |= found
-                heard += is_complete and region in move.voters
+                heard += is_complete and region in voters
         if heard < needed:
             raise refused("no majority of the regions has told its writes at GLOBAL_QUORUM and SERIAL")
         return states
@@ -89,7 +92,8 @@ class EarlyStates:
 
     def _keys_of(self, move: Move, keys: Sequence[bytes]) -> set[bytes]:
         moves = self._homes.table.moves_of(map(recorded_key, keys))
-        return {key for key, its in zip(keys, moves, strict=True) if its and its.prefix == move.prefix}
+        covered = (key for key, its in zip(keys, moves, strict=True) if its and its.prefix == move.prefix)
+        return {key for key in covered if self._homes.table.residency.allows(self._homes.table.writer_of(move), key)}
 
     def _question(self, move: Move, fences: Iterable[Fence]) -> Ahead:
         table, names = self._homes.table, origin_names(self._store)

@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.database_keys import recorded_key
+from everwrite.crdt.need import LateWrite
 from everwrite.errors import EverwriteError, Unavailable, shown_key
 from everwrite.replica.fences import Fences
 from everwrite.server.commands.handlers.overriding import Override
@@ -66,6 +67,7 @@ class FenceAgent:
         self._transfers, self._jobs, self._early, self._seals = transfers, jobs, early, seals
         self._coordination, self._region = coordination, homes.region
         self._fences = Fences(store, self._must_join)
+        self._fences.exempts = self._is_beyond_owner
         self._guards: object = None
         # Steps are named by their prefix, and the epoch of a fence or 0. Failures have their beginning and last cause.
         self._busy: set[tuple[bytes, int]] = set()
@@ -138,6 +140,17 @@ class FenceAgent:
             self._guards = self._table.guards
             self._fences.configure(self._table.guards)
 
+    def _is_beyond_owner(self, key: bytes) -> bool:
+        """Whether a residency rule keeps a key from its owner, which then cannot override its late writes."""
+        residency = self._table.residency
+        (move,) = self._table.moves_of([recorded_key(key)]) if residency.active else [None]
+        return move is not None and not residency.allows(self._table.writer_of(move), key)
+
+    def _redacted(self, write: LateWrite) -> LateWrite:
+        """A late write without the names of those keys of its transaction that are more restricted than its own."""
+        regions, goes_with = dict.fromkeys(self._homes.regions()), self._table.residency.is_stored_with
+        return write._replace(applied=tuple(key for key in write.applied if goes_with(key, [write.key], regions)))
+
     def _must_join(self, key: bytes, origin: int) -> bool:
         """Whether this node cannot wait for the repair of a state, because that or a quorum is waiting for it."""
         (move,) = self._table.moves_of([recorded_key(key)])
@@ -178,6 +191,8 @@ class FenceAgent:
         """Have the owner override and keep late writes. Returns the errors of single keys. Raises `Unavailable`."""
         self._homes.refresh()
         move = self._table.newest(asked.prefix)
+        if self._table.residency.active:
+            asked = replace(asked, writes=[*map(self._redacted, asked.writes)])
         if (owner := self._table.writer_of(move)) != self._region:
             return await self._pass_on(replace(asked, passed=(*asked.passed, self._region)), owner)
         fence = next((each for each in move.fences if each.epoch == asked.epoch), None)
@@ -187,7 +202,8 @@ class FenceAgent:
 
     async def _pass_on(self, asked: Late, owner: str) -> list[str]:
         """Send late writes to the owner; without a link to it, by way of the other regions."""
-        linked = [region for region in self._homes.reachable() if region not in asked.passed]
+        allowed = self._table.residency.regions_of([each.key for each in asked.writes], self._homes.reachable())
+        linked = [region for region in allowed if region not in asked.passed]
         failure = refused(f"its owner {owner} is unreachable")
         for region in [owner] if owner in linked else linked:
             payload = msgspec.msgpack.encode(replace(asked, passed=(*asked.passed, *linked)))
@@ -225,7 +241,9 @@ class FenceAgent:
                     del by_key[name]
                     self._cursors.pop(name, None)
                     if isinstance(reply, Exception):
-                        errors[name[0]] = f"key {shown_key(name[0])}: {reply}"
+                        # The status carries it to all regions.
+                        shown = self._table.residency.is_stored_with(name[0], [], dict.fromkeys(self._homes.regions()))
+                        errors[name[0]] = f"key {shown_key(name[0])}: {reply}" if shown else "a restricted key failed"
                     elif reply == 0 and not adopts:
                         logger.warning(
                             "the leader had late writes to %s [event=late_writes_merged]", shown_key(name[0])

@@ -50,7 +50,9 @@ class Overview:
             keys, size, stopped = map(sum, zip(*(share.sizes[at] for share in shares), strict=True))
             owner = self._table.writer_of(move) if move else "" if instance.is_global else instance.region
             unreplicated = sum(any(_is_under(key, each) for each in stored) for key in late)
-            if not (prefix or keys or owner or unreplicated or instance.number in (0, *limits)):
+            storing = [region for region in regions if self._table.residency.allows(region, stored[0])]
+            restricted = len(storing) < len(regions)
+            if not (prefix or keys or owner or unreplicated or restricted or instance.number in (0, *limits)):
                 continue
             limit = limits.get(instance.number, shared)
             found.append({
@@ -59,6 +61,7 @@ class Overview:
                 "scope": "regional" if not instance.is_global else "homed" if owner else "global",
                 "region": None if instance.is_global else instance.region,
                 "owner": owner or None,
+                "stored_in": storing if restricted else None,
                 "failover": None if not owner else "automatic" if move and move.voters else "manual",
                 "moving": instance.moving or bool(move and (move.cut is None or self._table.lacks_seal(move))),
                 "fenced": [fence.region for fence in self._table.open_fences(move)] if move else [],

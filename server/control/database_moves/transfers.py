@@ -123,7 +123,11 @@ class Transfers:
         # Other regions can have more of the instance's writes only if a writer does not answer.
         writers = {self._region, former, paused.writer, *self._drained().values()}
         if (stopped := await self._databases.survey(only=writers)).silent or former in self.expelled():
-            stopped = await self._databases.survey()
+            # A region that has only a part of the former owner's log cannot pass that on.
+            relays = {
+                each for each in self.regions() if not self._table.residency.plan.holes(former, each, self._region)
+            }
+            stopped = await self._databases.survey(only=writers | relays)
         fenced = self._unheard(former, stopped)
 
         def cut_at(applied: Mapping[int, int], *, fenced: bool) -> Move:
@@ -242,6 +246,9 @@ class Transfers:
             raise ConfigError(f"{self._region} is drained: run `everwrite region restore {self._region}` first")
         if takes_over:
             self._homes.check_fences(order.to)
+            prefixes = key_map_of(settings, before.region).stored_prefixes(before.id)
+            if not all(self._table.residency.keeps(order.to, prefix) for prefix in prefixes):
+                raise ConfigError(f"{order.to} is no standby of {before}: see `everwrite ownership`")
         if takes_over and (not 0 < order.alias < DATABASES or order.alias == order.number):
             raise ConfigError(f"--as must be a database from 1 to {DATABASES - 1} other than {order.number}")
         if f"databases.{order.alias}.home" in settings:

@@ -57,6 +57,7 @@ class LostOverrides:
     arrivals: Arrivals
     regions: Callable[[], Mapping[str, Sequence[str]]]
     run_commands: Callable[[Iterable[Words]], Awaitable[list[object]]]
+    allows: Callable[[str, bytes], bool] = lambda _region, _key: True  # see `Residency`
     _overriding: trio.Lock = field(default_factory=trio.Lock)
     _cursors: dict[LateWrite, bytes] = field(default_factory=dict)  # they outlast a request that times out
     _stalled_at: dict[int, int] = field(default_factory=dict)
@@ -77,7 +78,8 @@ class LostOverrides:
     async def _request(self, region: str) -> None:
         writes, names = [*islice(self.losses.pending[region], REQUEST_KEYS)], origin_names(self.store)
         own = {origin: at for origin, at in self.store.applied.items() if names.get(origin, [""])[0] == self.region}
-        request = Request(self.remote.ask, LOST_WRITES, msgspec.msgpack.encode(_Lost(writes, own)), bytes, ASK_SECONDS)
+        sent = [write for write in writes if self.allows(region, write.key)]
+        request = Request(self.remote.ask, LOST_WRITES, msgspec.msgpack.encode(_Lost(sent, own)), bytes, ASK_SECONDS)
         if (await call_peers(request, InTurn(lambda: self.regions().get(region, ())))).first:
             self.losses.note_overridden(trio.current_time(), region, writes)
         else:

@@ -170,7 +170,8 @@ class InitialSync:
     def _is_surveyed(self, now: float, region: str) -> bool:
         """Whether the data is here that the region's logs no longer carry. Starts the survey that fetches it."""
         ring = self._membership.ring_of(region)
-        if ring is None or ring.epoch == 1 or not ring.sharded:
+        filtered = self._membership.residency.own.surveys and self._membership.stores
+        if ring is None or not (filtered or (ring.sharded and ring.epoch > 1)):
             return True
         if region not in self._surveys:
             self._surveyor.request_survey()

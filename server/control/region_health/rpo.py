@@ -170,6 +170,11 @@ class Account:
             self.missed.phase = Phase.COMPLETE
         return self.missed.phase is Phase.COMPLETE
 
+    def forget(self, chosen: Callable[[bytes], bool]) -> None:
+        """Stop listing the writes of some keys."""
+        for writes in (self.missed.writes, *(each.writes for each in self._unsure)):
+            writes[:] = [write for write in writes if not chosen(write.key)]
+
     def _count(self, writes: Iterable[Write]) -> None:
         for write in writes:
             self.missed.count += 1

@@ -66,6 +66,7 @@ class MissedAgent:
         self._accounts = {missed.region: Account(missed, self._applied) for missed in self._load()}
         self._saved = self._encoded()
         self._begun = trio.Event()
+        self._saving = trio.Lock()
         for account in self._open():
             # What has come of it since the file was written.
             if account.reached(store.applied) and account.missed.phase is Phase.ARRIVING:
@@ -114,9 +115,10 @@ class MissedAgent:
                 await self._begun.wait()
             for account in following:
                 await self._follow(account)
-            if (encoded := self._encoded()) != self._saved:
-                self._saved = encoded
-                await trio.to_thread.run_sync(partial(self._save, encoded))
+            async with self._saving:
+                if (encoded := self._encoded()) != self._saved:
+                    self._saved = encoded
+                    await trio.to_thread.run_sync(partial(self._save, encoded))
             await trio.sleep(LOOK_SECONDS)
 
     async def _follow(self, account: Account) -> None:
@@ -137,6 +139,14 @@ class MissedAgent:
         return self._past + Counter({region: account.missed.count for region, account in self._accounts.items()})
 
     # -- what is kept, and shown ------------------------------------------------------------------
+
+    async def forget(self, chosen: Callable[[bytes], bool]) -> None:
+        """Remove the names of some keys, also from the file. Raises StorageError."""
+        for account in self._accounts.values():
+            account.forget(chosen)
+        if self._accounts:
+            async with self._saving:
+                await trio.to_thread.run_sync(partial(self._file.save, self._encoded()))
 
     def _load(self) -> list[Missed]:
         with suppress(StorageError, msgspec.DecodeError):

@@ -24,8 +24,10 @@ import trio
 
 from everwrite.crdt.clock import covers, merge
 from everwrite.errors import EverwriteError, Unavailable
+from everwrite.server.common.placement.residency import excluded, stored_nowhere
 from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.protocol.request_kinds import PROVE
+from everwrite.server.replication.protocol.residency import Residency
 from everwrite.server.replication.replicator.repair_pace import SLOWDOWN_MAX
 from everwrite.server.requests.quorum.rpc import Outcome
 
@@ -90,6 +92,7 @@ class Convergence:
     ) -> None:
         # Unix milliseconds up to which all that was acknowledged is everywhere; 0: that was never proven here.
         self.as_of_ms = 0
+        self.residency = Residency.without_rules(region)  # a node replaces it with that of its links
         self._store = store
         self._region, self._node = region, node
         self._regions = regions
@@ -133,13 +136,16 @@ class Convergence:
             "regions": list(self._proven),
             "keys_differed": self._keys,
             "ended": self._ended,
+            **({"left_out": left_out} if (left_out := self.residency.left_out()) else {}),
         }
 
     def _leads(self) -> bool:
-        """Whether this is the first node, by name, of the first region that can be reached."""
+        """Whether this is the first node, by name, of the first reachable region that stores some keys."""
         there = {name: nodes for name, nodes in self._regions().items() if nodes and name != self._region}
         first = min([self._node, *self._regions().get(self._region, ())])
-        return bool(there) and self._stores() and self._region < min(there) and self._node == first
+        rules, earlier = self.residency.plan.serving, [name for name in there if name < self._region]
+        is_first = not earlier or bool(rules and stored_nowhere(rules, earlier) - excluded(rules, self._region))
+        return bool(there) and self._stores() and is_first and self._node == first
 
     # -- the node that sees to it -----------------------------------------------------------------
 

@@ -57,6 +57,10 @@ class LocalRing:
         membership = self._replicator.membership
         return membership.states, membership.heard()
 
+    def left_out(self) -> str:
+        """See `Residency.left_out`."""
+        return self._replicator.membership.residency.left_out()
+
     def leadership(self) -> Leadership:
         """The region's leaders, as far as this node knows them."""
         leases, ring = self._replicator.leases, self.ring
@@ -121,6 +125,8 @@ class LocalRegions:
         homes: Homes,
         drains: Drains,
     ) -> None:
+        # See `ResidencyChecks`.
+        self.expulsion_obstacle: Callable[[str, bool], str] = lambda _region, _reachable: ""
         self.drain = drains.start
         self.draining = drains.status
         self._drained = homes.drained
@@ -171,6 +177,8 @@ class LocalRegions:
         reachable = forwards.reachable(rings)
         if reachable.get(region) and not force:
             return f"region {region} is connected: stop its nodes first, or use force"
+        if obstacle := self.expulsion_obstacle(region, bool(reachable.get(region))):
+            return obstacle
         away = [name for name, nodes in reachable.items() if not nodes and name != region]
         if away and not force:
             return (

@@ -46,6 +46,7 @@ class Feature(enum.IntFlag):
     DATABASE_ACLS = 1 << 27  # users that are limited to databases
     REFETCH = 8192  # key ranges for the repair of damaged tables
     MERGE_RULES = 1 << 20  # winning deletes, bit writes, and conditions of scores and TTLs
+    RESIDENCY = 1 << 24  # rules that keep keys in some regions
     REMOTE_USE = 1 << 22  # reports of the keys that clients use; subscriber counts through hubs
 
 
@@ -59,6 +60,7 @@ CLUSTER_WIDE: Final = int(
     | Feature.JSON
     | Feature.MERGE_RULES
     | Feature.REFETCH
+    | Feature.RESIDENCY
 )
 # What every release that marks a cluster as new has. The mark outlives an upgrade, so it cannot vouch for more.
 _OF_NEW_CLUSTER: Final = int(Feature.REDIS_TYPES)

@@ -39,6 +39,7 @@ from everwrite.server.replication.protocol.messages import Hello, Message, RingN
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.residency import Residency
 from everwrite.server.replication.protocol.ring_recovery import RingTraces
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.vote_saves import VoteSaves
@@ -109,6 +110,7 @@ class Membership:
         self.peers: Final = peers
         self._links = links
         self._emit = emit
+        self.residency: Final = Residency(identity, setup.database, links, self.send)
         self._elsewhere: dict[str, Ring] = {}  # the rings of other regions
         # All of them, and whether any is sharded: looked at in each event.
         self.known_rings: Mapping[str, Ring] = {}
@@ -186,7 +188,7 @@ class Membership:
         """The region and name of every node that holds a key, as far as the rings are known."""
         return [
             (region, node)
-            for region, ring in self.rings().items()
+            for region, ring in self.residency.regions_of([key], self.rings()).items()
             for node in ring.assignments[self.placement.partition_of(key, ring.bits)].current
         ]
 

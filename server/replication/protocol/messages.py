@@ -48,6 +48,7 @@ __all__ = [
     "Refetched",
     "Relayed",
     "Reroute",
+    "ResidencyNews",
     "Resync",
     "ResyncEnd",
     "RingNews",
@@ -126,6 +127,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     address: Annotated[str, msgspec.Meta(max_length=300)] = ""
     ordered_pins: Unsigned = 0
     scoped: bool = False
+    residency: bytes = b""  # as in `ResidencyNews`; empty: there has never been a rule
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):
@@ -577,6 +579,12 @@ class Refetched(msgspec.Struct, array_like=True, frozen=True, tag=42):
     shared: dict[str, Annotated[bytes, msgspec.Meta(max_length=2048)]] = {}
 
 
+class ResidencyNews(msgspec.Struct, array_like=True, frozen=True, tag=60):
+    """The speaker's residency `Plan` in msgpack. Its later batches are filtered by that plan or a newer one."""
+
+    plan: bytes
+
+
 Message = (
     Hello
     | Batch
@@ -621,6 +629,7 @@ Message = (
     | Monitor
     | Refetch
     | Refetched
+    | ResidencyNews
 )
 
 # What takes time or memory to handle, and what may change the ring: others are let run after one of them, and what

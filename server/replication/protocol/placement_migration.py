@@ -31,6 +31,7 @@ from everwrite.server.common.placement.file import RingFile, decode_rings
 from everwrite.server.common.placement.ring import PARTITIONS, bitmap_of, partitions_in
 from everwrite.server.replication.protocol.online_pins import forget_orders
 from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.residency import plan_in
 from everwrite.server.replication.protocol.ring_recovery import ring_traces
 from everwrite.server.replication.protocol.system_entries import FilledEntry
 from everwrite.util.quantities import plural
@@ -136,6 +137,10 @@ class Migration:
             raise ConfigError(f"{store.path}: finish the migration to {store.placement} first")
         if self._state is not PlacementState.IMPORTING and store.placement == rule:
             return
+        if self._sharded and plan_in(store).active:
+            raise ConfigError(
+                f"{store.path}: all regions share the exchange files, so they would break residency rules"
+            )
         if self._sharded and self._held and self._directory is None:
             raise ConfigError(
                 f"{store.path}: a region is sharded, so keys move between nodes; name a directory with --exchange"

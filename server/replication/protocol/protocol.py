@@ -45,6 +45,7 @@ from everwrite.server.replication.protocol.messages import (
     Refetch,
     Relayed,
     Reroute,
+    ResidencyNews,
     Resync,
     ResyncEnd,
     RingNews,
@@ -117,7 +118,7 @@ Event = type[Message] | Local
 # What doesn't belong to the stream and may come at any time after the hello, by who sends it.
 _FROM_BOTH: Final = (
     RingNews, RingState, RingVote, Reroute, Forward, Forwarded, Probe, Receipt, FeatureNews, LeaseRequest, LeaseGrant,
-    TenureNews, Commits,
+    TenureNews, Commits, ResidencyNews,
 )  # fmt: skip
 
 

@@ -95,6 +95,10 @@ class Reporter:
         if wanted_ms is not None:
             self.wanted_ms = wanted_ms
 
+    def report_soon(self) -> None:
+        """Report the applied vector, although no key has changed."""
+        self._owed = dict(self._store.applied)
+
     def due_at(self) -> float | None:
         """When `tick` has something to do; None: not before something changes."""
         if not self.recovered or self.paused:

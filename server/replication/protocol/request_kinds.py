@@ -18,6 +18,7 @@ __all__ = [
     "CONFIG",
     "CURSOR",
     "DATABASE_SCOPE",
+    "ELSEWHERE",
     "FEED",
     "FETCH",
     "HAND_OVER",
@@ -75,6 +76,7 @@ FEED: Final = 24
 CURSOR: Final = 25
 KEY_COUNT: Final = 26
 REPLIES: Final = 28
+ELSEWHERE: Final = 29
 DATABASE_SCOPE: Final = 30
 LOST_WRITES: Final = 31
 # Their requests or replies may have key states.
@@ -83,7 +85,7 @@ WITH_STATES: Final = frozenset((HTTP, SESSION, REGION, HOLD, SERIAL, ACCEPTOR, F
 # Nodes of other regions may send these alone.
 ACROSS: Final = frozenset(
     (REGION, SERIAL, OPERATE, POSITIONS, FETCH, HOME, MOVE_HOME, RIGHTS, HEALTH, CONFIG, HAND_OVER, INSPECT,
-     DATABASE_SCOPE, HOME_BROADCAST, HOME_PIPELINE, INSTANCES, LOST_WRITES)
+     DATABASE_SCOPE, HOME_BROADCAST, HOME_PIPELINE, INSTANCES, LOST_WRITES, ELSEWHERE)
 )  # fmt: skip
 # What releases answer that don't tell; one that they don't know ends the connection there.
 _UNTOLD: Final = frozenset(range(HEALTH + 1))
@@ -97,6 +99,7 @@ KINDS: Final = _UNTOLD | {
     KEY_COUNT,
     LISTING,
     REPLIES,
+    ELSEWHERE,
     DATABASE_SCOPE,
     HOME_BROADCAST,
     HOME_PIPELINE,

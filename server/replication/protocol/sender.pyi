@@ -32,6 +32,7 @@ class Sender:
     pulls_served: int
     asks_served: int
     gate: object
+    screen: object
     committed_states: CommittedStates | None
     replies: object
     committed_only: bool

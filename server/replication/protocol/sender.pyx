@@ -582,6 +582,8 @@ cdef class Sender:
         return True
 
     cdef bytes _batch(self, double now, data, int64_t changes, last_timestamp):
+        if self.screen is not None:
+            data = self.screen(data)
         cdef _Sent sent = _Sent.__new__(_Sent)
         cdef tuple replies = self.replies.attachment(now, &self._replies_sent) if self.replies is not None else None
         cdef bytes frame = self.session.encode(

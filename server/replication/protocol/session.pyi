@@ -49,6 +49,7 @@ class Session:
         placement: tuple[bytes, bool, int] = (b"", False, 0),
         address: str = "",
         scoped: bool = False,
+        residency: bytes = b"",
     ) -> bytes: ...
     def heartbeat(
         self,

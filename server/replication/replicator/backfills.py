@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from everwrite.server.common.placement.topology import Selection
@@ -48,7 +48,7 @@ class Backfills:
         stores = {origin >> 16 for origin in request.positions}
         if new := stores - carried.keys():
             selection = selection._replace(store_ids=selection.store_ids | new)
-            if not (self._gateways.whole and link.can_stream(selection)):
+            if self._relayable(link, new) != new or not (self._gateways.whole and link.can_stream(selection)):
                 return [link.session.encode(Backfilling(sorted(carried), refused=sorted(new)))]
         carried.update(dict.fromkeys(stores, now + CARRY_SECONDS))
         if not new:
@@ -65,11 +65,16 @@ class Backfills:
             expired_by = math.inf
         else:
             expired_by = now if now - (link.behind_since() or now) < CAUGHT_UP_SECONDS else -math.inf
-        if expired := [store for store, until in carried.items() if until <= expired_by]:
+        allowed = self._relayable(link, carried)
+        if expired := [store for store, until in carried.items() if until <= expired_by or store not in allowed]:
             for store in expired:
                 del carried[store]
             self._send(link, [link.session.encode(Backfilling(sorted(carried)))])
         return selection._replace(store_ids=selection.store_ids.union(carried))
+
+    def _relayable(self, link: Sender, stores: Iterable[int]) -> frozenset[int]:
+        assert link.session.hello is not None
+        return self._gateways.residency.relayable(frozenset(stores), link.session.hello.region)
 
     def link_lost(self, connection: int) -> None:
         """Forget a connection."""

@@ -96,6 +96,7 @@ class Filling:
             self._wake_up, horizon,
         )  # fmt: skip
         reconciliations.covers, reconciliations.holds = self._fills.is_caught_up, self._holds
+        reconciliations.withheld = membership.residency.withheld
         self._look_at = float("-inf")
         self._blocked_until = float("-inf")
         self._wake = True
@@ -249,7 +250,7 @@ class Filling:
         """When `tick` or `note_changes` has something to do; None: not before something happens."""
         times = [self.reconciliations.next_time(), self._comparisons.next_time()]
         asked_for = self.repairs.running or self.proofs.running or self.catching_up.running
-        if not self._vectors or self._comparisons.queue or asked_for:
+        if not self._vectors or self._comparisons.queue or asked_for or self._membership.residency.active:
             times += [self._look_at, self._scheduler.next_time(), self._fills.next_time()]
         due = [at for at in times if at is not None]
         return max(min(due), self._blocked_until) if due else None
@@ -275,6 +276,11 @@ class Filling:
     def request_survey(self) -> None:
         """Have a survey fetch what streams have skipped, as after a fill."""
         self._survey.patched = self._wake = True
+
+    def restart_survey(self) -> None:
+        """As `request_survey`, but no earlier comparison counts."""
+        self._survey.restart()
+        self._wake = True
 
     def survey_left(self) -> int | None:
         """The partitions that the survey has yet to compare, summed over the peers; None if none is due."""
@@ -372,6 +378,7 @@ class Filling:
         self._reporter.paused = bool(self._fills)
         self._membership.leaving = self._hand_off.whole
         self._membership.vouches = self._vectors or not (self._survey.patched or self._fills or self._hand_off)
+        self._membership.vouches &= not self._membership.residency.own.surveys
         self._trust.update(self._ring, self._filled)
         told = frozenset(self._filled.union(self._hand_off.leaving))
         self._membership.tell_filled(self._ring, frozenset(self._filled), told, complete)

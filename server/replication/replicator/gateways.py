@@ -99,6 +99,11 @@ class Gateways:
         self._shares: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
         # The results of `_partitions` under the current `_kept_by`, by region, node and wanted partitions.
         self._sent_partitions: dict[tuple[str, str, bytes], bytes] = {}
+        self.residency = membership.residency
+        self.residency.followers.append(self._rearrange)
+
+    def _rearrange(self) -> None:
+        self._ends = True
 
     @property
     def anywhere(self) -> bool:
@@ -148,6 +153,8 @@ class Gateways:
         self._ends = False
         anew |= self._membership.unmet != self._unmet
         topology = self._membership.topology or self._configured
+        if self.residency.active:
+            topology = self.residency.usable(topology, self._membership.rings())
         if topology is not self._topology and topology != self._topology:
             # Others may do so a little earlier or later: see region_paths.py.
             self._topology, self._passes_on = topology, topology.passes_on
@@ -363,6 +370,11 @@ class Gateways:
         hello = link.session.hello
         assert hello is not None, "before its hello nothing is known of a peer"
         carried, partitions = self._carried(now, link, hello), self._partitions(link, hello)
+        if self.residency.plan.epoch:
+            carried = self.residency.relayable(carried, hello.region)
+            if not partitions and self.residency.lacking(hello.region):
+                # As from a sharded node: a resync then claims only the carried stores, and passes on no horizon.
+                partitions = b"\xff"
         if link.route is not Route.RELAYING or not partitions:
             return Selection(carried, partitions, partitions)
         # Never as if it held everything: what that means for a resync and for the horizon doesn't hold there.

@@ -99,6 +99,7 @@ class Handshake:
         if self.placement.check(hello, dialled=isinstance(link, Receiver)):
             for other in [each for each in self.path.links.values() if each is not link]:
                 self.links.close(now, other, "placement_changed", "this node has adopted another placement rule")
+        self.membership.residency.check(hello)
         session.accept_hello(hello)
         if hello.fragments:
             self.path.effects.append(Delivered(session.connection, 0))
@@ -133,6 +134,7 @@ class Handshake:
 
     def _introduce(self, now: float, link: Receiver | Sender, peer: Peer, hello: Hello) -> None:
         self.membership.greeted(now, link, hello)
+        self.membership.residency.greeted(link)
         self.features.greeted(now, link, hello)
         if self.tenures is not None:
             self.tenures.greeted(link)
@@ -149,6 +151,7 @@ class Handshake:
         frame = session.greeting(
             self.identity, store, applied, self.software, ring, link.route, self.driver.unconfirmed_ms(),
             self.features.own, self.placement.greeting(), self.peers.own_address, self.peers.own_scoped,
+            residency=self.membership.residency.greeting(),
         )  # fmt: skip
         self.path.send(link, [frame])
         return applied

@@ -25,6 +25,7 @@ from functools import partial
 from typing import Final
 
 from everwrite.api.reconcile_messages import Push, Root, States, decode_message
+from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError, ReadOnlyError, StorageError
 from everwrite.reconcile import Initiator, Reconciled, Responder
 from everwrite.replica.store import Store
@@ -112,6 +113,8 @@ class Reconciliations:
         self.covers: Callable[[Mapping[int, int]], bool] = lambda after: True
         # Whether this node may be asked about some partitions.
         self.holds: Callable[[bytes], bool] = lambda partitions: True
+        # The keys that are not exchanged with a region.
+        self.withheld: Callable[[str], KeyFilter] = lambda region: NO_KEYS
         # A fill brings states ahead of their logs, which a new leader must learn of: see `Leases.known`.
         self.known: Callable[[], dict[int, int]] = dict
         self.note_joined: Callable[[Mapping[int, int]], object] = lambda known: None
@@ -150,6 +153,10 @@ class Reconciliations:
     def asks(self, node: str) -> bool:
         """Whether this node asks a node of its region, or another one's by `region/node`, already."""
         return node in self._asking
+
+    def running(self) -> set[int]:
+        """The numbers of the reconciliations that this node has initiated and that are under way."""
+        return {each.number for each in self._asking.values()}
 
     def statistics(self) -> dict[str, int]:
         """Flat counters."""
@@ -319,7 +326,9 @@ class Reconciliations:
                 return
             known = self.known()
             prefixes = self.positions.prefixes() if self.positions is not None else None
-            answering = _Answering(question.number, first.partitions, Responder(self._store))
+            assert link.session.identity is not None
+            responder = Responder(self._store, self.withheld(link.session.identity.region))
+            answering = _Answering(question.number, first.partitions, responder)
             self._answering[connection] = answering
         # Whoever asks anew before it has its answer doesn't want that any more.
         self._working = deque(work for work in self._working if work.link is not link)

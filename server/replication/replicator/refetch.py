@@ -9,9 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.errors import LogCutError, PeerError, StorageError, TooLargeError
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
+from everwrite.server.common.placement.residency import name_keys
 from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.messages import Goodbye, Message, Refetch, Refetched
@@ -98,13 +101,17 @@ class RefetchSource:
             return Refetched(False, refused="it stores no data")
         if not request.stop:
             return Refetched(False, refused=self._need_for(peer, membership.ring))
+        if request.stop > _FIRST_USER_KEY and (lacking := membership.residency.lacking(peer.region)):
+            return Refetched(False, refused=f"it does not store {name_keys(lacking)}"[:1000])
         if (transfer := self._transfers.get(session.connection)) is None:
             view = CommittedView(membership.database, b"")
             transfer = self._transfers[session.connection] = self._begin(view, peer, membership.ring)
         if transfer.answers is None or transfer.request != request:
             transfer.request, transfer.answers = request, self._answers(transfer, request)
         try:
-            return next(transfer.answers, Refetched(False, refused="it has sent that range already"))
+            answer = next(transfer.answers, Refetched(False, refused="it has sent that range already"))
+            screen = membership.residency.screen(peer.region)
+            return replace(answer, batch=screen(answer.batch)) if screen and answer.batch else answer
         except (StorageError, LogCutError, TooLargeError) as error:
             self.link_lost(session.connection)
             return Refetched(False, refused=f"it cannot read them either ({str(error).partition(';')[0][:900]})")

@@ -161,7 +161,8 @@ class Replicator:
         self.expiry = Expiry(self._reporter, self._collection, self._absence, self.settings.report_interval / 4)
         self.forwards = Forwards(identity.region, self.peers, path.links, self._emit)
         self.watching = Watching(self.membership, self.peers, path.links, self._emit)
-        self.waits = RegionWaits(lambda: self.peers.region_positions(store.origin, self.membership.ring_of), self._emit)
+        self.waits = RegionWaits(lambda: self.region_positions(store.origin), self._emit)
+        self.report_soon = self._reporter.report_soon
         self.region = Region(store, self.membership, self.settings, self._emit)
         self._gateways = Gateways(store, identity, self.peers, self._reporter, self.region, self.membership, topology)
         self.hub_routes: Gateways | None = None  # for the data path, while changes pass through other regions
@@ -194,6 +195,7 @@ class Replicator:
         reconciliations.positions = self.leases.positions
         parts = (
             self._gateways, self._relays, self.leases, self.filling, self.membership, self.watching, self.features,
+            self.membership.residency,
         )  # fmt: skip
         self._part_handlers: list[Handler] = [part.handle for part in parts]
         self.pubsub: PubSubRouter | None = None
@@ -436,6 +438,10 @@ class Replicator:
     def is_quiet(self, now: float) -> bool:
         """Whether the logs, links and parts have not changed for some seconds. Call it at least once a second."""
         return self._idleness.is_quiet(now, self._store.applied_dict()) and self.path.steady
+
+    def region_positions(self, origin: int) -> dict[str, int]:
+        """How far the regions that count for WAIT have acknowledged an origin of this region."""
+        return self.membership.residency.full_copies(self.peers.region_positions(origin, self.membership.ring_of))
 
     def drained(self) -> bool:
         """Whether every connected peer has acknowledged the whole log."""

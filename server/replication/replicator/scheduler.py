@@ -150,6 +150,7 @@ class Scheduler:
             initiator = Initiator(
                 database, bitmap_of(partitions, ring.partitions), ring.bits,
                 thorough=job.thorough, dry_run=job.dry_run, on_horizon=job.on_horizon, stable=self._horizon.highest,
+                withheld=self._membership.residency.withheld(peer.region),
             )  # fmt: skip
             assert peer.receiver is not None, "a connected peer has a link"
             ended = partial(self._ended, name, partitions, job)

@@ -67,7 +67,8 @@ class StateGate:
             if stall.request_at <= now:
                 stall.request_at = now + REPEAT_SECONDS
                 self._ask_peers({origin: positions[origin]}, remote_only=False)
-        patience = UNAVAILABLE_SHARDED_SECONDS if self._membership.anywhere_sharded else UNAVAILABLE_SECONDS
+        unrelayed = self._membership.anywhere_sharded or self._membership.residency.active
+        patience = UNAVAILABLE_SHARDED_SECONDS if unrelayed else UNAVAILABLE_SECONDS
         unavailable = all(now - stall.since >= patience for stall in stalls.values())
         self.waivers += unavailable
         return unavailable

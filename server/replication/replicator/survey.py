@@ -48,6 +48,7 @@ class Survey:
         membership, rings = self._membership, self._membership.rings()
         # Where each holds everything, neighbours relay what others have more.
         needed = self.patched or (self._lags(now) if membership.anywhere_sharded else restricted)
+        needed = needed or (membership.residency.active and self._lags(now))
         if not (needed and filled and membership.stores and membership.quiet()):
             self._rings = None
             self.queue.reset({})
@@ -61,6 +62,10 @@ class Survey:
             self.queue.reset(due)
         self._follow(self.queue.pending())
         return self._rings is not None and not self.queue
+
+    def restart(self) -> None:
+        """Ask everybody again, also if a survey is under way."""
+        self.patched, self._rings = True, None
 
     def _follow(self, names: Iterable[str]) -> None:
         """Keep connections with these nodes, even if a neighbour relays their logs."""

@@ -11,6 +11,7 @@ It also keeps the writes that a seal voids. Lost and doubtful ones are exempt fr
 from __future__ import annotations
 
 import logging
+import shutil
 import threading
 import time
 from collections import Counter
@@ -108,7 +109,7 @@ class Journal:
         # How many were kept since the start, by bucket and rule; and how many values or whole notes weren't.
         self.kept: Counter[tuple[str, str]] = Counter()
         self.left_out = 0
-        self._store = store
+        self._store, self._folder = store, folder
         self._keep_seconds = keep_seconds
         self._keep_bytes = keep_bytes
         self._bucket_of = bucket_of
@@ -221,6 +222,25 @@ class Journal:
                 # Nobody else has a copy, so nobody has to hear of what was deleted.
                 self._entries.raise_horizon(self._entries.applied)
                 self._entries.compact()
+
+    def shred(self, chosen: Callable[[bytes], bool]) -> None:
+        """Drop the entries of the `chosen` keys, and the bytes of all dropped entries. Raises StorageError."""
+        self.take()
+        with self._lock:
+            if (entries := self._entries) is None:
+                if not self._keep_bytes:
+                    shutil.rmtree(self._folder, ignore_errors=True)  # of a time when the journal was on
+                return
+            names = [name for name, entry in entries.scan() if chosen(msgspec.msgpack.decode(entry, type=Conflict).key)]
+            for at in range(0, len(names), VOID_NOTES_AT_ONCE):
+                with entries.batch() as batch:
+                    for name in names[at : at + VOID_NOTES_AT_ONCE]:
+                        batch.delete(name)
+            while entries.reap_expired(1000, defer_foreign=False):
+                pass
+            entries.raise_horizon(entries.applied)
+            entries.compact_all()
+            self._measure(entries)
 
     def _keep(self, notes: list[Discarded]) -> None:
         assert self._entries is not None

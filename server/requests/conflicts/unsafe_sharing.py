@@ -27,6 +27,7 @@ from everwrite.server.common.settings.global_settings import (
     shared_prefixes_in,
 )
 from everwrite.server.common.settings.presets.catalog import catalog
+from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.util.cadence import next_poll
 
 if TYPE_CHECKING:
@@ -147,6 +148,7 @@ class UnsafeSharing:
         neighbours = {origin >> 16 for origin, (region, _) in self._names().items() if region == self._region}
         allowed, before = shared_prefixes_in(self._settings()), self.active()
         ended = self._last.keys() - self._unsettled()
+        rules = rules_in(self._settings())
         for (key, kind, origin), count in races.items():
             database = database_of(key)
             name = key[len(database_prefix(database)) :]
@@ -154,6 +156,9 @@ class UnsafeSharing:
             if origin >> 16 in neighbours or internal or name.startswith(allowed):
                 continue
             group = Sharing(database_number(database), _prefix_of(name), kind)
+            if covering := [rule.prefix for rule in rules if rule.covers(group.database, name)]:
+                # Status and alerts leave the region, and a leading word may be a whole name.
+                group = group._replace(prefix=covering[-1].decode())
             if group not in self.counts and not self._make_room(ended):
                 group = group._replace(prefix="")
             ended.discard(group)

@@ -47,12 +47,17 @@ class Trace:
     is_home: Callable[[bytes], bool]
     is_foreign: Callable[[bytes], bool]  # only the client's region may write it
     crossed: bool = False  # a command has tried to
+    is_barred: Callable[[bytes | None], bool] = lambda _key: False  # the client's region may not get it
+    barred: bool = False
     fetched: set[bytes | None] = field(default_factory=set)
     lacking: set[bytes | None] = field(default_factory=set)
     written: set[bytes] = field(default_factory=set)
 
     def __call__(self, key: bytes | None, writes: bool) -> bool:
         """Note the use of a key (None: of all keys). Returns whether the run can stand."""
+        if self.is_barred(key):
+            self.barred = True
+            return False
         if writes and key is not None:
             if self.is_foreign(key):
                 self.crossed = True
@@ -91,6 +96,10 @@ class HomeRuns:
         foreign = {*origin.selectable}.difference([0], origin.writable, map(key_map.view, key_map.ids))
         after = await self._await_log(origin.after)
         trace = Trace(after, self.homes.is_home, lambda key: key_map.instance_of(key) in foreign)
+        if (residency := self.homes.table.residency).active:
+            withheld = [*filter(None, map(residency.withheld, origin.regions))]
+            trace.is_barred = lambda key: any(key is None or key in each for each in withheld)
+            trace.barred = bool(withheld) and any("listing" in r.flags for each in commands for r in undeclaring(each))
         keys = keys_in(commands) if contexts or trace.after else []
         if stale := [key for key in keys if key in contexts and lack_of(self._context([key]), contexts[key])]:
             await self._reach(merge({}, *(contexts[key] for key in stale)), stale, deadline)

@@ -129,13 +129,15 @@ class HomeWrites:
         after = merge(command.origin.after, await homes.log_positions(nodes, seconds_until(deadline) * STARTING_PART))
         contexts = {key: positions_in(homes.question([key])) for key in shared}
         code = self._runs.code_of(commands) if after else {}
-        return Origin(contexts, after, code, views, [*{*writable, *command.origin.writable}])
+        regions = [*command.origin.regions, homes.table.residency.region] if homes.table.residency.active else []
+        return Origin(contexts, after, code, views, [*{*writable, *command.origin.writable}], regions)
 
     async def _send_batch(self, command: Command, deadline: float) -> Answer:
         homes, commands, key = self._homes, [command.words, *command.following], keys_of(command.words)[0]
         home, began = homes.home_of(key) or "", trio.current_time()
         if not (nodes := self._remote.choice.in_order(began, self._regions().get(home, ()), key)):
             raise not_done("the home has moved, or cannot be reached")
+        homes.check_residency(home, keys_in(commands))
         batch = Batch(commands, command.level, command.protocol, command.user, False, command.view, command.origin)
         request = Request(self._remote.ask, HOME_PIPELINE, msgspec.msgpack.encode(batch), _DONE.decode)
         homes.round_trips[home] += 1

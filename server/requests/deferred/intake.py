@@ -21,7 +21,8 @@ from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_kinds import SESSION
+from everwrite.server.replication.protocol.request_kinds import ELSEWHERE, SESSION
+from everwrite.server.requests.deferred.elsewhere import Elsewhere
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
 from everwrite.server.requests.deferred.splitting import Split
 from everwrite.server.requests.quorum.admission_queue import BUSY
@@ -53,13 +54,16 @@ class Result(NamedTuple):
 class Intake:
     """Admits and splits deferred commands. `timeout_seconds` is the default timeout of one."""
 
-    def __init__(self, stages: Stages, timeout_seconds: float) -> None:
+    def __init__(self, stages: Stages, timeout_seconds: float, elsewhere: Elsewhere | None = None) -> None:
+        self._elsewhere = elsewhere
         self._stages, self._timeout_seconds = stages, timeout_seconds
         self._frontend, self._coordination, self._remote = stages.frontend, stages.coordination, stages.remote
         self.home_of, self.held_by = stages.home_of, stages.sessions.fetches.held_by
         self._nursery: trio.Nursery | None = None
         self._remote.servers[SESSION] = self._serve
         stages.homes.carriers[SESSION] = self._serve_region
+        if elsewhere is not None:
+            self._remote.servers[ELSEWHERE] = partial(elsewhere.serve, self._serve_region)
 
     async def run(self) -> None:
         """Host the commands' tasks, until cancelled."""
@@ -221,6 +225,8 @@ class Intake:
     # -- parts
 
     def _waits(self, words: Sequence[bytes], level: Level) -> bool:
+        if self._elsewhere is not None and self._elsewhere.takes(words):
+            return True
         return level.of_regions or has_flag(words, "resolves") or self.home_of(words) is not None
 
     def _split(self, command: Command, *, isolate: bool = False) -> Split | None:
@@ -236,6 +242,8 @@ class Intake:
         return Split(command.words, places)
 
     async def _route(self, command: Command, deadline: float) -> Answer:
+        if self._elsewhere is not None and self._elsewhere.takes(command.words):
+            return await self._elsewhere.send(command, deadline)
         if command.level is Level.SERIAL and (refusal := refusal_of(command.words, keys_of(command.words))):
             return Answer(refusal, {})
         if (split := self._split(command)) is None or len(split.parts) == 1:

@@ -21,6 +21,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
     code: dict[bytes, bytes] = {}  # `HomeRuns.code_of` there
     selectable: list[int] = []  # the `KeyMap.view` of each database there
     writable: list[int] = []  # those of them that this home writes, as after a drain or takeover
+    regions: list[str] = []  # under residency rules: those through which the reply passes
 
 
 class Command(msgspec.Struct, array_like=True, frozen=True):

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 __all__ = ["Stages"]
 
 CROSSES_REGIONS: Final = b"-CROSSSLOT a script at its home region cannot write a regional key; nothing was done\r\n"
+BARRED: Final = b"-RESIDENCY the command uses keys that the client's region may not store; nothing was done\r\n"
 
 
 @dataclass(slots=True, eq=False)
@@ -51,6 +52,7 @@ class Stages:
     home_writes: HomeWrites
     home_runs: HomeRuns
     is_damaged: Callable[[], bool] = bool  # whether this node has a damaged table
+    admit_quorum: Callable[[Sequence[bytes], float], None] = lambda _keys, _deadline: None  # see `ResidencyGate`
 
     def __post_init__(self) -> None:
         self.sessions.fetches.check_generation = self._check_generation
@@ -95,10 +97,14 @@ class Stages:
             commands = self.home_runs.runnable(command)
             command = replace(command, following=commands[1:])
             trace = await self.home_runs.prepare(commands, command.origin, deadline)
+            if trace.barred:
+                return Answer(BARRED, {})
         if self.home_of(words) is not None:
             return await self.home_writes.send(self.bounded(replace(command, following=[]), deadline), deadline)
         ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
         while (reply := await self._run_at_level(command, keys, trace, deadline)) is None:
+            if trace is not None and trace.barred:
+                return Answer(BARRED, {})
             if trace is not None and trace.crossed and not trace.lacking:
                 return Answer(CROSSES_REGIONS, {})
             if trace is None or not await self.home_runs.fetch(trace, deadline):
@@ -144,6 +150,8 @@ class Stages:
     ) -> bytes | None:
         words, protocol, user, seconds = command.words, command.protocol, command.user, seconds_until(deadline)
         across, serial = self.coordination.across, self.coordination.serial
+        if command.level.of_regions:
+            self.admit_quorum(keys, deadline)
         if command.level is Level.SERIAL and serial is not None:
             return await serial.operate(words, seconds, protocol, until=command.until or TIMESTAMP_MAX)
         text, flags = request_in(command.database, words, user)

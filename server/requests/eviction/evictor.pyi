@@ -1,9 +1,12 @@
 from collections.abc import Iterable, Mapping
 from typing import Self, final
 
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.replica.store import Store
 from everwrite.server.commands.resp.memory_limits import MemoryLimits
 from everwrite.server.requests.routing.levels import Levels
+
+def withhold_uses(withheld: KeyFilter, uses: bytes) -> bytes: ...
 
 @final
 class Evictor(MemoryLimits):

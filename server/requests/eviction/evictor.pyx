@@ -6,6 +6,7 @@ from libc.stdlib cimport calloc, free
 
 from everwrite.crdt.databases cimport DATABASES, REGION_TAG_MASK, database_number, database_of, put_database_prefix
 from everwrite.crdt.guarded_clock cimport GuardedClock
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.keys.generic cimport op_evict
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command, KeyWalk, keys_begin, keys_next
@@ -21,7 +22,10 @@ from everwrite.server.requests.routing.leaders cimport PARTITIONS_MAX, ROLE_CATC
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorums cimport PARTITION_BITS_MAX
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_u8
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, put_bytes, put_u8, reader_left,
+    reader_of,
+)
 from everwrite.util.prefetch cimport prefetch_line
 
 from everwrite.server.common.settings.consistency import Level
@@ -52,6 +56,20 @@ cdef inline uint64_t _rank(Pool* pool, const KeySlot* slot, uint64_t now) noexce
     if pool.ranking == Ranking.RANK_TTL:
         return record_of(&pool.table, slot).deadline if slot.hash else 0
     return (slot.hash ^ now) * 0x9e3779b97f4a7c15ULL >> 1
+
+
+def withhold_uses(KeyFilter withheld not None, bytes uses not None):
+    """A report of `Evictor.take_uses` without some keys."""
+    cdef Reader r = reader_of(bytes_slice(uses))
+    cdef Slice key
+    kept = []
+    while reader_left(&r) and not r.failed:
+        start = len(uses) - reader_left(&r)
+        key = get_slice(&r)
+        get_u8(&r)
+        if not (r.failed or withheld.has(key)):
+            kept.append(uses[start : len(uses) - reader_left(&r)])
+    return b"".join(kept)
 
 
 @cython.final

@@ -30,6 +30,7 @@ from everwrite.errors import Unavailable
 from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.residency import Residency
 from everwrite.server.requests.homes.moves import (
     Fence,
     Move,
@@ -71,6 +72,8 @@ class HomeTable:
         configured: Mapping[bytes, str],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        # Which regions store the keys of each row. A node replaces it with that of its links.
+        self.residency = Residency.without_rules(region)
         self._clock = clock
         self._store = store
         self._region = region

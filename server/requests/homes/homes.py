@@ -122,6 +122,8 @@ class Homes:
         self.leases_changed: Callable[[Mapping[bytes, int], int], object] = lambda _routes, _until_ns: None
         # See `FenceAgent.check_replica`.
         self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
+        # See `ResidencyChecks`.
+        self.drain_obstacle: Callable[[str, str], str] = lambda _region, _to: ""
         self.is_regional: Callable[[bytes], bool] = lambda _prefix: False
         # The data nodes of a region, unless it was expelled, and those that cannot enforce fences.
         self.data_nodes: Callable[[str], Sequence[str]] = lambda _region: ()
@@ -282,7 +284,18 @@ class Homes:
                 with trio.move_on_after(left):
                     await self._wait_for_move()
 
+    def check_residency(self, home: str, keys: Sequence[bytes]) -> None:
+        """Raise `Unavailable` unless both this region and a home may store all keys of a request."""
+        residency = self.table.residency
+        for region in (home, residency.region) if residency.active else ():
+            if not all(residency.allows(region, key) for key in keys):
+                raise _refused(
+                    f"the command has to run in {home}, but a residency rule keeps one of its keys out of {region}; "
+                    "nothing was done (required 1, alive 0)"
+                )
+
     async def _write_there(self, home: str, keys: Sequence[bytes], kind: int, request: bytes, seconds: float) -> bytes:
+        self.check_residency(home, keys)
         if self._tunnelled(home):
             raise Unavailable(
                 f"a write needs a direct link to the home region of the key, but this node reaches {home} through "
@@ -369,6 +382,8 @@ class Homes:
         apart, instead of merging them. Raises `ConfigError` if either is impossible, and for regional keys.
         Returns the result of `await_repair`.
         """
+        if region and not self.table.residency.keeps(region, prefix):
+            raise ConfigError(f"{region} may not store {name_of(prefix)}, so it cannot be its home")
         if region and self.is_regional(prefix):
             raise ConfigError(
                 f"{name_of(prefix)} is regional, so it cannot have a home: each region writes its own keys"
@@ -531,6 +546,8 @@ class Homes:
             raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
         if to is not None:
             self._check_region(to)
+            if obstacle := self.drain_obstacle(region, to):
+                raise _refused(obstacle)
             here = sorted(name for name, home in self.by_name().items() if home == region)
             if to == region or region in self.table.drained().values():
                 raise _refused(f"{region} can't be drained to {to}: it takes the writes of another region")

@@ -120,7 +120,8 @@ class HomeHolder:
         if newer := [move for vote in votes.values() for move in vote.newer]:
             self._table.learn(newer)
             self._changed()
-        sent.applied = merge(sent.applied, *(vote.applied for vote in votes.values()))
+        obtainable = (self._table.residency.obtainable(region, vote.applied) for vote in votes.values() if vote.applied)
+        sent.applied = merge(sent.applied, *obtainable)
         for move in (*sent.request.wanted, *sent.request.polled):
             if not _region_agrees(votes, move.prefix):
                 continue
@@ -159,7 +160,8 @@ class HomeHolder:
     def _may_stand(self, move: Move, standing: Standing) -> bool:
         # A node of release 0.3 would write without ending its region's fence.
         is_stuck = standing.upgrading and any(each.region == self._region for each in self._table.open_fences(move))
-        return standing.eligible and self._region in move.voters and not is_stuck
+        stores = self._table.residency.keeps(self._region, move.prefix)
+        return standing.eligible and self._region in move.voters and stores and not is_stuck
 
     def _delay(self, move: Move, standing: Standing) -> float:
         # A fenced region's keys may mix two histories, so it stands only if no other region does.

@@ -18,7 +18,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec.structs import replace
+
 from everwrite.crdt.database_keys import instance_id
+from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError
 from everwrite.server.replication.protocol.effects import Effect, PubSubReceived, SendFrame
 from everwrite.server.replication.protocol.features import Feature
@@ -34,6 +37,7 @@ from everwrite.server.replication.protocol.messages import (
 )
 from everwrite.server.replication.protocol.protocol import Role
 from everwrite.server.replication.protocol.session import Session
+from everwrite.server.requests.eviction.evictor import withhold_uses
 from everwrite.server.requests.pubsub.recovered import Duplicates
 from everwrite.server.requests.pubsub.topics import CHANNEL, FLUSH, SHARD, TRACKING, USES, Interest, Publication, Topic
 
@@ -112,6 +116,9 @@ class Router:
         self.setting = (0, "")
         self.version = 0  # counts this node's changes of subscriptions and of the setting
         self.sent = self.received = self.dropped = 0
+        # The keys that are not exchanged with a region, and whether there are residency rules at all.
+        self.withheld: Callable[[str], KeyFilter] = lambda _region: NO_KEYS
+        self.has_rules: Callable[[], bool] = bool
         self._name = region
         self._hubs = hubs
         self._own = Interest()
@@ -296,6 +303,9 @@ class Router:
         self._send_counts(inlet, Subscriptions(0 if inlet.dirty else self.version, counts, *self.setting))
 
     def _send_counts(self, inlet: _Inlet, message: Subscriptions | RouteCounts) -> None:
+        if not inlet.near and self.has_rules():
+            # The channels of keyspace notifications name keys, and their messages stay in their region anyway.
+            message = replace(message, counts=[each for each in message.counts if not each[1].startswith(b"__key")])
         inlet.in_flight += 1
         self._emit(inlet.session, inlet.session.encode(message))
 
@@ -369,6 +379,8 @@ class Router:
     ) -> None:
         if _are_uses(messages) and (outlet.in_flight >= WINDOW_BYTES // 2 or not outlet.remote_use):
             return  # they are hints, which must not hold up clients' messages
+        if _are_uses(messages) and (withheld := self.withheld(outlet.region)):
+            messages = [(USES, b"", withhold_uses(withheld, messages[0][2]))]
         for batch, size in _batches(messages):
             if outlet.backlog_bytes >= BACKLOG_BYTES:
                 self.dropped += len(batch)

@@ -412,7 +412,7 @@ class Coordination:
         """
         level = self.level_of(keys) if level is None else level
         if level.of_regions and self.across is not None:
-            self.across.admit()
+            self.across.admit(keys)
         level = level.within_region
         quorums = self._frontend.quorums
         for key in keys:

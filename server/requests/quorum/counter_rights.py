@@ -76,6 +76,8 @@ class Rights:
         changed: Callable[[], object],
         apart: Callable[[Callable[[], bool]], Callable[[], bool]],
     ) -> None:
+        # Whether a region may store a key.
+        self.allows: Callable[[str, bytes], bool] = lambda _region, _key: True
         self.asked = 0
         self.received = 0
         self.given = 0
@@ -210,7 +212,7 @@ class Rights:
         names = self._names()
         held: dict[tuple[str, str], int] = dict.fromkeys(self._holders(key), 0) if anybody else {}
         for origin, amount in rights.items():
-            if origin in names:
+            if origin in names and self.allows(names[origin][0], key):
                 held[names[origin]] = held.get(names[origin], 0) + amount
         held.pop(self._place, None)
         ordered = sorted(held, key=lambda place: (-held[place], place))

@@ -184,7 +184,8 @@ class GlobalQuorum:
     ) -> None:
         self._store = store
         self._local = local
-        self._own_region, self._regions, self._call, *_, self._tunnelled, self._reach_transactions = reach
+        self._own_region, self._regions, self._call, *_, self._tunnelled, self._reach_transactions, _ = reach
+        self._voters = reach.voters
         self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
         self._states = KeyStates(store, joined)
         self._patience = patience
@@ -207,16 +208,17 @@ class GlobalQuorum:
 
     # -- operations -------------------------------------------------------------------------------
 
-    def admit(self) -> None:
-        """Raise `Unavailable` when fewer than a majority of the regions can be reached."""
-        required_regions(self._regions(), self._tunnelled)
+    def admit(self, keys: Sequence[bytes] = ()) -> None:
+        """Raise `Unavailable` when fewer than a majority of the regions, or of those of a key, can be reached."""
+        for regions in map(self._voters, keys) if keys else [self._regions()]:
+            required_regions(regions, self._tunnelled)
 
     async def before(self, keys: Sequence[bytes], seconds: float) -> None:
         """Bring what a majority of the regions has of these keys into the store, before they are written.
 
         Raises `Unavailable`, `ReadTimeout` and what the own region's quorum raises; nothing was done then.
         """
-        self.admit()
+        self.admit(keys)
         deadline = trio.current_time() + seconds
         await _each(keys, lambda key: self._gather(key, deadline))
 
@@ -225,7 +227,7 @@ class GlobalQuorum:
 
         A majority of the regions holds what it has read when this returns. Raises what `before` raises.
         """
-        self.admit()
+        self.admit(keys)
         deadline = trio.current_time() + seconds
         while True:
             begun = trio.current_time()
@@ -306,7 +308,7 @@ class GlobalQuorum:
         if not (overwrites and self._undisputed(keys)):
             await self.before(keys, seconds)
             return None
-        self.admit()
+        self.admit(keys)
         await self._local.read_quorum(keys, seconds)
         seen = {key: positions_in(self._store.question([key])) for key in keys}
         begun = trio.current_time()
@@ -324,7 +326,7 @@ class GlobalQuorum:
     async def _gather(self, key: bytes, deadline: float) -> dict[str, _Told]:
         """Join what a majority of the regions has of a key, this region among them; what each told."""
         asked = _Asked(key, self._store.question([key]))
-        names = [self._own_region, *self._regions()]
+        names = [self._own_region, *self._voters(key)]
         told = await self._calls.ask(dict.fromkeys(names, asked), quorum_of(len(names)), deadline)
         self._check_told(told, names)
         return told
@@ -345,7 +347,7 @@ class GlobalQuorum:
 
         Raises what the own region's quorum raises.
         """
-        names = [self._own_region, *self._regions()]
+        names = [self._own_region, *self._voters(key)]
         required = quorum_of(len(names))
         holding, asked, denied = {*found[key].holding}, found[key].asked, False
 
@@ -369,7 +371,7 @@ class GlobalQuorum:
 
     async def _spread(self, key: bytes, deadline: float, unread: _Unread | None) -> WriteTimeout | None:
         """Have a majority of the regions hold a key. Raises, and returns, what `after` does."""
-        names = [self._own_region, *self._regions()]
+        names = [self._own_region, *self._voters(key)]
         required, held, question = quorum_of(len(names)), 0, b""
         written, back = None, SHOWN_SECONDS
         unseen = 0

@@ -37,6 +37,8 @@ __all__ = [
 # Of the time that is left, what one node of a region gets at most before another one is asked, too.
 ATTEMPTS_PART: Final = 0.5
 
+_Regions = Mapping[str, Sequence[str]]
+
 
 class PassOn(Protocol):
     """Has a node of this region do something that answers for a key: one alone if it `writes`."""
@@ -66,6 +68,11 @@ class Reach(NamedTuple):
     choice: NodeChoice
     tunnelled: Callable[[str], bool] = lambda _region: False
     reach_transactions: Callable[[Mapping[int, int], float], Awaitable[None]] = _at_once
+    restrict: Callable[[bytes, _Regions], _Regions] = lambda _key, regions: regions
+
+    def voters(self, key: bytes) -> _Regions:
+        """Those of `regions` that store a key."""
+        return self.restrict(key, self.regions())
 
 
 class StatesReply(msgspec.Struct, frozen=True):

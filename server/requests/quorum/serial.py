@@ -149,7 +149,8 @@ class Serial:
         self.has_home: Callable[[bytes], bool] = lambda _key: False
         self.home_of: Callable[[bytes], str | None] = lambda _key: None
         self._store = store
-        self._own_region, self._regions, self._call, _, self._choice, self._tunnelled, _ = reach
+        self._own_region, self._regions, self._call, _, self._choice, self._tunnelled, *_ = reach
+        self._voters = reach.voters
         self._patience = patience
         self._drift_ms = drift_ms
         self._chance = chance
@@ -197,7 +198,7 @@ class Serial:
         `until`: the timestamp from which on it isn't done. `roams`: another region may do it. Raises `Unavailable` and
         `ReadTimeout` (nothing was done), and `WriteTimeout` (the outcome is unknown).
         """
-        required = required_regions(self._regions(), self._tunnelled)
+        required = required_regions(self._voters(words[1]), self._tunnelled)
         if self._nursery is None:
             raise Unavailable("this node is starting; nothing was done", required=required, alive=0)
         self.operations += 1
@@ -255,7 +256,7 @@ class Serial:
                 now = trio.current_time()
                 for operation in queue:
                     if operation.write_by <= now and not operation.over.is_set():
-                        operation.end(_too_late(self.rounds.required))
+                        operation.end(_too_late(self.rounds.required(key)))
                 queue[:] = [operation for operation in queue if not operation.over.is_set()]
                 if done:
                     attempts = 0
@@ -295,7 +296,7 @@ class Serial:
         ran: list[tuple[_Operation, bytes, bool]] = []
         for operation in batch:
             if self._store.now_ms() << 16 >= operation.until:
-                operation.end(_too_late(self.rounds.required))
+                operation.end(_too_late(self.rounds.required(key)))
                 continue
             if not operation.reads and self.home_of(key) is not None:
                 moved = "the home of the key has moved to another region; nothing was done: try again"
@@ -348,7 +349,7 @@ class Serial:
         latest = trio.current_time() + 2 * self._drift_ms / 1000
         if not all(operation.roams and operation.deadline > latest for operation in batch):
             return None
-        reachable = [self._own_region, *(name for name, nodes in self._regions().items() if nodes)]
+        reachable = [self._own_region, *(name for name, nodes in self._voters(key).items() if nodes)]
         chosen = min(reachable, key=lambda name: hashlib.blake2b(key, key=name.encode()[:64]).digest())
         return chosen if chosen != self._own_region else None
 

@@ -110,7 +110,8 @@ class Rounds:
     ) -> None:
         self._store = store
         self._local = local
-        self._own_region, self._regions, self._call, *_, self._reach_transactions = reach
+        self._own_region, _, self._call, *_, self._reach_transactions, _ = reach
+        self._voters = reach.voters
         self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
         self._states = KeyStates(store, joined)
         self._drift_ms = drift_ms
@@ -137,10 +138,9 @@ class Rounds:
         """Above the end of every window that any node can have granted by now."""
         return take_timestamp(self._store) + ((self._window_ms + 2 * self._drift_ms) << 16)
 
-    @property
-    def required(self) -> int:
-        """How many regions are a majority."""
-        return quorum_of(len(self._regions()) + 1)
+    def required(self, key: bytes) -> int:
+        """How many of the regions of a key are a majority."""
+        return quorum_of(len(self._voters(key)) + 1)
 
     # -- who wants to read or write ---------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class Rounds:
         window = Window(start, start + (self._window_ms << 16), self._store.origin)
         asked = _Asked(key, _Step.RESERVE, window, self._store.question([key]), unused=self._unused.get(key))
         told = await self._ask(asked, min(deadline, trio.current_time() + self._window_ms / 1000))
-        return Reserved(window, len(told) >= self.required, told)
+        return Reserved(window, len(told) >= self.required(key), told)
 
     async def abandon(self, key: bytes, window: Window) -> None:
         """Give a reservation back: nothing is written."""
@@ -172,12 +172,12 @@ class Rounds:
         transactions = self._store.transaction_positions(states)
         asked = _Asked(key, _Step.ACCEPT, window, states=states, written=written, transactions=transactions)
         told = await self._ask(asked, deadline)
-        if len(told) < self.required:
-            missing = ", ".join(sorted({self._own_region, *self._regions()} - told.keys()))
+        if len(told) < (required := self.required(key)):
+            missing = ", ".join(sorted({self._own_region, *self._voters(key)} - told.keys()))
             raise WriteTimeout(
                 f"written in this region, but not accepted by {missing} in time, or others have written since: whether "
-                f"it counts is unknown: read the key at SERIAL (received {len(told)}, required {self.required})",
-                received=len(told), required=self.required,
+                f"it counts is unknown: read the key at SERIAL (received {len(told)}, required {required})",
+                received=len(told), required=required,
             )  # fmt: skip
         if self._own_region not in told and self._local.has_leader(key):
             # Other regions were faster. The write counts without this one, but its client reads here next.
@@ -186,15 +186,15 @@ class Rounds:
 
     async def _ask(self, asked: _Asked, deadline: float, *, everybody: bool = False) -> dict[str, _Told]:
         """Have the regions do something; what those told who did, a majority of them if there is one."""
-        names = [self._own_region, *self._regions()]
-        needed = len(names) if everybody else self.required
+        names = [self._own_region, *self._voters(asked.key)]
+        needed = len(names) if everybody else self.required(asked.key)
         return await self._calls.ask(dict.fromkeys(names, asked), needed, deadline, lambda told: told.done, own=False)
 
     def is_settled(self, key: bytes, told: Mapping[str, _Told]) -> bool:
         """Whether a majority of the regions has told that it holds all that this store has, and nothing is open."""
         questions = {question for each in told.values() for question in each.questions}
         return (
-            len(told) >= self.required
+            len(told) >= self.required(key)
             and not any(each.is_open for each in told.values())
             and not any(self._states.beyond(question) for question in questions)
         )

@@ -8,6 +8,7 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.auth.policy cimport Policy
 from everwrite.server.commands.resp.cursors cimport Cursors
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
+from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.replication.protocol.reply_log cimport ReplyLog
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.connections.connections cimport Connections
@@ -63,6 +64,7 @@ cdef class Executor:
     cdef Buffer retry                   # of `call`
     cdef bint waking                    # it runs the attempts of woken clients
     cdef bint resolves                  # reads of keys with several values go up to Python
+    cdef KeyGate gate
     cdef Call call
     cdef object host                    # owns `call.host`
     cdef Cursors cursors

@@ -152,6 +152,15 @@ cdef bint _is_paused(Executor executor, const Connection* c, const Command* comm
     )
 
 
+cdef const char* _residency_refusal(Executor executor, const Connection* c, const Command* command) noexcept nogil:
+    """As `KeyGate.check_command`, for the parsed command."""
+    if (command.sweeps and command.run != run_flushall) or command.run == run_scan or command.run == run_dbsize:
+        return NULL if c.token else executor.gate.check_database(c.database)
+    return executor.gate.check_command(
+        command, c.parser.args, c.parser.count, not c.awaits and not c.tracking and is_data_command(command, &c.parser)
+    )
+
+
 cdef inline bint _leads_all(Executor executor) noexcept nogil:
     return executor.leaders.least_role == ROLE_LEADER and executor.leaders.live
 
@@ -425,12 +434,16 @@ cdef class Executor:
                 refusal = ONLY_DATABASE_0
             elif not is_instance(c.database) and self.levels.databases.ids[c.database] & REGION_TAG_MASK:
                 refusal = NOW_REGIONAL  # the client's node has yet to hear of it
+        if self.gate is not None and refusal == NULL and command != NULL:
+            refusal = _residency_refusal(self, c, command)
         if c.met_damage and refusal == NULL:
             refusal = repair_refusal(c)
         level = self.levels.shared_level(c, command, &c.parser) if self.quorums.members > 1 else 0
         if command != NULL and self.blocking.may_block[command.index] and c.token == 0 and refusal == NULL:
             self.blocking.begin(c, text)
-        if refusal != NULL:
+        if refusal != NULL and refusal[0] == 0:
+            self._split(c)
+        elif refusal != NULL:
             self._refuse(c, refusal)
         elif c.expires_ns and not (c.refusal and level) and self._is_late_write(c, command):
             if c.roams or monotonic_ns() >= self.levels.watchdog.grace_until_ns():

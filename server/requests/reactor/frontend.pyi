@@ -3,6 +3,7 @@ import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol, Self, SupportsInt, final
 
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.key_map import KeyMap
 from everwrite.replica.store import Store
 from everwrite.server.commands.auth.policy import Policy
@@ -140,6 +141,12 @@ class Frontend:
     @property
     def pipelined(self) -> Pipelined: ...
     def set_damage_handler(self, on_damage: Callable[[], bool]) -> None: ...
+    def bar_keys(
+        self,
+        barred: KeyFilter | None,
+        explain: Callable[[bytes, bool], str],
+        explain_record: Callable[[list[bytes]], str | None],
+    ) -> None: ...
     def set_homes(self, homes: Mapping[bytes, SupportsInt]) -> None: ...
     def set_home_leases(self, lapsed: Mapping[bytes, SupportsInt], until_ns: int) -> None: ...
     @property

@@ -15,6 +15,7 @@ from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.cursors cimport cursors_find
+from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.scripting.interpreter cimport Interpreter
 from everwrite.server.common.util.alarm cimport Alarm
 from everwrite.server.common.util.poller cimport Interest, poller_add
@@ -455,6 +456,11 @@ cdef class Frontend:
     def set_damage_handler(self, on_damage):
         """Call `on_damage()` when a command meets a damaged table. If it returns True, the command is retried."""
         self.executor.disk_waits.on_damage = on_damage
+
+    def bar_keys(self, barred, explain, explain_record):
+        """Refuse or forward commands on the keys of a `KeyFilter`; None: there are no rules. See `KeyGate`."""
+        self.executor.gate = None if barred is None else KeyGate(barred, explain, explain_record)
+        self.executor.call.gate = NULL if barred is None else <void*>self.executor.gate
 
     def set_homes(self, homes):
         """Say which keys are written in which region; see `Levels.set_homes`."""

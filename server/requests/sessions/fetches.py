@@ -97,6 +97,9 @@ class Fetches:
     ) -> None:
         # Raises `Unavailable` if the positions may cover writes to a newer generation of these keys.
         self.check_generation: Callable[[list[bytes], float], Awaitable[object]] | None = None
+        # Whether a region may store a key.
+        self.allows: Callable[[str, bytes], bool] = lambda _region, _key: True
+        self.bars: Callable[[Sequence[bytes]], bool] = lambda _keys: False  # see `ResidencyGate`
         self._store = store
         self._coordination = coordination
         self._remote = remote
@@ -146,18 +149,23 @@ class Fetches:
         await self._arrivals.reach_transactions(reply.transactions, seconds)
         self._store.join_states(reply.states)
 
+    def _regions_of(self, keys: Sequence[bytes]) -> dict[str, Sequence[str]]:
+        return {name: nodes for name, nodes in self._regions().items() if all(self.allows(name, key) for key in keys)}
+
     def _nodes(self, keys: Sequence[bytes], positions: Mapping[int, int]) -> list[str]:
         """Who may have something, the likeliest first; then who is near, and of the regions one after the other."""
         near = chain.from_iterable(map(self._coordination.coordinators_of, keys))
-        far = chain.from_iterable(zip_longest(*self._regions().values()))
+        far = chain.from_iterable(zip_longest(*self._regions_of(keys).values()))
         able = dict.fromkeys(node for node in chain(near, far) if node not in (None, self._coordination.node))
         return list(dict.fromkeys([*(node for node in self._holders(positions) if node in able), *able]))
 
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
         """Tell what this node has of some keys, if it has applied all that a session has seen."""
         asked = msgspec.msgpack.decode(payload, type=_Asked)
-        if not all(self._coordination.serves(key) for key in asked.keys) or lack_of(
-            self._store.applied, asked.positions
+        if (
+            self.bars(asked.keys)
+            or not all(self._coordination.serves(key) for key in asked.keys)
+            or lack_of(self._store.applied, asked.positions)
         ):
             raise Unavailable("this node doesn't have it", required=1, alive=0)
         if self.check_generation is not None and asked.question:
@@ -178,6 +186,6 @@ class Fetches:
             found[region] = bool(replies.answers) if replies.answers or refused else None
 
         async with trio.open_nursery() as nursery:
-            for region, nodes in self._regions().items():
+            for region, nodes in self._regions_of([key]).items():
                 nursery.start_soon(look, region, nodes)
         return dict(sorted(found.items()))

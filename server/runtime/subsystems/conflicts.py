@@ -48,13 +48,14 @@ class Conflicts:
             bucket_of=self.policies.bucket_of,
             names=core.origin_names,
         )
+        regions.residency.shredding.forget_conflicts = self.journal.shred
         self.lost_overrides = None
         if (tenures := core.replicator.tenures) is not None:
             tenures.void_writes.keep = self.journal.keep_void
             jobs = KeyJobs(store, routing.coordination, routing.remote, messaging.arrivals)
             self.lost_overrides = LostOverrides(
                 store, config.region, tenures.remote_losses, routing.remote, messaging.arrivals,
-                lambda: core.reachable(LOST_WRITES), jobs.run_commands,
+                lambda: core.reachable(LOST_WRITES), jobs.run_commands, core.membership.residency.allows,
             )  # fmt: skip
 
     def follow_policies(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from everwrite.server.replication.protocol.peer import called
 from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE
+from everwrite.server.requests.deferred.elsewhere import Elsewhere
 from everwrite.server.requests.deferred.home_runs import HomeRuns
 from everwrite.server.requests.deferred.home_writes import HomeWrites
 from everwrite.server.requests.deferred.intake import Intake
@@ -40,4 +41,6 @@ def assemble_intake(
     writes = HomeWrites(runs, coordination, remote, direct)
     stages = Stages(store, frontend, coordination, remote, homes, sessions, multi_node.watermarks, writes, runs)
     stages.is_damaged = core.replicator.refetches.is_damaged
-    return Intake(stages, seconds)
+    gate = routing.residency
+    stages.admit_quorum, fetches.allows, fetches.bars = gate.admit_quorum, gate.residency.allows, gate.bars
+    return Intake(stages, seconds, Elsewhere(gate, remote, direct))

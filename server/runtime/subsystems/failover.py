@@ -88,6 +88,7 @@ class Failover:
             positions=multi_node.watermarks.positions,
             changed=transport.local_write,
         )
+        regions.residency.shredding.forget_missed = self.failing.missed.forget
 
     def _may_lead(self) -> bool:
         unwell = self._core.clock.write_refusal() or self._core.store.read_only_because or self.health.disk_failures()

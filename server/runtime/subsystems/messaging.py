@@ -44,6 +44,7 @@ class Messaging:
         redis.control.kills.request_kill = self.transport.monitors.request_kill
         self.arrivals = Arrivals(store, self.transport.admits_states)
         replicator.pubsub = router = Router(config.region, replicator.hubs)
+        router.withheld, router.has_rules = core.membership.residency.withheld, lambda: core.membership.residency.active
         self.pubsub = PubSub(store, redis.frontend, config, router, self.transport.perform, core.other_data_nodes)
         add_pubsub(redis.control, self.pubsub)
         redis.control.start_diagnostics(self.pubsub.pushes.send)

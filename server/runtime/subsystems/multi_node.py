@@ -44,7 +44,7 @@ class MultiNode:
             store,
             region=config.region,
             positions=self.watermarks.positions,
-            acknowledged=lambda origin: core.replicator.peers.region_positions(origin, membership.ring_of),
+            acknowledged=core.replicator.region_positions,
         )
         leases, timeout_seconds = core.replicator.leases, config.request_timeout_ms / 1000
         self.missed_keys = MissedKeys(store, leases, membership, coordination, remote)

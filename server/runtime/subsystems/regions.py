@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+import trio
+
+from everwrite.crdt.clock import covers
 from everwrite.crdt.database_keys import ALL_REGIONS, client_key, database_of
+from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.control.config_sync.preset_agent import PresetAgent
 from everwrite.server.control.database_moves.early_states import EarlyStates
@@ -15,7 +19,10 @@ from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.database_moves.seals import Seals
 from everwrite.server.control.database_moves.service import Standby
 from everwrite.server.control.database_moves.transfers import Transfers
+from everwrite.server.control.healing.shredding import Shredding
 from everwrite.server.control.region_health.drains import Drains
+from everwrite.server.control.residency.agent import ResidencyAgent
+from everwrite.server.control.residency.checks import ResidencyChecks
 from everwrite.server.control.rings.convergence import Convergence
 from everwrite.server.control.rings.ring_host import LocalComparing, LocalRegions
 from everwrite.server.replication.protocol.features import Feature
@@ -124,12 +131,39 @@ class Regions:
             neighbours=neighbours,
             written=transport.local_write,
         )
+        self.residency = self._residency(core, messaging, routing)
         self.databases, self.standby = self._instances(core, redis, messaging, routing, members)
         # The parts with a background task.
         self.agents = (
             self.move_sync, self.home_leases, self.convergence, self.homes, self.drains, self.configuration,
-            self.rights, self.databases, self.standby, self.first_settings, self.presets,
+            self.rights, self.databases, self.standby, self.first_settings, self.presets, self.residency,
         )  # fmt: skip
+
+    def _residency(self, core: Core, messaging: Messaging, routing: Routing) -> ResidencyAgent:
+        replicator, membership, configuration = core.replicator, core.membership, self.configuration
+
+        def replicated(vector: Mapping[int, int]) -> bool:
+            senders = ((peer.origin or 0, peer.sender) for peer in replicator.peers)
+            return all(link is None or covers({**link.acked, origin: 1 << 63}, vector) for origin, link in senders)
+
+        def flush() -> None:
+            messaging.transport.local_write()
+            messaging.transport.perform(replicator.part_changed(trio.current_time()))
+
+        def older_nodes() -> list[str]:
+            rings, lacking = membership.rings().items(), partial(replicator.features.lacking, Feature.RESIDENCY)
+            return [f"{name}/{node}" for name, ring in rings for node in lacking(name, ring.nodes)]
+
+        shredding = Shredding(core.store, replicated)
+        agent = ResidencyAgent(replicator, routing.residency, shredding, lambda: configuration.document, flush)
+        checks = ResidencyChecks(core.store, membership, self.homes, Topology.parse(core.config.topology), older_nodes)
+        routing.residency.follow(configuration.document.settings)
+        configuration.followers += [routing.residency.follow, agent.wake]
+        configuration.before_change.append(checks.check_settings)
+        self.control.expulsion_obstacle, self.homes.drain_obstacle = checks.expulsion_obstacle, checks.drain_obstacle
+        self.rights.allows, self.homes.table.residency = membership.residency.allows, membership.residency
+        self.convergence.residency = membership.residency
+        return agent
 
     def _instances(
         self,

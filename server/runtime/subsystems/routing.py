@@ -9,6 +9,7 @@ from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
 from everwrite.server.replication.replicator.commit_waits import CommitWaits
 from everwrite.server.replication.replicator.repair_pace import RepairPace
 from everwrite.server.replication.replicator.transport import Transport
+from everwrite.server.requests.homes.residency_gate import ResidencyGate
 from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
 from everwrite.server.requests.quorum.local_quorum import LocalReplicas
@@ -49,6 +50,7 @@ class Routing:
         replicator.leases.awaits_sync = frontend.awaits_sync
         if config.join or replicator.membership.ring is None:  # until it is told a ring, or finds a stored one
             self.coordination.without_ring(config.partitions)
+        self.residency = ResidencyGate(core.membership, frontend)
         self.ring = LocalRing(store, replicator, transport)
         choice = NodeChoice(core.membership.rings, lambda: store.placement)
         self.remote = Remote(
@@ -79,7 +81,16 @@ class Routing:
             return {region: [] if tunnelled(region) else nodes for region, nodes in core.reachable().items()}
 
         arrive = messaging.arrivals.reach_transactions
-        reach = Reach(config.region, directly_reachable, self.remote.ask, self.remote.route, choice, tunnelled, arrive)
+        reach = Reach(
+            config.region,
+            directly_reachable,
+            self.remote.ask,
+            self.remote.route,
+            choice,
+            tunnelled,
+            arrive,
+            core.membership.residency.voters_of,
+        )
         self.replicas = replicas = LocalReplicas(self.coordination, self.remote, config.request_timeout_ms / 1000)
         across = GlobalQuorum(
             store,

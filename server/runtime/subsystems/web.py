@@ -79,6 +79,7 @@ class Web:
         self.ring, self.repairs = routing.ring, ManualRepair(messaging.transport, core.healer, self.scrubber)
         self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
         self.presets = regions.presets
+        self.residency_status = regions.residency.status
         self.standby = regions.standby
         self.policies, self.journal = conflicts.policies, conflicts.journal
         self.feed, self.health, self.intake, self.lab = events.feed, failover.health, intake, lab

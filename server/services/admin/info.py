@@ -74,6 +74,7 @@ class _Places(Protocol):
 class _Ring(Protocol):
     @property
     def placement(self) -> PlacementRule: ...
+    def left_out(self) -> str: ...
     def leadership(self) -> Leadership: ...
 
 
@@ -213,6 +214,8 @@ def _replication(host: InfoHost) -> Lines:
     # Every node accepts writes, and Redis clients send writes only to a master.
     lines: Lines = {"role": "master", "connected_slaves": 0, "region": host.config.region, "node": host.config.node}
     lines |= _leadership(host.ring.leadership())
+    if left_out := host.ring.left_out():
+        lines["residency_warning"] = " ".join(left_out.split())
     status = host.status()
     lines |= {name: value for name, value in status.get("replication", {}).items() if name.startswith("clock_")}
     for number, peer in enumerate(status["peers"]):

@@ -49,6 +49,7 @@ class Capture:
         self, nodes: Nodes, repository: Repository, *, bytes_per_second: int, full: bool, progress: Progress
     ) -> None:
         self.stored_bytes = 0
+        self.left_out = ""  # see `Layout`
         self._nodes, self._repository = nodes, repository
         self._bytes_per_second, self._full, self._progress = bytes_per_second, full, progress
         self._next_read_at = 0.0
@@ -70,6 +71,7 @@ class Capture:
 
     def _attempt(self, on_cut: Callable[[Backup], object]) -> Backup:
         layout = self._nodes.layout()
+        self.left_out = layout.left_out
         entries = self._repository.catalog(newest=1).entries
         previous = {source.node: source for entry in entries for source in entry.backup.sources}
         with ExitStack() as opened:

@@ -10,6 +10,7 @@ from everwrite.server.commands.auth.directory import PREFIX as USERS
 from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.common.settings.global_settings import Value, flat
+from everwrite.server.common.settings.residency_settings import is_residency
 from everwrite.server.control.config_sync.config_agent import newest_in
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import name_of
@@ -44,6 +45,7 @@ def add_settings(image: Image, nodes: Nodes, target: Layout) -> list[str]:
         if path.startswith(sections)
         and path != "features.rings"
         and path not in present
+        and not is_residency(path)
         # A keeper only says where the source cluster stored the keys.
         and not path.endswith(".keeper")
         # The home of a database may have moved since it was set: `add_homes` restores the current one.

@@ -32,6 +32,7 @@ from everwrite.replica.identity import decode_identity
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.common.settings.global_settings import regional_in
 from everwrite.server.common.settings.instance_settings import instance_in
+from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.settings.scope_settings import instance_rows, key_map_of
 from everwrite.server.control.config_sync.config_agent import newest_in
 from everwrite.server.requests.homes.home_table import HomeTable, Layout
@@ -51,6 +52,7 @@ class Image:
         self.backup, self.at_ms, self.stores = entry.backup, at_ms, stores
         self._settings = newest_in(stores[0]).settings
         self.regional = regional_in(self._settings)
+        self.rules = rules_in(self._settings)
         self._key_maps: dict[str, KeyMap] = {}
         self._owners = {
             partition: store

@@ -22,6 +22,7 @@ from everwrite.errors import (
     Unavailable,
     shown_key,
 )
+from everwrite.replica.withholding import unheld_keys
 from everwrite.server.commands.handlers.loading import commands_for
 
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ class KeyWriter:
                 live = _is_live(store, key)
                 counts.restored += live
                 counts.expired += not live
-            had = self._had(image, database)
+            had = self._had(image, database, or_unheld=existing == "replace")
             for key in self._existing(database) if existing in ("keep", "replace") else ():
                 live = had(key)
                 counts.kept += live and existing == "keep"
@@ -119,13 +120,14 @@ class KeyWriter:
         keys, spares = self._client_of(database).keys(self._scope.prefix), self._scope.spares
         return (key for key in keys if not (spares and spares(database, key)))
 
-    def _had(self, image: Image, database: int) -> Callable[[bytes], bool]:
-        """A test for whether the image has a client's key, unexpired."""
+    def _had(self, image: Image, database: int, *, or_unheld: bool = True) -> Callable[[bytes], bool]:
+        """A test for whether the image has a client's key, unexpired; `or_unheld`: or its region did not store it."""
         key_map, selected = image.key_map(self._scope.region), image.database_id(database, self._scope.region)
 
         def had(key: bytes) -> bool:
             stored = key_map.stored(selected, key)
-            return _is_live(image.store_of(stored), stored)
+            store = image.store_of(stored)
+            return (or_unheld and stored in unheld_keys(store)) or _is_live(store, stored)
 
         return had
 

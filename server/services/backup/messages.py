@@ -44,6 +44,7 @@ class Layout(msgspec.Struct, frozen=True):
     stores: list[int]
     redis_port: int
     flushes: list[Flush] = []
+    left_out: str = ""  # a warning about the keys that the region may not store
 
 
 class Synchronize(msgspec.Struct, frozen=True, tag=True):

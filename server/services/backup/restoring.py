@@ -20,12 +20,14 @@ from everwrite.crdt.database_keys import (
 )
 from everwrite.errors import BackupError, EverwriteError, shown_key
 from everwrite.server.commands.handlers.flush_history import Flush
+from everwrite.server.common.placement.residency import left_out
 from everwrite.server.common.settings.instance_settings import instances_in
 from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.services.backup.config_writer import add_homes, add_scripts, add_settings, add_users, settings_of
 from everwrite.server.services.backup.flushes import join_shards, merge_flushes
 from everwrite.server.services.backup.image import Image, rebuilt
 from everwrite.server.services.backup.key_writer import Counts, Existing, KeyWriter, Scope
+from everwrite.server.services.backup.residency import RestoreResidency
 
 if TYPE_CHECKING:
     from everwrite.client.blocking import Client
@@ -194,6 +196,7 @@ class Result:
     users_kept: list[bytes] = field(default_factory=list)
     other_regions: dict[int, list[str]] = field(default_factory=dict)
     lagging: list[str] = field(default_factory=list)
+    left_out: str = ""  # a warning about the keys that the backup's region did not store
     unrepaired: list[bytes] = field(default_factory=list)
 
 
@@ -229,7 +232,8 @@ class Restore:
                     f"{each.holder} serves {each} as database {each.alias}, so nothing was restored: hand it back "
                     "first, or choose other databases with --database"
                 )
-        writer = KeyWriter(client_of, self.scope, progress)
+        residency = RestoreResidency(nodes, target)
+        writer = KeyWriter(client_of, residency.served(self.scope), progress)
         # Also tries the connection before the download.
         found, lagging = writer.first_existing(), list[str]()
         if not self.dry_run and not (found and self.existing == "refuse"):
@@ -256,6 +260,8 @@ class Restore:
             result.other_regions = self._other_regions(image)
             result.unrepaired = [*map(client_key, image.unrepaired(writer.keys(image)))]
             self._check_scopes(image, nodes, adds_settings=config)
+            residency.check(image, self.scope, adds_settings=config)
+            result.left_out = left_out(image.rules, image.backup.region)
             if self.dry_run:
                 writer.preview(image, self.existing)
                 return result

@@ -131,6 +131,8 @@ def _back_up(
         raise
     if archiver is not None:
         archiver.promote_pending()
+    if capture.left_out:
+        observer.warning(capture.left_out)
     if backup.missing:
         observer.warning(f"backup {backup.id} may lack the latest writes of {', '.join(backup.missing)}")
     keys = (

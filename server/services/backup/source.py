@@ -114,7 +114,7 @@ class BackupSource:
         regions = sorted(self._member_regions())
         return Layout(
             config.cluster, config.region, config.node, regions, ring.bits, holdings, stores, self._ports["redis"],
-            recent_flushes(self._store),
+            recent_flushes(self._store), self._membership.residency.left_out(),
         )  # fmt: skip
 
     async def ask(self, node: str, request: Request) -> bytes:

@@ -7,6 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
+from everwrite.server.common.placement.residency import Rules, recovery_lag
+
 __all__ = ["TOO_OLD", "Link", "NodeReport", "RingSummary", "Vitals", "links_of", "summarize"]
 
 TOO_OLD: Final = "it is connected, but its release does not report its status"
@@ -106,6 +108,7 @@ def summarize(
     health: Sequence[Mapping[str, Any]],
     reports: Mapping[str, NodeReport | str],
     last_heard: Mapping[str, tuple[float, int]],
+    rules: Rules = (),
 ) -> dict[str, Any]:
     """The `regions`, `nodes` and `links` of the cluster.
 
@@ -114,6 +117,7 @@ def summarize(
         reports: By REGION/NODE, the node's report or the reason why there is none.
         last_heard: By region, the seconds and changes by which the most current node elsewhere may be behind it. This
             is the RPO of a region that does not report.
+        rules: The residency rules. A region is no copy of the keys that it may not store.
     """
     answered: dict[str, list[NodeReport]] = {}
     for name, report in sorted(reports.items()):
@@ -123,9 +127,12 @@ def summarize(
     regions = []
     for region, own in answered.items():
         state = states.get(region, {})
-        outgoing = [link for (source, _), link in links.items() if source == region]
-        known = [(link.lag_seconds, link.lag_changes or 0) for link in outgoing if link.lag_seconds is not None]
-        rpo = min(known, default=last_heard.get(region, (None, None)))
+        lags = {
+            target: (link.lag_seconds, link.lag_changes or 0)
+            for (source, target), link in links.items()
+            if source == region and link.lag_seconds is not None
+        }
+        rpo = recovery_lag(rules, region, lags) if lags else last_heard.get(region, (None, None))
         ring = max((report.ring for report in own if report.ring), key=lambda ring: ring.epoch, default=None)
         regions.append(
             {

@@ -16,6 +16,7 @@ import msgspec
 import trio
 
 from everwrite.errors import EverwriteError, Unavailable
+from everwrite.server.common.placement.residency import recovery_lag
 from everwrite.server.common.placement.view import ring_shown
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import software_version
@@ -105,6 +106,7 @@ class InspectedNode(Protocol):
     @property
     def uptime_seconds(self) -> float: ...
     def ready_reasons(self) -> list[str]: ...
+    def residency_status(self) -> dict[str, Any] | None: ...
 
 
 class _Query(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -115,6 +117,7 @@ class _Query(msgspec.Struct, frozen=True, omit_defaults=True):
     previews: tuple[str, ...] = ()
     passed_on: bool = False
     topic: str = ""
+    via: tuple[str, ...] = ()  # the regions that the answer passes through
 
 
 class Inspector:
@@ -122,12 +125,15 @@ class Inspector:
 
     Attributes:
         topics: By name, functions whose results other nodes may `ask` for or `gather`.
+        redactions: For the topics that name keys: takes a result and a test for withheld keys, and removes these.
     """
 
     def __init__(self, node: InspectedNode) -> None:
         self._node = node
         self._name = f"{node.config.region}/{node.config.node}"
         self.topics: dict[str, Callable[[], object]] = {}
+        self.redactions: dict[str, Callable[[Any, Callable[[bytes], bool]], object]] = {}
+        self._residency = node.replicator.membership.residency
         self._lock = trio.Lock()
         self._collected_at = -math.inf
         self._reports: dict[str, NodeReport | str] = {}
@@ -140,14 +146,16 @@ class Inspector:
         config, agent, now = self._node.config, self._node.health, trio.current_time()
         health = agent.status()
         lags = {region: agent.health.lags(now, region) for region in agent.health.regions()}
-        last_heard = {region: min(each.values()) for region, each in lags.items() if each}
+        rules = self._residency.plan.serving
+        last_heard = {region: recovery_lag(rules, region, each) for region, each in lags.items() if each}
         status = {
             "cluster": config.cluster,
             "region": config.region,
             "node": config.node,
             "at_ms": time.time_ns() // 1_000_000,
             "latency_bounds_seconds": self._node.frontend.latency()[0],
-            **summarize(health["regions"], self._reports, last_heard),
+            **summarize(health["regions"], self._reports, last_heard, rules),
+            "residency": self._node.residency_status(),
             "events": health["events"][-EVENTS_MAX:],
         }
         return {
@@ -273,8 +281,12 @@ class Inspector:
 
     async def _send(self, route: Sequence[str], query: _Query, seconds: float) -> bytes | Outcome:
         """The answer of the last node of `route`, or of this one if it is empty. A failure has a reason."""
+        via = (*query.via, self._node.config.region) if self._residency.active else ()
+        for region in (*via, *(name.partition("/")[0] for name in route)):
+            if query.key is not None and not self._residency.allows(region, query.key):
+                return Outcome(None, f"a residency rule keeps the key out of {region}", sent=False)
         hop = (route[0] if route else self._name).removeprefix(f"{self._node.config.region}/")
-        payload = msgspec.msgpack.encode(msgspec.structs.replace(query, route=tuple(route[1:])))
+        payload = msgspec.msgpack.encode(msgspec.structs.replace(query, route=tuple(route[1:]), via=via))
         outcome = await self._node.remote.ask(hop, INSPECT, payload, seconds)
         if outcome.data:
             return outcome.data
@@ -292,8 +304,12 @@ class Inspector:
                 raise Unavailable(answer.refused, required=1, alive=0)
             return answer
         if query.topic in self.topics:
+            result = self.topics[query.topic]()
+            for region in {*query.via} - {self._node.config.region} if query.topic in self.redactions else ():
+                if withheld := self._residency.withheld(region):
+                    result = self.redactions[query.topic](result, withheld.__contains__)
             # Wrapped, to tell it from the report with which a release answers a topic that it does not know.
-            return msgspec.msgpack.encode(msgspec.msgpack.encode(self.topics[query.topic]()))
+            return msgspec.msgpack.encode(msgspec.msgpack.encode(result))
         if query.key is None:
             return msgspec.msgpack.encode(self._report())
         node = self._node

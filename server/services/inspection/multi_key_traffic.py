@@ -30,6 +30,9 @@ class MultiKeyTraffic:
     ) -> None:
         self._inspector = inspector
         inspector.topics["multi_key_traffic"] = lambda: [each for each in report() if _is_current(each, rule())]
+        inspector.redactions["multi_key_traffic"] = lambda spreads, hides: [
+            each for each in spreads if not any(map(hides, (*each[4], each[5])))
+        ]
 
     async def __call__(self) -> dict[str, Any]:
         """The `items`, most frequent first, and the `missing` nodes that did not answer."""

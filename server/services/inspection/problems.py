@@ -80,6 +80,12 @@ def _configuration(status: Any) -> Iterator[str]:
         yield problem
 
 
+def _residency(status: Any) -> Iterator[str]:
+    if (found := status.get("residency")) and not found["hold"]:
+        nodes = "".join(f"; {node} is {text}" for node, text in found["pending"].items())
+        yield f"the residency rules do not hold yet: phase {found['phase']}{nodes}"
+
+
 def _reported(field: str) -> Callable[[Any], Iterator[str]]:
     """The check for problems that nodes describe themselves, in a field of their reports."""
     return lambda status: iter(sorted({text for node in status["nodes"] for text in node.get(field, ())}))
@@ -127,6 +133,7 @@ def _backup(status: Any) -> Iterator[str]:
 
 OPTIONAL_CHECKS: Final[dict[str, Callable[[Any], Iterator[str]]]] = {
     "configuration": _configuration,
+    "residency": _residency,
     "errors": _errors,
     "disk": _disk,
     "memory": _memory,

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from everwrite.crdt.database_keys import database_number, database_of, database_prefix, reserved_range_end
 from everwrite.server.services.inspection.big_keys import BigKeys, Scan
 from everwrite.util.json_bytes import shown_bytes
@@ -38,6 +40,12 @@ class Workload:
             "big_keys": lambda: big_keys.scan,
             "scan_big_keys": big_keys.start,
         }
+        inspector.redactions |= {
+            # An entry does not say in which database its command ran, so only the command's name is left.
+            "slow_log": lambda log, _hides: [(*each[:3], each[3][:1], *each[4:]) for each in log],
+            "hot_keys": lambda hot, hides: [each for each in hot if not hides(each[1])],
+        }
+        inspector.redactions["big_keys"] = inspector.redactions["scan_big_keys"] = _redact_scan
 
     async def slow_log(self) -> dict[str, Any]:
         """The newest slow commands of the cluster."""
@@ -82,6 +90,10 @@ class Workload:
             "progress": min(progress, default=None),
             "errors": {node: scan.error for node, scan in answers.items() if scan.error},
         }
+
+
+def _redact_scan(scan: Scan, hides: Callable[[bytes], bool]) -> Scan:
+    return replace(scan, largest=[each for each in scan.largest if not hides(each[1])])
 
 
 def _items(ranked: Iterable[tuple[bytes, dict[str, Any]]], visible: _Visible) -> list[dict[str, Any]]:

@@ -138,7 +138,7 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
         *home_routes(node.homes),
         *database_routes(node.standby),
         *conflict_routes(node.policies, node.journal, node.configuration, lambda: node.frontend.key_map),
-        *config_routes(node.configuration),
+        *config_routes(node.configuration, lambda *entry: node.access.audit.acted(*entry)),
         *backup_routes(node),
         *cluster_routes(node),
         *lab_routes(lambda: node.lab),

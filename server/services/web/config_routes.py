@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import msgspec
@@ -12,10 +13,12 @@ from starlette.routing import Route
 
 from everwrite.errors import VersionError
 from everwrite.server.common.settings.global_config import Document
-from everwrite.server.common.settings.global_settings import Value, flat, nested, taken
+from everwrite.server.common.settings.global_settings import Value, differences, flat, nested, taken
 from everwrite.server.common.settings.instance_settings import SECTION
+from everwrite.server.common.settings.residency_settings import is_residency
 from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.services.web.bodies import error_response, json_body, json_response
+from everwrite.server.services.web.guard import USER_KEY
 from everwrite.server.services.web.specs import describe
 
 __all__ = ["ConfigurationHost", "config_routes"]
@@ -50,7 +53,7 @@ class ConfigLeader(msgspec.Struct, forbid_unknown_fields=True):
     force: bool = False
 
 
-def config_routes(host: ConfigurationHost) -> list[Route]:
+def config_routes(host: ConfigurationHost, audit: Callable[[bytes, str, bytes], object]) -> list[Route]:
     """The routes of /v1/config, and /v1/weights: the part that name servers read without an admin right."""
 
     async def show(_request: Request) -> Response:
@@ -87,7 +90,13 @@ def config_routes(host: ConfigurationHost) -> list[Route]:
             raise HTTPException(400, f"{path[:100]} is read-only: `everwrite database` changes it")
         settings = None if body.settings is None else flat(body.settings)
         changes = {path: None if value is None else taken(path, value) for path, value in body.changes.items()}
-        return await _answer(Wish(changes, settings, body.version, "", body.expect))
+        before = host.document.settings
+        response = await _answer(Wish(changes, settings, body.version, "", body.expect))
+        user, client = request.scope.get(USER_KEY, b""), ":".join(map(str, request.client or ()))
+        for path, old, new in differences(before, host.document.settings) if response.status_code == 200 else ():
+            if is_residency(path):
+                audit(user, client, f"RESIDENCY {path}={new or ''} (was {old or 'unset'})".encode())
+        return response
 
     @describe(body=ConfigLeader)
     async def lead(request: Request) -> Response:

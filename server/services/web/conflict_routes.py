@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 import msgspec
 import trio
@@ -23,9 +23,11 @@ from everwrite.server.common.settings.policies import Policy
 from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.requests.conflicts.journal import Conflict
 from everwrite.server.services.web.bodies import error_response, json_body, json_response
-from everwrite.server.services.web.config_routes import ConfigurationHost
 from everwrite.server.services.web.specs import LIMIT, Parameter, choice, describe, parse_query
 from everwrite.util.json_bytes import shown_bytes
+
+if TYPE_CHECKING:
+    from everwrite.server.services.web.config_routes import ConfigurationHost
 
 __all__ = ["JournalHost", "PoliciesHost", "conflict_routes", "content_of"]
 

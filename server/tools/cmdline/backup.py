@@ -443,6 +443,8 @@ def restore(
             f"the backup mixes a former owner's late writes into {plural(len(mixed), 'key')}, such as "
             f"{shown_key(mixed[0])}: choose a time after their repair, or a backup of another region"
         )
+    if result.left_out:
+        reporter.warning(result.left_out)
     if result.lagging:
         regions_text = ", ".join(result.lagging)
         reporter.warning(f"writes of {regions_text} that have not arrived yet will merge with the restored keys")

@@ -90,6 +90,8 @@ def set_settings(pairs: tuple[str, ...], file: Path | None, expect: int | None, 
         except ConfigError as error:
             raise ConfigError(f"{file}: {error}") from None
     _change(address, body, expect, output)
+    if any(path.endswith((".regions", ".standby")) for path in body["changes"]):
+        click.echo("residency changes in the background: `everwrite status --wait 1h` waits until it holds", err=True)
 
 
 @config.command()

@@ -51,12 +51,18 @@ def lane(expelled: tuple[Path, ...], into: tuple[Path, ...], replay: bool, incom
     and would win over later ones.
     """
     import everwrite
+    from everwrite.server.replication.protocol.residency import plan_in
     from everwrite.tools.lane import additions
     from everwrite.tools.lane import replay as write_anew
 
     with ExitStack() as stack:
         others = [stack.enter_context(everwrite.open(path, create=False)) for path in expelled]
         stores = [stack.enter_context(everwrite.open(path, create=False)) for path in into]
+        if replay and any(plan_in(store).active for store in (*others, *stores)):
+            raise click.ClickException(
+                "--replay records key names in all regions, which would break the cluster's residency rules: list the "
+                "keys without it, and write them with a client"
+            )
         for path, store in zip(into, stores, strict=True):
             _check_caught_up(others, store, path, incomplete=incomplete)
         found = (write_anew if replay else additions)(_parts(others), _parts(stores), incomplete=incomplete)

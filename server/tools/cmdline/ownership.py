@@ -27,7 +27,7 @@ def ownership(address: str, output: str, exact: bool) -> None:
     from everwrite.server.tools.labs.view import columns
 
     rows = await_order(address, "GET", "/v1/ownership" + "?exact=true" * exact)
-    titles = "name", "scope", "owner", "failover", "policy", "keys", "size", "limit", "unreplicated"
+    titles = "name", "scope", "owner", "failover", "policy", "keys", "size", "limit", "unreplicated", "stored in"
     click.echo(json.dumps(rows, indent=2) if output == "json" else columns([titles, *map(_cells, rows)]))
 
 
@@ -45,4 +45,5 @@ def _cells(row: Any) -> tuple[str, ...]:
         decimal(row["bytes"]) + more,
         f"{decimal(row['limit_bytes'])}, {row['eviction']}" if row["limit_bytes"] else "-",
         f"{row['unreplicated_keys']:,}" + (f", awaiting {', '.join(row['fenced'])}" if row["fenced"] else ""),
+        "all" if row.get("stored_in") is None else ", ".join(row["stored_in"]) or "none",
     )

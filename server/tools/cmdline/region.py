@@ -227,6 +227,8 @@ def converged(address: str, output: str) -> None:
         click.echo(json.dumps(found, indent=2))
         return
     echo_line(f"{', '.join(found['regions'])} converged up to {shown_time(found['as_of_ms'])}")
+    if found.get("left_out"):
+        echo_line(f"{found['left_out']}: verify these through a node of an allowed region")
     if found["keys_differed"]:
         echo_line(f"{plural(found['keys_differed'], 'key')} differed at first, usually because of concurrent writes")
 

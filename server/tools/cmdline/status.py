@@ -91,6 +91,8 @@ def _show(found: Any) -> None:
         click.echo(columns([titles, *rows]))
         age = backup_age_seconds(found)
         click.echo(f"\nlast backup: {'none recorded' if age is None else f'{rough_duration(age)} ago'}\n")
+    for rule in found["residency"]["rules"] if found.get("residency") else ():
+        echo_line(f"residency {'holds' if found['residency']['hold'] else 'is pending'}: {rule}")
     for problem in found["problems"] or ["no problems"]:
         echo_line(problem)
 

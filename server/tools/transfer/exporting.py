@@ -52,6 +52,8 @@ def _write(source: Scanner, file: BinaryIO, version: int | None, report: Report)
     check_readable(source)
     writer = FileWriter(file, version)
     report.begin("exporting")
+    if left_out := source.connection.info(b"replication").get("residency_warning"):
+        report.warn(left_out)
     for name, code in source.libraries().items():
         try:
             writer.library(code)

@@ -75,7 +75,12 @@ class Scanner:
         cursor = b""
         while cursor != b"0":
             words = (b"SCAN", cursor or b"0", *options, b"COUNT", b"%d" % count)
-            cursor, keys = self.connection.call(*words, database=database)
+            try:
+                cursor, keys = self.connection.call(*words, database=database)
+            except ServerError as error:
+                if error.code != "RESIDENCY" or cursor:
+                    raise
+                return  # the region has no key of this database
             yield keys
 
     def entries(self) -> Iterator[Entry]:

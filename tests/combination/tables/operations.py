@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tests.combination import checks, copies
+from tests.combination import checks, copies, residency
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
@@ -255,6 +255,9 @@ def take_over(run, rng, fault, disturbed):
     checks.checkpoint(run)
     copies.compare(run, "take-over", place, before, served)
     cluster.must("database", "discard", *place, "--force", at=FIRST_REGION)
+
+
+operation("residency", needs=lambda shape: shape.regions > 1 and not shape.mixed)(residency.restrict_and_release)
 
 
 # Data

@@ -6,7 +6,9 @@ from contextlib import closing, suppress
 
 import pytest
 
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.errors import JsonError, NotAnIntegerError, TooLargeError, WrongTypeError
+from everwrite.replica.withholding import mark_unheld, unheld_keys
 from everwrite.wal.reader import WalReader
 from tests.engine.crdt.test_partitions import BITS, bitmap_of
 from tests.engine.replica.test_purge import ALL, START_MS, purged, reconcile
@@ -75,6 +77,7 @@ TRANSFERS = [
     lambda db, peer: [join_state(peer, db, key) for key in NAMES[:-1]],
     lambda db, peer: db.note_gap(peer.applied),
     lambda db, peer: db.reap_expired(),
+    lambda db, peer: mark_unheld(db, KeyFilter([b"eu:"], [], lambda _number, _tag, prefix: prefix == b"eu:")),
     resync,
     move_away_and_back,
     pull_a_state,
@@ -83,7 +86,7 @@ TRANSFERS = [
 
 
 def state_of(db):
-    return show(db), db.horizon, db.unfilled_partitions(BITS), db.digest_leaves()
+    return show(db), db.horizon, db.unfilled_partitions(BITS), db.digest_leaves(), unheld_keys(db)
 
 
 def check_replay(db):

@@ -21,6 +21,7 @@ from everwrite.server.control.region_health.readiness import Readiness, ReplicaC
 from everwrite.server.replication.protocol.effects import RegionChanged
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.residency import Residency
 
 OWN, US, DEAD = 1 << 16 | 1, 2 << 16 | 1, 3 << 16 | 1
 COPYING = ["the node is bootstrapping: it is copying the data of us"]
@@ -81,6 +82,7 @@ class NewNode:
         self.membership: Any = SimpleNamespace(
             identity=Identity("test", "eu", "a"), stores=True, ring=ring_of("abc"), left_out=set()
         )
+        self.membership.residency = Residency.without_rules("eu")
         self.far_rings = {}
         self.membership.ring_of = self.far_rings.get
         self.left = None

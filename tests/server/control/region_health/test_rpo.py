@@ -231,8 +231,10 @@ def test_a_node_remembers_it_across_restarts_and_looks_at_nothing_when_all_is_we
         [shown] = Follower(regions, tmp_path).agent.shown()
         assert (shown["state"], shown["exact"], shown["writes"]) == ("complete", True, 1)
         assert [(each["key"], each["node"]) for each in shown["keys"]] == [({"text": "late"}, "far-0")]
+        await second.agent.forget(b"late".__eq__)
 
     trio.run(run, clock=MockClock(autojump_threshold=0))
+    assert [b"late" in path.read_bytes() for path in tmp_path.iterdir()] == [False, False]
 
 
 @pytest.mark.usefixtures("inline_threads")

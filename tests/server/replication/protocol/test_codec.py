@@ -46,6 +46,7 @@ from everwrite.server.replication.protocol.messages import (
     Refetched,
     Relayed,
     Reroute,
+    ResidencyNews,
     Resync,
     ResyncEnd,
     RingNews,
@@ -282,6 +283,7 @@ EXAMPLES: list[Message] = [
     TenureNews([(Tenure(8, 2, "b", False, (Seal(1, 2, 5, 8),)), b"\5")], [], True),
     Commits([(2, 9, b"\5")]),
     Monitor(),
+    ResidencyNews(b"\x01\x02"),
     Refetch(b"\x02a", b"\x02b", b"\x05", b""),
     Refetched(False, b"\x01\x02", b"\x05", {65537: 9}),
 ]

@@ -1,0 +1,63 @@
+"""Removes the bytes of dropped keys from the files of a running node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from everwrite.replica.shredding import Shredder
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+
+__all__ = ["Shredding"]
+
+POLL_SECONDS: Final = 0.1
+# For peers to read the old log. One that is slower gets a resync.
+PEERS_SECONDS: Final = 30.0
+
+
+@dataclass(eq=False)
+class Shredding:
+    """`replicated(vector)`: whether the peers have applied it. `offload` runs a blocking function.
+
+    `forget_conflicts(chosen)` is `Journal.shred`, and `forget_missed` is `MissedAgent.forget`.
+    """
+
+    store: Database
+    replicated: Callable[[Mapping[int, int]], bool]
+    forget_conflicts: Callable[[Callable[[bytes], bool]], object] = lambda _chosen: None
+    forget_missed: Callable[[Callable[[bytes], bool]], Awaitable[None]] | None = None
+    offload: Callable[..., Awaitable[Any]] = trio.to_thread.run_sync
+
+    async def run(self, chosen: Callable[[bytes], bool] | None, tell: Callable[[str], object]) -> None:
+        """Rewrite the tables, cut the log, and drop the conflicts of the `chosen` keys. With None, only cut the log.
+
+        The caller must have dropped the keys from the store, and must repeat the call after a crash. `tell` gets each
+        step in words. Raises StorageError.
+        """
+        while self.store.free_deleted():  # its tasks name their keys
+            await trio.lowlevel.checkpoint()
+        tell("rewriting its files")
+        shredder = await self.offload(Shredder, self.store)
+        while not await self.offload(shredder.flush):  # noqa: ASYNC110 - commits have no event
+            await trio.sleep(POLL_SECONDS)
+        if chosen is not None:
+            await self.offload(shredder.rewrite_tables)
+            await self.offload(self.forget_conflicts, chosen)
+            if self.forget_missed is not None:
+                await self.forget_missed(chosen)
+        with trio.move_on_after(PEERS_SECONDS):
+            while not self.replicated(shredder.applied):  # noqa: ASYNC110
+                await trio.sleep(POLL_SECONDS)
+        while await self.offload(shredder.delete_files):
+            tell("waiting for a backup or another reader to release old files")
+            await trio.sleep(10 * POLL_SECONDS)
+
+    def set_aside(self) -> list[str]:
+        """What repairs and crashes have left in the data directory. Only an operator deletes it."""
+        return sorted(path.name for path in Path(self.store.path).glob("*damaged*"))

@@ -1,0 +1,252 @@
+"""Takes one node through the phases of a residency plan. No node leads: each reads the others' progress in the log."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+from msgspec.structs import replace
+
+from everwrite.crdt.clock import covers
+from everwrite.errors import StorageError
+from everwrite.replica.shredding import purge_keys
+from everwrite.replica.withholding import placeholder_positions
+from everwrite.server.common.placement.residency import Phase, stored_nowhere
+from everwrite.server.common.settings.residency_settings import rules_in
+from everwrite.server.common.util.cadence import beat_after
+from everwrite.server.replication.protocol.protocol import State
+from everwrite.util.quantities import plural
+
+if TYPE_CHECKING:
+    from everwrite.server.common.settings.global_config import Document
+    from everwrite.server.control.healing.shredding import Shredding
+    from everwrite.server.replication.protocol.residency import Progress
+    from everwrite.server.replication.replicator.replication import Replicator
+    from everwrite.server.requests.homes.residency_gate import ResidencyGate
+
+__all__ = ["ResidencyAgent"]
+
+logger = logging.getLogger("everwrite.residency")
+audit = logging.getLogger("everwrite.audit")
+
+BUSY_SECONDS: Final = 0.1
+IDLE_SECONDS: Final = 1.0
+NOTE_SECONDS: Final = 2.0
+RETRY_SECONDS: Final = 5.0
+
+
+class ResidencyAgent:
+    """`document()` is the configuration. `flush()` has the replicator act on what the agent has changed."""
+
+    def __init__(
+        self,
+        replicator: Replicator,
+        gate: ResidencyGate,
+        shredding: Shredding,
+        document: Callable[[], Document],
+        flush: Callable[[], object],
+    ) -> None:
+        self.shredding, self._store = shredding, shredding.store
+        self._replicator, self._membership, self._filling = replicator, replicator.membership, replicator.filling
+        self._residency, self._gate = self._membership.residency, gate
+        self._document, self._flush, self._peers = document, flush, replicator.peers
+        self._pause = trio.CancelScope()
+        self._surveyed_epoch = 0
+        self._noted_at = -math.inf
+        self._placeholders: object = None
+        # The plan whose phase has begun here, and the reconciliations and quorum rounds from before it.
+        self._begun: tuple[object, set[int], float] = None, set(), 0.0
+        self._audited = self._residency.plan
+        self._residency.followers += [self.wake, self._audit]
+
+    def _audit(self) -> None:
+        plan, before = self._residency.plan, self._audited
+        if plan != before and (plan.epoch != before.epoch or plan.phase is Phase.DONE):
+            stage, rules = "ended" if plan.phase is Phase.DONE else "begun", json.dumps([*map(str, plan.new)])
+            audit.info("residency change %d has %s: %s [event=residency_%s]", plan.epoch, stage, rules, stage)
+        self._audited = plan
+
+    def wake(self, *_: object) -> None:
+        """Look at the plan and the configuration now."""
+        self._pause.cancel()
+
+    async def run(self) -> None:
+        """Until cancelled. Without rules it never wakes."""
+        residency = self._residency
+        while True:
+            self._pause = trio.CancelScope()
+            try:
+                await self._step()
+            except StorageError as error:
+                logger.warning("the change of residency has to wait: %s [event=residency_stalled]", error)
+                await trio.sleep(RETRY_SECONDS)
+                continue
+            own = residency.own
+            if residency.plan.phase is not Phase.DONE:
+                self._pause.deadline = beat_after(BUSY_SECONDS)
+            elif residency.active or residency.missing or own.surveys or own.dirty:
+                self._pause.deadline = beat_after(IDLE_SECONDS)
+            with self._pause:
+                await trio.sleep_forever()
+
+    async def _step(self) -> None:
+        residency, document = self._residency, self._document()
+        plan, source = residency.plan, tuple(map(int, document.order))
+        if plan.phase is Phase.DONE and source > plan.source and (rules := rules_in(document.settings)) != plan.new:
+            residency.adopt(plan.followed_by(rules, source))
+            self._flush()
+        if not residency.plan.epoch or self._membership.ring is None:
+            return
+        if residency.missing:
+            self._gate.update()  # the node may have joined its ring
+        if not self._membership.stores:
+            if residency.plan.phase is Phase.DONE:
+                residency.backfilled()  # its neighbours are complete, should it get data later
+            return
+        self._report_positions()
+        purges = residency.own.dirty and residency.plan.phase >= Phase.PURGE and not residency.missing
+        if purges and self._has_drained():
+            await self._purge()
+        before = residency.own
+        self._backfill()
+        self._advance()
+        if residency.own is not before:
+            self._flush()
+
+    def _report_positions(self) -> None:
+        """Garbage collection elsewhere needs this node's report, even if it receives only placeholders."""
+        resyncs = [peer.receiver and (peer.receiver.resyncs, peer.receiver.session.state) for peer in self._peers]
+        if (seen := (placeholder_positions(self._store), resyncs)) != self._placeholders:
+            self._placeholders = seen
+            self._replicator.report_soon()
+            self._flush()
+
+    # -- phases
+
+    def _advance(self) -> None:
+        residency = self._residency
+        plan, conversations = residency.plan, self._filling.reconciliations.running()
+        if plan.phase is Phase.DONE:
+            aside = self.shredding.set_aside() if residency.own.set_aside else []
+            residency.record(set_aside=[name for name in residency.own.set_aside if name in aside])
+            return
+        if self._begun[0] is not plan:
+            self._begun = plan, conversations, self._gate.quorums_end_at
+            self._flush()
+        if residency.own.done < plan.phase:
+            if obstacle := self._obstacle(plan.phase):
+                self._note(obstacle)
+                return
+            keeps = plan.phase not in (Phase.SWITCH, Phase.NARROW)
+            applied = residency.own.applied if keeps else self._store.applied_dict()
+            residency.record(done=int(plan.phase), applied=applied, note="")
+        if self._membership.quiet() and all(self._has_finished(each) for each in self._members().values()):
+            residency.adopt(replace(plan, phase=Phase(plan.phase + 1)))
+
+    def _has_finished(self, progress: Progress | None) -> bool:
+        plan = self._residency.plan
+        return progress is not None and progress.plan.is_same_change(plan) and progress.done >= plan.phase
+
+    def _obstacle(self, phase: Phase) -> str:
+        """What keeps this node from finishing a phase; empty if nothing does."""
+        residency, (_, conversations, quorums_end_at) = self._residency, self._begun
+        if not self._membership.quiet():
+            return "waiting for all rings to be stable"
+        if phase >= Phase.BACKFILL and (residency.missing or not self._membership.vouches):
+            left = self._filling.survey_left()
+            return f"backfilling, {plural(left, 'partition')} to compare" if left else "waiting for links to all nodes"
+        if self._is_resyncing() or conversations & self._filling.reconciliations.running():
+            return "waiting for a resync or repair to end"
+        if phase is Phase.SWITCH and trio.current_time() < quorums_end_at:
+            return "waiting for requests at GLOBAL_QUORUM and SERIAL to end"
+        if phase in (Phase.DRAIN, Phase.PURGE) and not self._has_drained():
+            return "waiting for earlier writes to replicate"
+        return "purging" if phase is Phase.PURGE and residency.own.dirty else ""
+
+    def _is_resyncing(self) -> bool:
+        links = self._replicator.path.links.values()
+        return any(link.session.state in (State.RESYNCING, State.POSITIONING) for link in links)
+
+    def _has_drained(self) -> bool:
+        """Whether this node has applied what every node had at the end of the previous phase."""
+        plan, applied = self._residency.plan, self._store.applied
+        if plan.phase is Phase.DONE:
+            return True
+        # An entry of an earlier phase may lack that vector.
+        return not self._is_resyncing() and all(
+            each is not None and each.plan.order[:2] >= plan.order[:2] and covers(applied, each.applied)
+            for each in self._members().values()
+        )
+
+    def _members(self) -> dict[str, Progress | None]:
+        known, rings = self._residency.progress(), self._membership.rings()
+        names = (f"{region}/{node}" for region, ring in sorted(rings.items()) for node in ring.data_nodes())
+        return {name: known.get(name) for name in names}
+
+    def _backfill(self) -> None:
+        residency = self._residency
+        if not (residency.missing or residency.own.surveys) or residency.plan.phase < Phase.BACKFILL:
+            return
+        if self._surveyed_epoch != residency.plan.epoch:
+            self._surveyed_epoch = residency.plan.epoch
+            self._filling.restart_survey()
+            self._flush()
+        elif self._filling.survey_left() is None:
+            residency.backfilled()
+            residency.record(surveys=False)
+            self._flush()
+
+    async def _purge(self) -> None:
+        residency, plan = self._residency, self._residency.plan
+        unheld, dropped, strays = plan.unsent(residency.region), 0, 0
+        spared = unheld if residency.own.undrained else stored_nowhere(plan.new, self._membership.rings())
+        start = b"" if unheld else None
+        while start is not None:
+            start, more, kept = await self.shredding.offload(purge_keys, self._store, unheld, spared, start)
+            dropped, strays = dropped + more, strays + kept
+            self._note(f"purging, {plural(dropped, 'key')} so far")
+        await self.shredding.run(unheld.__contains__ if unheld else None, self._note)
+        aside = self.shredding.set_aside() if unheld else []
+        undrained = residency.own.undrained and strays > 0
+        dirty = not residency.plan.is_same_change(plan)
+        residency.record(dirty=dirty, undrained=undrained, strays=strays, set_aside=aside, note="")
+        self._flush()
+        logger.info("purged %s that this region may not store [event=residency_purged]", plural(dropped, "key"))
+
+    def _note(self, text: str) -> None:
+        if text != self._residency.own.note and trio.current_time() >= self._noted_at + NOTE_SECONDS:
+            self._noted_at = trio.current_time()
+            self._residency.record(note=text)
+            self._flush()
+
+    # -- status
+
+    def status(self) -> dict[str, Any] | None:
+        """The `rules`, whether they `hold`, the `phase`, and what is `pending` by node. None without any rule."""
+        plan, document = self._residency.plan, self._document()
+        rules = rules_in(document.settings) if document.order > plan.source else plan.new
+        if not (plan.active or rules):
+            return None
+        pending = {name: text for name, each in self._members().items() if (text := self._pending(each))}
+        pending |= {peer.region: "unreachable" for peer in self._peers if peer.region not in self._membership.rings()}
+        phase = plan.phase if rules == plan.new else Phase.WIDEN
+        return {
+            "rules": [str(rule) for rule in rules],
+            "hold": phase is Phase.DONE and not pending,
+            "phase": phase.name.lower(),
+            "pending": pending,
+        }
+
+    def _pending(self, progress: Progress | None) -> str:
+        plan = self._residency.plan
+        if progress is None or not progress.plan.is_same_change(plan):
+            return "not reporting"
+        if progress.dirty if plan.phase is Phase.DONE else progress.done < plan.phase:
+            return progress.note or "working"
+        if progress.strays and plan.phase is Phase.DONE:
+            return f"keeping {plural(progress.strays, 'key')} that no allowed region may have: allow this region first"
+        return f"keeping old files: delete {', '.join(progress.set_aside)}" if progress.set_aside else ""

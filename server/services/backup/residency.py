@@ -1,0 +1,58 @@
+"""Keeps a restore from writing keys where residency rules forbid them."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from everwrite.crdt.database_keys import client_key, database_prefix
+from everwrite.errors import BackupError
+from everwrite.server.common.placement.residency import excluded
+from everwrite.server.common.settings.residency_settings import rules_in
+from everwrite.server.common.settings.scope_settings import key_map_of
+from everwrite.server.services.backup.config_writer import settings_of
+
+if TYPE_CHECKING:
+    from everwrite.server.services.backup.image import Image
+    from everwrite.server.services.backup.key_writer import Scope
+    from everwrite.server.services.backup.messages import Layout
+    from everwrite.server.services.backup.nodes import Nodes
+
+__all__ = ["RestoreResidency"]
+
+
+class RestoreResidency:
+    """The rules of the cluster of `nodes`, for a restore through the region of `target`."""
+
+    def __init__(self, nodes: Nodes, target: Layout) -> None:
+        settings, self._nodes, self._target = settings_of(nodes), nodes, target
+        self._rules, self._key_map = rules_in(settings), key_map_of(settings, target.region)
+        self._barred = excluded(self._rules, target.region)
+
+    def served(self, scope: Scope) -> Scope:
+        """A scope without the databases that the region does not serve."""
+        ids = self._key_map.ids
+        return replace(
+            scope, databases=tuple(n for n in scope.databases if database_prefix(ids[n]) not in self._barred)
+        )
+
+    def check(self, image: Image, scope: Scope, *, adds_settings: bool) -> None:
+        """Raise `BackupError` if keys of the backup would reach a region that may not store them."""
+        unset = [rule for rule in image.rules if rule.name not in {each.name for each in self._rules}]
+        if unset and adds_settings and len(self._target.regions) > 1:
+            raise BackupError(
+                f"the backup keeps {unset[0]}, and the cluster has no rule for it, so nothing was restored: set one, "
+                "or add --no-config to store these keys in all regions"
+            )
+        status = json.loads(self._nodes.fetch("GET", "/v1/cluster", None))["residency"] if self._rules else None
+        if status and not status["hold"]:
+            raise BackupError("the residency rules do not hold yet, so nothing was restored: see `everwrite status`")
+        for number in scope.databases if self._barred else ():
+            selected = self._key_map.ids[number]
+            for _, key, _ in image.keys_of(number, scope.region, scope.prefix):
+                if self._key_map.stored(selected, client_key(key)) in self._barred:
+                    raise BackupError(
+                        f"{self._target.region} may not store some keys of database {number} in the backup, so nothing "
+                        "was restored: restore in an allowed region, or choose other keys with --database or --prefix"
+                    )

@@ -1,0 +1,107 @@
+"""Restricts marker keys to some regions, and searches the files and the traffic of the other one."""
+
+from tests.combination.cluster import FIRST_REGION
+from tests.combination.connection import Connection
+from tests.combination.contents import differences, read_database
+from tests.combination.findings import until
+from tests.support.markers import contains, files_with
+
+DATABASE, BUCKET = 12, "restricted:"
+DIAGNOSTICS = ("cluster", "cluster/slow-log", "cluster/hot-keys", "ownership")
+
+
+class Markers:
+    """Keys with a marker in their names and values. Only the allowed regions are asked about them."""
+
+    def __init__(self, run, rng):
+        self.run, self.cluster, self.rng = run, run.cluster, rng
+        self.marker = b"MARKER%08x" % rng.getrandbits(32)
+        self.outside = rng.choice(self.cluster.regions)
+        self.allowed = [region for region in self.cluster.regions if region != self.outside]
+        self.setting = rng.choice([f"buckets.{BUCKET}.regions", f"databases.{DATABASE}.regions"])
+        self.keys = set()
+
+    def _key(self, name):
+        self.keys.add(key := b"%s%s:%s" % (BUCKET.encode(), self.marker, name.encode()))
+        return key
+
+    def write(self, stage):
+        levels = ["LOCAL_QUORUM", *["GLOBAL_QUORUM", "SERIAL"] * (self.run.plan.transport != "kafka")]
+        for region in self.allowed:
+            for level in levels:
+                until(lambda at=(region, level): self._set(*at, self._key(stage + at[1])), f"a write at {level}")
+            members = [self.marker + b"%d" % number for number in range(3000)]
+            large, gone = self.rng.randbytes(100_000) + self.marker, self._key("deleted")
+            for words in (
+                ("SADD", self._key(f"{stage}{region}"), *members),
+                ("SET", self._key("large"), large, "EX", 86400),
+                ("EW.ONCE", self.rng.randbytes(16), "GETSET", self._key("recorded"), self.marker),
+                ("SADD", gone, *members),
+                ("DEL", gone),
+            ):
+                self.cluster.command(region, DATABASE, *words)
+            self.keys.remove(gone)
+
+    def _set(self, region, level, key):
+        with Connection(self.cluster.first_up(region), DATABASE, level) as connection:
+            return connection.call("SET", key, self.marker)
+
+    def in_files(self):
+        return [name for node in self.cluster.up(self.outside) for name in files_with(node.folder, self.marker)]
+
+    def in_traffic(self):
+        """The starts of the messages with the marker since the last call."""
+        messages = self.cluster.network.recorder.received.pop(self.outside, [])
+        return [message[:40] for message in messages if contains(message, self.marker)]
+
+    def restrict(self, regions):
+        self.cluster.must("config", "set", f"{self.setting}={','.join(regions)}", at=FIRST_REGION)
+
+    def wait(self, *, restricted):
+        def is_done(node):
+            status = self.cluster.get(node, "/v1/cluster")["residency"]
+            return status and status["hold"] if restricted else status is None
+
+        until(lambda: all(map(is_done, self.cluster.nodes)), "the change of residency ends")
+
+    def check_complete(self, regions):
+        def problems():
+            first, *others = (read_database(n, DATABASE, "ONE") for n in self.cluster.nodes if n.region in regions)
+            return [*self.keys - first.keys(), *(text for each in others for text in differences(each, first))]
+
+        until(lambda: not problems(), f"{regions} have all restricted keys")
+
+
+def restrict_and_release(run, rng, fault):
+    cluster, markers = run.cluster, Markers(run, rng)
+    faults = rng.sample([fault, run.no_fault, run.no_fault], 3)
+    topology = cluster.get(cluster.first_up(), "/v1/config")["settings"]["replication"]["topology"]
+    if topology != "mesh":
+        cluster.must("config", "set", f"replication.topology=hub: {markers.allowed[0]}", at=FIRST_REGION)
+    markers.write("before")
+    until(markers.in_files, "the control: without a rule, the search finds the marker in files")
+    if run.plan.transport != "kafka":  # whose records bypass the proxy
+        until(markers.in_traffic, "the control: without a rule, the search finds the marker in traffic")
+    with faults[0]:
+        markers.restrict(markers.allowed)
+    markers.wait(restricted=True)
+    markers.in_traffic()
+    leaks, backup = markers.in_files(), cluster.new_path("backup")
+    with Connection(cluster.first_up(markers.allowed[0])) as subscriber:
+        subscriber.call("SUBSCRIBE", b"__keyspace@%d__:%s" % (DATABASE, min(markers.keys)))
+    with faults[1]:
+        markers.write("after")
+        run.load.advance()
+    cluster.wait_ready()
+    for region in (markers.outside, markers.allowed[0]):
+        cluster.must("repair", "--thorough", at=region)
+    cluster.must("backup", backup, at=markers.outside)
+    for path in DIAGNOSTICS:
+        until(lambda path=path: [cluster.get(cluster.first_up(markers.outside), f"/v1/{path}")], f"{path} answers")
+    for leak in (*leaks, *markers.in_files(), *markers.in_traffic(), *files_with(backup, markers.marker)):
+        run.report("restricted keys stay in their regions", markers.outside, repr(leak))
+    markers.check_complete(markers.allowed)
+    with faults[2]:
+        markers.restrict([])
+    markers.wait(restricted=False)
+    markers.check_complete(cluster.regions)

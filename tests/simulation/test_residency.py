@@ -1,0 +1,164 @@
+"""Residency rules in the simulator: random runs, and what single requests and operations do under a rule."""
+
+from functools import partial
+
+import pytest
+
+from everwrite.errors import ConfigError, EverwriteError, Unavailable
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.global_settings import parse_pairs
+from everwrite.server.control.config_sync.config_agent import Wish
+from everwrite.server.replication.protocol.residency import Residency
+from tests.simulation.disks import EngineDisk
+from tests.simulation.residency import MARKERS, ResidencyNode, ResidencyScenario
+from tests.simulation.runner import run_seeds
+from tests.support.sampling import seed_range, sized
+
+pytestmark = pytest.mark.slow
+KEY = MARKERS[0]
+
+
+class Three(ResidencyScenario):
+    sizes = ((1, 1, 1),)
+
+    def do(self, action, at=0):
+        """Run an operator's action, and raise its error."""
+        node, outcome = self.nodes[at], []
+
+        async def act():
+            try:
+                outcome.append(await action(node.path.regions))
+            except EverwriteError as error:
+                outcome.append(error)
+
+        node.path.start_soon(act)
+        while not outcome:
+            self.wait(0.05)
+        if isinstance(outcome[0], Exception):
+            raise outcome[0]
+
+    def configure(self, *pairs, settle=True):
+        self.do(lambda regions: regions.configuration.change(Wish(parse_pairs(pairs))))
+        self.wait(1.0)
+        if settle:
+            self.settle()
+
+    def call(self, at, *commands):
+        """The last reply; an error as text."""
+        replies = []
+        self.nodes[at].path.send_pipeline(
+            [each.split() if isinstance(each, bytes) else each for each in commands], 0, 2.0, replies.extend
+        )
+        while not replies:
+            self.wait(0.02)
+        return str(replies[-1]) if isinstance(replies[-1], Exception) else replies[-1]
+
+
+@pytest.fixture
+def three(monkeypatch):
+    monkeypatch.setattr(ResidencyNode, "expects", lambda *_: True)
+    scenario = Three(1, EngineDisk)
+    scenario.begin()
+    scenario.configure("buckets.a:.regions=r0,r1", "databases.3.regions=r0")
+    return scenario
+
+
+def test_rules_change_amid_faults_without_a_leak_or_a_loss(monkeypatch):
+    monkeypatch.setattr(ResidencyScenario, "sizes", sized(Three.sizes, ResidencyScenario.sizes))
+    counts = run_seeds("residency", "engine", seed_range(sized(1, 40)))
+    assert counts["changes of rules"]
+    assert counts["markers in allowed regions"]
+
+
+def test_requests_under_a_rule(three):
+    refusal = "RESIDENCY this data is stored only in r0, r1"
+    assert three.call(0, b"MULTI", b"SET %s 1" % KEY, b"SET one 1", b"SET two 2", b"EXEC") == [b"OK"] * 3
+    three.wait(0.5)
+    assert three.call(2, b"MGET one two") == [b"1", b"2"]
+    for command in (b"GET %s", b"MSET one 9 %s 9", b"RENAME one %s", b"BLPOP %s 0", b"WATCH %s"):
+        assert three.call(2, command % KEY).startswith(refusal)
+    assert three.call(2, b"MULTI", b"SET one 9", b"SET %s 9" % KEY, b"EXEC").startswith(refusal)
+    assert "only in r0;" in three.call(2, b"MOVE one 3")
+    assert "only in r0;" in str(three.call(2, b"MULTI", b"MOVE one 3", b"EXEC"))
+    assert three.call(2, b"GET one") == b"1"
+    first = three.nodes[0]
+    assert [*first.replicator.region_positions(first.store.origin)] == []  # r1 lacks database 3
+
+    for level in (Level.GLOBAL_QUORUM, Level.SERIAL):
+        first.path.run(partial(first.path.routing.coordination.set_buckets, {b"a:": level}))
+        assert three.call(0, b"SET %s %d" % (KEY, level)) == b"OK"
+        assert three.nodes[1].store.get(KEY) == b"%d" % level
+
+
+def test_forwarded_requests_are_not_stored(three, monkeypatch):
+    three.configure("buckets.a:.elsewhere=forward")
+    monkeypatch.setattr(ResidencyNode, "forbidden", lambda _: [])  # replies do cross the link
+    assert three.call(2, b"SET %s %s" % (KEY, KEY), b"GET %s" % KEY) == KEY
+    assert three.call(2, b"MULTI", b"INCR a:n", b"INCR a:n", b"EXEC") == [1, 2]
+    assert three.call(2, b"MGET a:n one").startswith("CROSSSLOT")
+    assert three.call(2, b"BLPOP a:list 0").startswith("RESIDENCY")
+    three.wait(1.0)
+    assert [bool(node.files_with(KEY)) for node in three.nodes] == [True, True, False]
+
+
+@pytest.mark.parametrize("guarded", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_an_excluded_region_does_not_bypass_a_cut_link(three, monkeypatch, guarded):
+    if not guarded:
+        monkeypatch.setattr(Residency, "relayable", lambda _self, stores, _target: stores)
+    three.network.cut(*three.nodes[:2])
+    three.call(0, b"SET %s 1" % KEY)
+    three.wait(15.0)
+    three.network.heal(*three.nodes[:2])
+    three.wait(4.0)
+    assert three.nodes[1].store.get(KEY) == (b"1" if guarded else None)
+
+
+def test_operations_that_would_break_a_rule_are_refused(three):
+    for pair, cause in {
+        "replication.topology=hub: r2": "the hub r2 would relay bucket a: from r0 to r1",
+        "buckets.b:.regions=mars": "there is no region mars",
+        "databases.3.home=r1": "a home stores its keys",
+        "databases.4.standby=none": "needs databases.4.scope = regional",
+    }.items():
+        with pytest.raises(ConfigError, match=cause):
+            three.configure(pair)
+    with pytest.raises(ConfigError, match="r2 may not store"):
+        three.do(lambda regions: regions.homes.move(b"a:x", "r2"))
+    with pytest.raises(Unavailable, match="r2 may not store bucket a:"):
+        three.do(lambda regions: regions.homes.drain("r1", "r2"))
+    assert "only r0 stores keys of database 3" in three.nodes[1].path.regions.control.expel("r0", force=True)
+    three.call(0, b"SET b:k 1", b"MOVE b:k 3")
+    with pytest.raises(ConfigError, match="no region could store some keys of bucket b:"):
+        three.configure("buckets.b:.regions=r1")
+
+    three.nodes[2].stop()
+    three.configure("buckets.b:.regions=r0", settle=False)
+    status = three.nodes[0].agent.status()
+    assert (status["hold"], status["pending"]) == (False, {"r2/3": "not reporting"})
+    with pytest.raises(ConfigError, match="has not finished"):
+        three.configure("buckets.b:.regions=")
+
+
+@pytest.mark.soak
+def test_an_allowed_region_runs_anti_entropy_if_the_first_is_excluded(three):
+    assert [node.path.regions.convergence._leads() for node in three.nodes] == [True, False, False]
+    three.configure("buckets.a:.regions=r1,r2")
+    assert [node.path.regions.convergence._leads() for node in three.nodes] == [True, True, False]
+
+
+@pytest.mark.soak
+def test_an_automatic_home_fails_over_to_an_allowed_region(three):
+    three.configure("buckets.b:.regions=r0,r2")
+    three.do(lambda regions: regions.homes.move(b"b:", "r0", automatic=True))
+    assert three.ask(three.nodes[2], b"INCR", MARKERS[1]) == 1
+    three.wait(1.0)
+    three.network.cut(three.nodes[0], three.nodes[2])
+    three.call(0, b"INCRBY %s 100" % MARKERS[1])  # only the excluded region gets its position
+    three.wait(0.5)
+    three.nodes[0].crash()
+    three.wait(12.0)
+    assert three.ask(three.nodes[2], b"INCR", MARKERS[1]) == 2
+    three.settle()
+    three.wait(15.0)
+    assert [node.store.get(MARKERS[1]) for node in three.nodes] == [b"2", None, b"2"]
+    assert not any(node.path.regions.homes.table.guards for node in three.nodes)
