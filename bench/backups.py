@@ -1,4 +1,4 @@
-"""Client latency during an online backup, beside the same load without one; and the speed of backup and restore.
+"""Client latency during an online backup, beside the same load without one; and the speed of a backup.
 
 The backup reads from the node that the clients use, at its default rate. In place of a machine of its own, it runs
 with the lowest priority and writes to /dev/shm, so that it does not share the nodes' disk. Cells are medians of rounds.
@@ -99,8 +99,6 @@ def main() -> None:
                 f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) |",
                 flush=True,
             )
-        seconds = seconds_of(folder, "restore", "whole", address, "--existing=overwrite")
-        print(f"\nrestore: {seconds:.1f} s, {arguments.keys / seconds:,.0f} keys per second")
 
 
 if __name__ == "__main__":

@@ -16,12 +16,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
+from backups import seconds_of
 from bulk_writes import KEY_DIGITS, load, overwrite
 from loads import Target, run, settle
 from page_cache import limited_memory
-from processes import Server, cpu_seconds, environment, everwrite, peer_server
+from processes import HOST, Server, cpu_seconds, environment, everwrite, peer_server
 from region import Bench, Row, depth, leader_first, pids, print_rows, some_of
-from servers import VALUE_BYTES
+from servers import VALUE_BYTES, run_benchmark
 
 from tests.cluster.processes import client
 
@@ -29,6 +30,8 @@ from tests.cluster.processes import client
 GET_MIN = {1: 0.9, 16: 0.6}
 FIRST_P99_MAX = 3.0
 SET_MIN = 0.5
+FIRST_SET_MIN = 0.7
+RESTORE_MIN = 0.5
 
 FIRST_REQUESTS = 200_000
 DATA_TO_MEMORY = 4
@@ -42,18 +45,49 @@ def target_of(server: Server) -> Target:
     return Target(server.name, [server], [server.pid])
 
 
-def reads(bench: Bench, stack: ExitStack) -> Iterator[Row]:
-    """GET on one node: the p99 right after each server's load, then interleaved rounds."""
-    arguments = bench.arguments
+def launch(bench: Bench, stack: ExitStack, name: str) -> Server:
+    """One server without fsync."""
     launches = {
-        "everwrite": lambda: everwrite(bench.directory(), "--durability=os", *arguments.everwrite_options),
+        "everwrite": lambda: everwrite(bench.directory(), "--durability=os", *bench.arguments.everwrite_options),
         "valkey": lambda: peer_server("valkey-server", bench.directory(), "--save", "", "--appendonly", "no"),
         "kvrocks": lambda: peer_server("kvrocks", bench.directory()),
     }
+    return stack.enter_context(launches[name]())
+
+
+def loaded(bench: Bench, _: ExitStack) -> Iterator[Row]:
+    """SET on one node straight after the load, while that is still being flushed and compacted, beside Valkey."""
+    keys, samples = bench.arguments.keys, []
+    for name in ("everwrite", "valkey"):
+        with ExitStack() as stack:
+            server = launch(bench, stack, name)
+            load(server.port, keys)
+            samples.append([run_benchmark(server, "SET", 16, keys // 10, keys)])
+            samples[-1].append(run_benchmark(server, "SET", 1, keys // 100, keys))
+    for pipeline, ours, theirs in zip((16, 1), *samples, strict=True):
+        rates = ours.requests_per_second, theirs.requests_per_second
+        yield Row(f"SET {depth(pipeline)} after the load, to valkey", "/s", *rates, at_least=FIRST_SET_MIN)
+        yield Row("its p99", "ms", ours.latency_p99_ms, theirs.latency_p99_ms, at_most=FIRST_P99_MAX)
+
+
+def restore(bench: Bench, _: ExitStack) -> Iterator[Row]:
+    """The whole command `everwrite restore` for a tenth of the keys on three nodes, against their SET at depth 16."""
+    keys, folder, leader = bench.arguments.keys // 10, bench.directory(), leader_first(bench.region(3))[0]
+    address = f"--node={HOST}:{leader.http_port}"
+    load(leader.redis_port, keys)
+    seconds_of(folder, "backup", address, "whole", "--rate=0")
+    seconds = seconds_of(folder, "restore", "whole", address, "--existing=overwrite")
+    rate = overwrite(leader.redis_port, keys, keys, 16)
+    yield Row(f"restore of {keys:,} keys, to SET depth 16", "/s", keys / seconds, rate, at_least=RESTORE_MIN)
+
+
+def reads(bench: Bench, stack: ExitStack) -> Iterator[Row]:
+    """GET on one node: the p99 right after each server's load, then interleaved rounds."""
+    arguments = bench.arguments
     names = ["everwrite", *arguments.peers]
     targets, load_rates, firsts = [], [], []
     for name in names:
-        server = stack.enter_context(launches[name]())
+        server = launch(bench, stack, name)
         targets.append(target_of(server))
         load_rates.append(load(server.port, arguments.keys))
         firsts.append(run(targets[-1], "GET", 1, min(FIRST_REQUESTS, arguments.keys), arguments.keys))
@@ -147,7 +181,7 @@ def cold(bench: Bench, stack: ExitStack) -> Iterator[Row]:
 
 
 SECTIONS: dict[str, Callable[[Bench, ExitStack], Iterator[Row]]] = {
-    section.__name__: section for section in (reads, writes, cold)
+    section.__name__: section for section in (reads, loaded, writes, restore, cold)
 }
 
 

@@ -7,12 +7,13 @@ from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.scores cimport SCORE_SIZE, score_of, store_score
 from everwrite.crdt.state cimport (
     KIND_BOUNDED, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_MAP, KIND_MAX, KIND_MIN, KIND_MULTI, KIND_SORTED_SET,
-    KIND_STREAM, KIND_STRING,
+    KIND_STREAM, KIND_STRING, head_deadline,
 )
 from everwrite.crdt.stream_format cimport STREAM_SUMMARY, stream_name_valid
 from everwrite.keys.collections cimport op_remove_elements
 from everwrite.keys.elements cimport kind_content
 from everwrite.keys.generic cimport op_clear, op_delete, op_expire_at, op_persist
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_copy, op_read_content
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
@@ -83,6 +84,26 @@ def read_content(Store store not None, bytes key not None, *, bint siblings=Fals
         return KeyContent(KIND_NAMES[kind], elements, field_expiries, content.expiry_ms or None)
     finally:
         content_free(&content)
+
+
+def plain_strings(Store store not None, list keys not None, size_t bytes_max):
+    """For each key its value if that is all of its content and has at most `bytes_max` bytes; otherwise None."""
+    cdef Keyspace space = store.keyspace
+    cdef Slice value
+    cdef bint plain
+    cdef bytes key
+    values = []
+    with nogil:
+        store.lock()
+    try:
+        for key in keys:
+            plain = store._check(space.begin(bytes_slice(key))) == KIND_STRING
+            plain = plain and not (space.head.collection_count or head_deadline(&space.head))
+            plain = plain and store._check(space.show_string(&space.head, &value)) and value.size <= bytes_max
+            values.append(slice_bytes(value) if plain else None)
+    finally:
+        store.unlock()
+    return values
 
 
 def held_content(Store store not None, bytes key not None, str kind not None):

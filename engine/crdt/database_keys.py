@@ -123,7 +123,7 @@ def database_of(key: bytes) -> int:
 
 def client_key(stored: bytes) -> bytes:
     """A stored key as the clients of its database name it."""
-    return stored[len(database_prefix(database_of(stored))) :]
+    return stored[len(database_prefix(database_of(stored))) :] if stored.startswith(_MARK) else stored
 
 
 def recorded_key(key: bytes) -> bytes:

@@ -21,6 +21,7 @@ from everwrite.crdt.database_keys import (
     database_prefix,
     recorded_key,
 )
+from everwrite.crdt.kinds import EVENT_NAMES, KIND_NAMES
 from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
@@ -275,7 +276,7 @@ class Standby:
         return page | {"cursor": end and base64.urlsafe_b64encode(end).decode()}
 
 
-_TYPES: Final = {"sequence": "list", "map": "hash", "sorted set": "zset"}
+_TYPES: Final = dict(zip(KIND_NAMES, EVENT_NAMES, strict=True))
 
 
 def _shown_key(stored: bytes) -> dict[str, object]:

@@ -121,11 +121,11 @@ class Image:
         for store in self.stores:
             start = prefix
             while page := access.keys(store, start, PAGE_KEYS):
+                # The reserved ranges within database 0 begin with a zero byte.
+                whole = page[-1][0].startswith(prefix) and (database or page[0][0] >= b"\1")
                 for key, kind in page:
                     start = key + b"\0"
-                    if not key.startswith(prefix) or database_of(key) != database:
-                        break
-                    if database == 0 and reserved_range_end(key):
+                    if not whole and (not key.startswith(prefix) or (database == 0 and reserved_range_end(key))):
                         break
                     if len(self.stores) == 1 or self.store_of(key) is store:
                         yield store, key, kind

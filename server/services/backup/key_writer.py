@@ -9,10 +9,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, groupby, islice
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from everwrite.bindings import access
+from everwrite.bindings import access, contents
 from everwrite.crdt.database_keys import client_key
 from everwrite.errors import (
     AuthenticationError,
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from everwrite.server.services.backup.capture import Progress
     from everwrite.server.services.backup.image import Image
 
+    _Found = tuple[Database, bytes, str]
+
 __all__ = ["Counts", "Existing", "KeyWriter", "Scope", "run_retried"]
 
 # What becomes of the cluster's keys within the scope.
@@ -39,6 +42,9 @@ Words = tuple[bytes | str | int, ...]
 
 BATCH_COMMANDS: Final = 1000
 BATCH_BYTES: Final = 1 << 20
+# Strings without a TTL of up to this size are written with MSET, in which a key costs a tenth of a command.
+GROUPED_VALUE_BYTES: Final = 4096
+GROUP_KEYS: Final = 250
 RETRY_SECONDS: Final = 60.0
 TRANSIENT_CODES: Final = ("LOADING", "OVERLOADED", "TRYAGAIN", "BUSY")
 
@@ -83,7 +89,7 @@ class KeyWriter:
         """Whether the image has a key within the scope that has not expired by now."""
         return any(_is_live(store, key) for store, key, _ in self.keys(image))
 
-    def keys(self, image: Image) -> Iterator[tuple[Database, bytes, str]]:
+    def keys(self, image: Image) -> Iterator[_Found]:
         """The `Image.keys` within the scope."""
         return (each for database in self._scope.databases for each in self._keys(image, database))
 
@@ -112,7 +118,7 @@ class KeyWriter:
             for database in scope.databases:
                 self._delete_others(image, database)
 
-    def _keys(self, image: Image, database: int) -> Iterator[tuple[Database, bytes, str]]:
+    def _keys(self, image: Image, database: int) -> Iterator[_Found]:
         keys, spares = image.keys_of(database, self._scope.region, self._scope.prefix), self._scope.spares
         return (each for each in keys if not spares(database, client_key(each[1]))) if spares else keys
 
@@ -134,7 +140,8 @@ class KeyWriter:
     def _write_database(self, image: Image, database: int, *, keep: bool) -> None:
         batch: list[Words] = []
         size = 0
-        for store, stored, _ in self._keys(image, database):
+        keys = self._keys(image, database)
+        for store, stored, _ in keys if keep else self._write_strings(database, keys):
             key, expiry_ms = client_key(stored), access.deadline(store, stored)
             expired = expiry_ms is not None and expiry_ms <= time.time() * 1000
             commands = [] if expired else commands_for(store, stored, key, keep=keep)
@@ -150,6 +157,26 @@ class KeyWriter:
                 self._flush(database, batch)
                 batch, size = [], 0
         self._flush(database, batch)
+
+    def _write_strings(self, database: int, keys: Iterator[_Found]) -> Iterator[_Found]:
+        """Write the small strings without a TTL, and yield the other keys."""
+        for store, of_store in groupby(keys, itemgetter(0)):
+            while page := list(islice(of_store, 2 * BATCH_COMMANDS)):
+                values = contents.plain_strings(store, [each[1] for each in page], GROUPED_VALUE_BYTES)
+                pairs = [(client_key(each[1]), v) for each, v in zip(page, values, strict=True) if v is not None]
+                groups = [(b"MSET", *chain(*pairs[at : at + GROUP_KEYS])) for at in range(0, len(pairs), GROUP_KEYS)]
+                try:
+                    if groups:
+                        run_retried(self._client_of(database), groups)
+                except BackupError as error:
+                    if _is_transient(error.__cause__):
+                        raise
+                    # Some keys cannot share a command, such as those of a SERIAL bucket.
+                    yield from page
+                    continue
+                self.counts.restored += len(pairs)
+                self._flush(database, [])
+                yield from (each for each, value in zip(page, values, strict=True) if value is None)
 
     def _flush(self, database: int, batch: list[Words]) -> None:
         counts = self.counts
@@ -227,7 +254,7 @@ def run_retried(client: Client, commands: Sequence[Words]) -> list[Any]:
         time.sleep(0.2)
 
 
-def _is_transient(error: Exception) -> bool:
+def _is_transient(error: BaseException | None) -> bool:
     if isinstance(error, ServerError):
         return error.code in TRANSIENT_CODES
     return isinstance(error, Unavailable | TimeoutError | ConnectionError)

@@ -297,6 +297,22 @@ def test_a_flushdb_does_not_hide_an_earlier_flushall(ew, server, backup_between)
     assert server.redis.keys() == [b"key"]
 
 
+@pytest.mark.parametrize("refused", [False, True])
+def test_small_strings_are_written_in_groups_unless_those_are_refused(ew, server, monkeypatch, refused):
+    server.redis.mset({str(number): number for number in range(600)} | {"large": bytes(5000)})
+    before, sent = everything(server), []
+    ew.backup(server)
+    server.redis.flushall()
+
+    def run(client, commands):
+        sent.extend(commands)
+        return run_retried(client, [each[:-1] if refused and each[0] == b"MSET" else each for each in commands])
+
+    monkeypatch.setattr(key_writer, "run_retried", run)
+    assert ew.restore(server)["restored"] == 601
+    assert (everything(server), len(sent)) == (before, 4 + 600 * refused)
+
+
 def test_keys_that_have_expired_since_are_counted(ew, server, monkeypatch):
     server.redis.set("volatile", "", pxat=FAR_MS)
     ew.backup(server)
