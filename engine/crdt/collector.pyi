@@ -3,6 +3,7 @@ from typing import Self
 
 from typing_extensions import disjoint_base
 
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.placement import PlacementRule
 from everwrite.storage.compaction import CompactionFilter
 
@@ -14,4 +15,5 @@ class Collector(CompactionFilter):
         holders: Mapping[int, int],
         spared: bytes,
         placement: PlacementRule | None = ...,
+        unheld: KeyFilter | None = ...,
     ) -> Self: ...

@@ -39,6 +39,7 @@ from everwrite.server.replication.protocol.protocol import Role
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.requests.eviction.evictor import withhold_uses
 from everwrite.server.requests.pubsub.recovered import Duplicates
+from everwrite.server.requests.pubsub.residency import names_key, without_key
 from everwrite.server.requests.pubsub.topics import CHANNEL, FLUSH, SHARD, TRACKING, USES, Interest, Publication, Topic
 
 __all__ = ["Router"]
@@ -304,8 +305,7 @@ class Router:
 
     def _send_counts(self, inlet: _Inlet, message: Subscriptions | RouteCounts) -> None:
         if not inlet.near and self.has_rules():
-            # The channels of keyspace notifications name keys, and their messages stay in their region anyway.
-            message = replace(message, counts=[each for each in message.counts if not each[1].startswith(b"__key")])
+            message = replace(message, counts=[*map(without_key, message.counts)])
         inlet.in_flight += 1
         self._emit(inlet.session, inlet.session.encode(message))
 
@@ -381,6 +381,8 @@ class Router:
             return  # they are hints, which must not hold up clients' messages
         if _are_uses(messages) and (withheld := self.withheld(outlet.region)):
             messages = [(USES, b"", withhold_uses(withheld, messages[0][2]))]
+        elif outlet.region != self._name and (withheld := self.withheld(outlet.region)):
+            messages = [each for each in messages if not names_key(each, withheld, region or outlet.region)]
         for batch, size in _batches(messages):
             if outlet.backlog_bytes >= BACKLOG_BYTES:
                 self.dropped += len(batch)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.server.replication.protocol.effects import Effect, PubSubReceived
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.messages import Published, RouteCounts, Subscriptions, WatchRoutes
@@ -92,6 +93,24 @@ def test_subscriptions_and_the_setting_reach_a_restarted_node():
     b.boot()
     network.run_until(lambda: len(b.router.region.counts[CHANNEL]) == 3000 and a.confirmed())
     assert b.router.setting == (5, "KEA")
+
+
+def test_notifications_and_subscriptions_do_not_name_withheld_keys():
+    network = regions_of(1, ("us", "eu"))
+    a, b = network.nodes.values()
+    keys = KeyFilter([b"eu:"], [], lambda number, _tag, prefix: number == 3 or prefix == b"eu:")
+    for node in (a, b):
+        node.router.withheld, node.router.has_rules = lambda _region: keys, lambda: True
+    b.subscribe(PATTERN, b"__keyevent@*")
+    for key in (b"eu:1", b"global"):
+        b.subscribe(CHANNEL, b"__keyspace@0__:" + key)
+    network.run(0.5)
+    assert {name for _, name in a.router.elsewhere[0]} == {b"__keyevent@*", b"__keyspace@*"}
+    for number, key in ((0, b"eu:1"), (3, b"any"), (0, b"global")):
+        a.publish((CHANNEL, b"__keyspace@%d__:%s" % (number, key), b"set"))
+        a.publish((CHANNEL, b"__keyevent@%d__:set" % number, key))
+    network.run(0.5)
+    assert b.heard == [(CHANNEL, b"__keyspace@0__:global", b"set"), (CHANNEL, b"__keyevent@0__:set", b"global")]
 
 
 def test_a_silent_node_delays_only_one_confirmation():
