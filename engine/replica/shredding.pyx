@@ -14,7 +14,7 @@ from everwrite.util.status cimport Status, check
 
 import os
 
-__all__ = ["Shredder", "purge_keys"]
+__all__ = ["Shredder", "drop_locked", "purge_keys"]
 
 cdef enum:
     SHRED_SCANNED_KEYS = 2000   # before others get the lock
@@ -29,21 +29,18 @@ def purge_keys(Store store not None, KeyFilter chosen not None, KeyFilter spared
     """
     cdef Keyspace keys = store.keyspace
     cdef LsmIterator* it = NULL
-    cdef Buffer frame
     cdef Slice stored
-    cdef int found, scanned = 0, dropped = 0, kept = 0
-    start, following = bytes([SPACE_USER]) + start, None
-    buffer_init(&frame)
+    cdef int found, scanned = 0, size = 0, kept = 0
+    start, following, dropped = bytes([SPACE_USER]) + start, None, []
     with nogil:
         keys.lock()
     try:
         keys.errors.check_usable()
-        check(put_u8(&frame, FRAME_PURGE))
         it = keys.lsm.iterator()
         found = check(Status.ERR_MEMORY if it == NULL else keys.lsm.seek(it, bytes_slice(start)))
         while found and keys.lsm.key(it).data[0] == SPACE_USER:
             stored = slice_of(keys.lsm.key(it).data + 1, keys.lsm.key(it).size - 1)
-            if scanned == SHRED_SCANNED_KEYS or frame.size >= SHRED_FRAME_BYTES:
+            if scanned == SHRED_SCANNED_KEYS or size >= SHRED_FRAME_BYTES:
                 following = slice_bytes(stored)
                 break
             scanned += 1
@@ -52,23 +49,38 @@ def purge_keys(Store store not None, KeyFilter chosen not None, KeyFilter spared
                 if spared.has(stored) and head_kind(&keys.theirs):
                     kept += 1
                 else:
-                    check(put_purged_key(&frame, stored))
-                    dropped += 1
+                    dropped.append(slice_bytes(stored))
+                    size += stored.size
             found = check(keys.lsm.next(it))
-        if dropped:
-            keys.errors.check(keys.log.reserve(frame.size))
-            keys.errors.check(keys.log.logged(keys.log.wal.append(buffer_slice(&frame))))
-            with nogil:
-                found = forget_keys(keys, slice_of(frame.data + 1, frame.size - 1))
-            keys.errors.check(found)
+        drop_locked(store, dropped)
     finally:
         if it != NULL:
             keys.lsm.iterator_free(it)
         keys.unlock()
-        buffer_free(&frame)
     if dropped:
         store.commit_log()
-    return following, dropped, kept
+    return following, len(dropped), kept
+
+
+def drop_locked(Store store not None, list names not None):
+    """Drop stored keys from this store alone. The caller holds its lock, and commits. Raises StorageError."""
+    cdef Keyspace keys = store.keyspace
+    cdef Buffer frame
+    cdef int status
+    if not names:
+        return
+    buffer_init(&frame)
+    try:
+        check(put_u8(&frame, FRAME_PURGE))
+        for name in names:
+            check(put_purged_key(&frame, bytes_slice(<bytes?>name)))
+        keys.errors.check(keys.log.reserve(frame.size))
+        keys.errors.check(keys.log.logged(keys.log.wal.append(buffer_slice(&frame))))
+        with nogil:
+            status = forget_keys(keys, slice_of(frame.data + 1, frame.size - 1))
+        keys.errors.check(status)
+    finally:
+        buffer_free(&frame)
 
 
 cdef class Shredder:

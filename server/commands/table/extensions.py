@@ -1,6 +1,6 @@
 """Rows of the command table: the commands that only Everwrite has."""
 
-from everwrite.server.commands.handlers import loading, merges, overriding, rest_commands
+from everwrite.server.commands.handlers import erasures, loading, merges, overriding, rest_commands
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
 
 ROWS: tuple[Row, ...] = (
@@ -72,6 +72,10 @@ ROWS: tuple[Row, ...] = (
     Row("ew.override", -3, "write noscript no_multi internal no_touch", "", "0.4.0",
         "Internal: cancel a former owner's late writes to a key",
         keys=(key(1, "RW update"),), run=overriding.run_override,
+        merge=merges.LOADS),
+    Row("ew.erase", 4, "write noscript no_multi internal no_touch", "", "0.4.0",
+        "Internal: `everwrite erase`, delete a key unless it was written anew",
+        keys=(key(1, "RM delete"),), run=erasures.run_erase,
         merge=merges.LOADS),
     Row("ew.consistency", -1, "fast", "@connection", "0.1.0",
         "Get or set the consistency level: EW.CONSISTENCY [level|DEFAULT|GET [key]]"),

@@ -34,11 +34,13 @@ class Shredding:
     forget_missed: Callable[[Callable[[bytes], bool]], Awaitable[None]] | None = None
     offload: Callable[..., Awaitable[Any]] = trio.to_thread.run_sync
 
-    async def run(self, chosen: Callable[[bytes], bool] | None, tell: Callable[[str], object]) -> None:
+    async def run(
+        self, chosen: Callable[[bytes], bool] | None, tell: Callable[[str], object], grace_seconds: float = 0
+    ) -> None:
         """Rewrite the tables, cut the log, and drop the conflicts of the `chosen` keys. With None, only cut the log.
 
         The caller must have dropped the keys from the store, and must repeat the call after a crash. `tell` gets each
-        step in words. Raises StorageError.
+        step in words. Feed consumers and log archives get `grace_seconds` to read the old log. Raises StorageError.
         """
         while self.store.free_deleted():  # its tasks name their keys
             await trio.lowlevel.checkpoint()
@@ -51,6 +53,7 @@ class Shredding:
             await self.offload(self.forget_conflicts, chosen)
             if self.forget_missed is not None:
                 await self.forget_missed(chosen)
+        await trio.sleep(grace_seconds)
         with trio.move_on_after(PEERS_SECONDS):
             while not self.replicated(shredder.applied):  # noqa: ASYNC110
                 await trio.sleep(POLL_SECONDS)

@@ -51,7 +51,7 @@ class Expiry:
     def __init__(self, reporter: Reporter, collection: Collection, absence: Absence, interval: float) -> None:
         self.uncommitted = False  # its updates wait for a commit, which must not block the caller
         self._reporter = reporter
-        self._collection, self._absence = collection, absence
+        self.collection, self._absence = collection, absence
         self._unseen: Unseen | None = None
         self._unseen_cursor = b""
         reporter.absent = self._absent_to_report
@@ -113,7 +113,7 @@ class Expiry:
 
     def _clocks(self, database: Database) -> dict[str, int]:
         clocks = {}
-        for node, store in self._collection.reporters().items():
+        for node, store in self.collection.reporters().items():
             written = None if store is None else database.system_write(report_name(store))
             report = None if written is None else _decode_clocks(written[2])
             clocks[node] = 0 if report is None else report.clock_ms
@@ -130,7 +130,7 @@ class Expiry:
         if not overdue or not (absent := self._absence.current()):
             self._unseen, self._unseen_cursor = None, b""
             return
-        self._unseen = self._absence.unseen(database, self._collection.reporters())
+        self._unseen = self._absence.unseen(database, self.collection.reporters())
         # The absent nodes leave the last request open. The others are asked again when more keys have expired.
         wanted_ms, now_ms, drift_ms = self._reporter.wanted_ms, database.wall_ms(), clock_of(database).drift_ms_max
         present = [clock_ms for node, clock_ms in self._clocks(database).items() if node not in absent]
@@ -143,7 +143,7 @@ class Expiry:
         if not due and applied == self._read_for:
             return
         self._read_for = applied
-        members = self._collection.other_members()
+        members = self.collection.other_members()
         # Requests are answered also while this node's own bound is unknown.
         stores = {origin >> 16 for origin in applied} - {database.store_id} if members is None else members
         written = {store: database.system_write(report_name(store)) for store in stores}

@@ -98,6 +98,10 @@ class Collection:
             if store != self._store.store_id
         }
 
+    def look_soon(self) -> None:
+        """Make the next `tick` collect, whatever the interval."""
+        self._next_at = float("-inf")
+
     def due_at(self) -> float | None:
         """When `tick` has something to do; None: never."""
         return self._next_at if self._membership.database is not None else None

@@ -19,6 +19,8 @@ from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.database_moves.seals import Seals
 from everwrite.server.control.database_moves.service import Standby
 from everwrite.server.control.database_moves.transfers import Transfers
+from everwrite.server.control.erasure.agent import ErasureAgent
+from everwrite.server.control.erasure.service import Erasures
 from everwrite.server.control.healing.shredding import Shredding
 from everwrite.server.control.region_health.drains import Drains
 from everwrite.server.control.residency.agent import ResidencyAgent
@@ -131,15 +133,16 @@ class Regions:
             neighbours=neighbours,
             written=transport.local_write,
         )
-        self.residency = self._residency(core, messaging, routing)
+        self.residency, self.erasures = self._residency(core, messaging, routing)
         self.databases, self.standby = self._instances(core, redis, messaging, routing, members)
         # The parts with a background task.
         self.agents = (
             self.move_sync, self.home_leases, self.convergence, self.homes, self.drains, self.configuration,
             self.rights, self.databases, self.standby, self.first_settings, self.presets, self.residency,
+            self.erasures.agent,
         )  # fmt: skip
 
-    def _residency(self, core: Core, messaging: Messaging, routing: Routing) -> ResidencyAgent:
+    def _residency(self, core: Core, messaging: Messaging, routing: Routing) -> tuple[ResidencyAgent, Erasures]:
         replicator, membership, configuration = core.replicator, core.membership, self.configuration
 
         def replicated(vector: Mapping[int, int]) -> bool:
@@ -163,7 +166,10 @@ class Regions:
         self.control.expulsion_obstacle, self.homes.drain_obstacle = checks.expulsion_obstacle, checks.drain_obstacle
         self.rights.allows, self.homes.table.residency = membership.residency.allows, membership.residency
         self.convergence.residency = membership.residency
-        return agent
+        jobs = KeyJobs(core.store, routing.coordination, routing.remote, messaging.arrivals)
+        eraser = ErasureAgent(replicator, self.homes.table, shredding, jobs.run_commands, flush)
+        kafka = core.config.kafka is not None
+        return agent, Erasures(core.store, membership, eraser, older_nodes=older_nodes, written=flush, kafka=kafka)
 
     def _instances(
         self,

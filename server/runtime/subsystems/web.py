@@ -80,7 +80,7 @@ class Web:
         self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
         self.presets = regions.presets
         self.residency_status = regions.residency.status
-        self.standby = regions.standby
+        self.standby, self.erasures = regions.standby, regions.erasures
         self.policies, self.journal = conflicts.policies, conflicts.journal
         self.feed, self.health, self.intake, self.lab = events.feed, failover.health, intake, lab
 

@@ -25,10 +25,12 @@ from everwrite.errors import (
 )
 from everwrite.replica.withholding import unheld_keys
 from everwrite.server.commands.handlers.loading import commands_for
+from everwrite.server.services.backup.erased import erased_keys
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.client.blocking import Client
+    from everwrite.server.commands.handlers.erasures import Order
     from everwrite.server.services.backup.capture import Progress
     from everwrite.server.services.backup.image import Image
 
@@ -62,12 +64,13 @@ class Scope:
 
 @dataclass
 class Counts:
-    """Keys that were written, left as the cluster has them, past their TTL by now, and deleted."""
+    """Keys that were written, left as the cluster has them, past their TTL by now, deleted, and left out as erased."""
 
     restored: int = 0
     kept: int = 0
     expired: int = 0
     deleted: int = 0
+    erased: int = 0
 
 
 class KeyWriter:
@@ -77,6 +80,12 @@ class KeyWriter:
         self.counts = Counts()
         self._client_of, self._scope, self._progress = client_of, scope, progress
         self._total = 0
+        self._erased: set[bytes] = set()
+
+    def leave_out(self, image: Image, orders: Sequence[Order]) -> None:
+        """Neither write nor delete the image's keys that these erasures cover."""
+        self._erased |= erased_keys(orders, image.stores, self.keys(image))
+        self.counts.erased = len(self._erased)
 
     def first_existing(self) -> tuple[int, bytes] | None:
         """The database and name of a key that the cluster has within the scope, if there is one."""
@@ -120,6 +129,7 @@ class KeyWriter:
 
     def _keys(self, image: Image, database: int) -> Iterator[_Found]:
         keys, spares = image.keys_of(database, self._scope.region, self._scope.prefix), self._scope.spares
+        keys = (each for each in keys if each[1] not in self._erased) if self._erased else keys
         return (each for each in keys if not spares(database, client_key(each[1]))) if spares else keys
 
     def _existing(self, database: int) -> Iterator[bytes]:
@@ -132,6 +142,8 @@ class KeyWriter:
 
         def had(key: bytes) -> bool:
             stored = key_map.stored(selected, key)
+            if stored in self._erased:
+                return or_unheld
             store = image.store_of(stored)
             return (or_unheld and stored in unheld_keys(store)) or _is_live(store, stored)
 

@@ -24,6 +24,7 @@ from everwrite.server.common.placement.residency import left_out
 from everwrite.server.common.settings.instance_settings import instances_in
 from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.services.backup.config_writer import add_homes, add_scripts, add_settings, add_users, settings_of
+from everwrite.server.services.backup.erased import erased_keys, erasures_of
 from everwrite.server.services.backup.flushes import join_shards, merge_flushes
 from everwrite.server.services.backup.image import Image, rebuilt
 from everwrite.server.services.backup.key_writer import Counts, Existing, KeyWriter, Scope
@@ -251,6 +252,7 @@ class Restore:
             config = whole and not is_source(target, [self.entry])
         result = Result(writer.counts, lagging=lagging)
         with rebuilt(repository, self.entry, self.at_ms, self.scratch, progress) as image:
+            writer.leave_out(image, orders := erasures_of(nodes))
             if found and self.existing == "replace" and not self.allow_empty and not writer.has_live_keys(image):
                 raise BackupError(
                     f"the backup has no keys to restore as of {iso_time(self.at_ms)}, so --existing replace would only "
@@ -270,10 +272,15 @@ class Restore:
                 result.settings = add_settings(image, nodes, target)
             self.started = True
             writer.write(image, self.existing)
+            overtaken = erased_keys({*erasures_of(nodes)} - {*orders}, image.stores, writer.keys(image))
             if config:
                 result.homes = add_homes(image, nodes, target)
                 result.scripts = add_scripts(image, client_of(0))
                 result.users, result.users_kept = add_users(image, client_of(0))
+            if overtaken:
+                raise BackupError(
+                    "an erasure began during the restore, which may have brought its keys back: erase them again"
+                )
         return result
 
     def _other_regions(self, image: Image) -> dict[int, list[str]]:

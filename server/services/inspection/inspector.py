@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
     from everwrite.server.control.config_sync.preset_agent import PresetAgent
     from everwrite.server.control.database_moves.service import Standby
+    from everwrite.server.control.erasure.service import Erasures
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
     from everwrite.server.replication.replicator.replication import Replicator
@@ -97,6 +98,8 @@ class InspectedNode(Protocol):
     def presets(self) -> PresetAgent: ...
     @property
     def standby(self) -> Standby: ...
+    @property
+    def erasures(self) -> Erasures: ...
     @property
     def sharing(self) -> UnsafeSharing: ...
     @property
@@ -156,6 +159,7 @@ class Inspector:
             "latency_bounds_seconds": self._node.frontend.latency()[0],
             **summarize(health["regions"], self._reports, last_heard, rules),
             "residency": self._node.residency_status(),
+            "erasures": self._node.erasures.problems(),
             "events": health["events"][-EVENTS_MAX:],
         }
         return {

@@ -134,6 +134,7 @@ def _backup(status: Any) -> Iterator[str]:
 OPTIONAL_CHECKS: Final[dict[str, Callable[[Any], Iterator[str]]]] = {
     "configuration": _configuration,
     "residency": _residency,
+    "erasure": lambda status: iter(status.get("erasures", ())),
     "errors": _errors,
     "disk": _disk,
     "memory": _memory,

@@ -32,6 +32,7 @@ from everwrite.server.services.web.connection import FAILURE
 from everwrite.server.services.web.dashboard_routes import dashboard_routes
 from everwrite.server.services.web.data_routes import DataHost, data_routes
 from everwrite.server.services.web.database_routes import StandbyHost, database_routes
+from everwrite.server.services.web.erasure_routes import ErasingNode, erasure_routes
 from everwrite.server.services.web.error_responses import ApiError, response_to
 from everwrite.server.services.web.execution import Buckets
 from everwrite.server.services.web.feed_routes import feed_routes
@@ -68,7 +69,7 @@ class HttpJournal(metrics.MeasuredJournal, JournalHost, Protocol):
     """The part of `journal.Journal` that HTTP uses."""
 
 
-class HttpNode(metrics.MeasuredNode, DataHost, ClusterNode, BackupNode, Protocol):
+class HttpNode(metrics.MeasuredNode, DataHost, ClusterNode, BackupNode, ErasingNode, Protocol):
     """The part of a node that HTTP serves."""
 
     @property
@@ -140,6 +141,7 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
         *conflict_routes(node.policies, node.journal, node.configuration, lambda: node.frontend.key_map),
         *config_routes(node.configuration, lambda *entry: node.access.audit.acted(*entry)),
         *backup_routes(node),
+        *erasure_routes(node),
         *cluster_routes(node),
         *lab_routes(lambda: node.lab),
         *dashboard_routes(),

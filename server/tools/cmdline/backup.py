@@ -448,7 +448,7 @@ def restore(
     if result.lagging:
         regions_text = ", ".join(result.lagging)
         reporter.warning(f"writes of {regions_text} that have not arrived yet will merge with the restored keys")
-    if not (result.keys.restored or result.keys.kept or result.keys.expired):
+    if not (result.keys.restored or result.keys.kept or result.keys.expired or result.keys.erased):
         which = " with this prefix (which is not a pattern)" if prefix else ""
         reporter.warning(f"the backup has no keys{which} at that time; --at chooses another")
     _tell_restored(reporter, entry, at_ms, result, dry_run=dry_run)
@@ -561,6 +561,7 @@ def _tell_restored(reporter: _Reporter, entry: Entry, at_ms: int, result: Result
     )
     restored, deleted = ("would restore", "would delete") if dry_run else ("restored", "deleted")
     notes = {"kept as they were": keys.kept, "expired since": keys.expired, deleted: keys.deleted}
+    notes["erased since, and left out"] = keys.erased
     lines = [f"{restored} {plural(keys.restored, 'key')} as of {iso_time(at_ms)}, from backup {entry.backup.id}"]
     lines += [f"{label}: {plural(count, 'key')}" for label, count in notes.items() if count]
     added = {"settings": result.settings, "home regions": result.homes, "users": users}

@@ -30,6 +30,7 @@ from everwrite.server.tools.cmdline.config import config
 from everwrite.server.tools.cmdline.conflicts import bucket, conflicts, why
 from everwrite.server.tools.cmdline.database import database
 from everwrite.server.tools.cmdline.dns import dns
+from everwrite.server.tools.cmdline.erase import erase, erasures
 from everwrite.server.tools.cmdline.health import health
 from everwrite.server.tools.cmdline.home import home
 from everwrite.server.tools.cmdline.kafka_sink import kafka_sink
@@ -157,6 +158,8 @@ cli.add_command(database)
 cli.add_command(home)
 cli.add_command(ownership)
 cli.add_command(import_)
+cli.add_command(erase)
+cli.add_command(erasures)
 cli.add_command(repair)
 cli.add_command(repair_clock)
 cli.add_command(restore)

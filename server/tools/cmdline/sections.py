@@ -12,7 +12,7 @@ SECTIONS: Final = {
     "Run": "lab serve cluster preset certs version",
     "Monitor": "status health tail",
     "Operate": "config user ring region ownership database home repair",
-    "Move and protect data": "import export backup backups restore kafka-sink",
+    "Move and protect data": "import export backup backups restore erase erasures kafka-sink",
     "Conflicts": "why conflicts bucket resolver",
     "Route clients": "dns anycast share",
     "Recover a stopped node": "doctor repair-clock lane",

@@ -46,5 +46,11 @@ def test_a_refused_backup_is_audited(secured):
     assert (entry["username"], entry["context"], entry["object"]) == (b"operator", "http", b"backup")
 
 
+def test_the_admin_right_alone_erases_nothing(secured):
+    secured.set_user("operator", "reset on >operator-secret +ew.admin")
+    assert secured.http("POST", "/v1/erasures", "operator", body='{"keys": ["k"]}')[0] == 403
+    assert json.loads(secured.http("GET", "/v1/erasures", "operator")[1]) == []
+
+
 def test_feeds_cannot_take_the_connections_that_are_reserved_for_probes():
     assert [never_refused(path) for path in (b"/readyz", b"/v1/changes")] == [True, False]

@@ -1,0 +1,164 @@
+"""What an erasure does with single keys. Any thread may call it, and every function raises StorageError.
+
+`cuts` has a timestamp by store id. A write is *old* unless it follows the cut of its store.
+"""
+
+from libc.stdint cimport uint64_t
+
+from everwrite.crdt.change cimport REGISTER_TOMBSTONE, put_register
+from everwrite.crdt.clock cimport vector_dict
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.state cimport (
+    KIND_LAST, SPACE_USER, Row, head_context_dict, head_deadline, head_kind, head_live_kinds, row_live,
+)
+from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_resets
+from everwrite.keys.generic cimport op_delete
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.store cimport Store
+from everwrite.storage.lsm cimport LsmIterator
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport Slice, empty_slice, slice_of
+from everwrite.util.status cimport Status, check
+
+from everwrite.crdt.clock import covers, merge
+from everwrite.replica.shredding import drop_locked
+
+__all__ = ["delete_if_old", "has_old_writes", "purge_tombstones", "stored_names"]
+
+cdef enum:
+    LISTED_NAMES = 500      # before others get the lock
+    LISTED_NAME_BYTES = 1 << 20
+
+
+def stored_names(Store store not None, bytes start not None):
+    """The next stored keys from `start` on, deleted and expired ones included; none at the end."""
+    cdef Keyspace keys = store.keyspace
+    cdef LsmIterator* it = NULL
+    cdef size_t size = 0
+    cdef int found
+    start, names = bytes([SPACE_USER]) + start, []
+    with nogil:
+        keys.lock()
+    try:
+        keys.errors.check_usable()
+        it = keys.lsm.iterator()
+        found = check(Status.ERR_MEMORY if it == NULL else keys.lsm.seek(it, bytes_slice(start)))
+        while (
+            found and keys.lsm.key(it).data[0] == SPACE_USER and len(names) < LISTED_NAMES and size < LISTED_NAME_BYTES
+        ):
+            names.append(slice_bytes(slice_of(keys.lsm.key(it).data + 1, keys.lsm.key(it).size - 1)))
+            size += keys.lsm.key(it).size
+            found = check(keys.lsm.next(it))
+        return names
+    finally:
+        if it != NULL:
+            keys.lsm.iterator_free(it)
+        keys.unlock()
+
+
+def has_old_writes(Store store not None, bytes key not None, dict cuts not None):
+    """Whether a key holds an old write, even a hidden or expired one, or is deleted and has an old TTL."""
+    cdef Keyspace keys = store.keyspace
+    with nogil:
+        keys.lock()
+    try:
+        keys.errors.check_usable()
+        return store._check(keys.load(SPACE_USER, bytes_slice(key))) > 0 and _head_is_old(keys, cuts)
+    finally:
+        keys.unlock()
+
+
+cdef bint _precedes_cut(dict cuts, uint64_t origin, uint64_t timestamp) except -1:
+    return timestamp <= cuts.get(origin >> 16, timestamp)
+
+
+cdef bint _rows_are_old(dict cuts, const Row* rows, size_t count) except -1:
+    cdef size_t i
+    for i in range(count):
+        if row_live(&rows[i]) and _precedes_cut(cuts, rows[i].origin, rows[i].counter):
+            return True
+    return False
+
+
+cdef bint _head_is_old(Keyspace keys, dict cuts) except -1:
+    cdef int kind
+    if keys.head.has_register and not keys.head.tombstone:
+        if _precedes_cut(cuts, keys.head.dot.origin, keys.head.dot.timestamp):
+            return True
+    if head_deadline(&keys.head) and not head_kind(&keys.head):
+        if _precedes_cut(cuts, keys.head.expiry_dot.origin, keys.head.expiry_dot.timestamp):
+            return True
+    for kind in range(KIND_LAST + 1):
+        if head_live_kinds(&keys.head) >> kind & 1 and _elements_are_old(keys, kind, cuts):
+            return True
+    return _rows_are_old(cuts, keys.head.rows, keys.head.size)
+
+
+cdef bint _elements_are_old(Keyspace keys, int kind, dict cuts) except -1:
+    cdef Walk walk
+    cdef Slice name
+    cdef size_t i
+    try:
+        check(keys.walk_elements(kind, &walk))
+        walk.now_ms = live_elements_view(kind)
+        while check(walk_next(&walk, keys.lsm, &name)):
+            check(walk_element(&walk, keys.lsm, &keys.their_element))
+            for i in range(keys.their_element.size):
+                if _precedes_cut(cuts, keys.their_element.dots[i].dot.origin, keys.their_element.dots[i].dot.timestamp):
+                    return True
+            if _rows_are_old(cuts, keys.their_element.rows, keys.their_element.row_count):
+                return True
+        return False
+    finally:
+        walk_free(&walk, keys.lsm)
+
+
+def delete_if_old(Store store not None, bytes key not None, dict cuts not None):
+    """Delete a whole key and its TTLs if it `has_old_writes`. Returns whether that removed a visible key.
+
+    The caller holds the store's lock, and commits.
+    """
+    cdef Keyspace keys = store.keyspace
+    cdef Slice name = bytes_slice(key)
+    if not has_old_writes(store, key, cuts):
+        return False
+    existed = store._check(op_delete(keys, name)) > 0
+    store._check(keys.begin(name))
+    # A delete keeps TTLs for concurrent updates, and these would keep the name until they pass.
+    if head_deadline(&keys.head) or head_live_kinds(&keys.head):
+        store._check(delta_begin(keys) or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice()))
+        store._check(put_resets(keys) or delta_end(keys))
+    return existed
+
+
+def purge_tombstones(Store store not None, list names not None, uint64_t until):
+    """Drop those of the keys that were deleted by the timestamp `until`, if the horizon covers them.
+
+    Unlike a compaction, this also drops the counter floors of former members. Returns the vector that the horizon has
+    yet to cover, and the keys that were written later.
+    """
+    cdef Keyspace keys = store.keyspace
+    needed, settled, newer = {}, [], []
+    with nogil:
+        keys.lock()
+    try:
+        keys.errors.check_usable()
+        for name in names:
+            if not store._check(keys.load(SPACE_USER, bytes_slice(<bytes?>name))):
+                continue
+            context = head_context_dict(&keys.head)
+            is_alive = head_kind(&keys.head) or head_live_kinds(&keys.head) or head_deadline(&keys.head)
+            if is_alive or max(context.values(), default=0) > until:
+                newer.append(name)
+            elif covers(vector_dict(keys.background()), context):
+                settled.append(name)
+            else:
+                needed = merge(needed, context)
+        drop_locked(store, settled)
+    finally:
+        keys.unlock()
+    if settled:
+        store.commit_log()
+    return needed, newer

@@ -1,0 +1,1 @@
+"""Erasing keys, and their bytes, on every node."""

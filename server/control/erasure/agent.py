@@ -1,0 +1,261 @@
+"""Takes one node through the stages of each erasure. No node leads: each reads the others' marks in the log."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from everwrite.crdt.clock import covers, merge
+from everwrite.crdt.database_keys import RECORD_MARK
+from everwrite.errors import EverwriteError, StorageError
+from everwrite.replica.erasing import purge_tombstones, stored_names
+from everwrite.server.commands.handlers.erasures import POSTED, Erasure, Mark, Order, Stage, orders_in
+from everwrite.server.common.util.cadence import next_beat, poll_interval
+
+if TYPE_CHECKING:
+    from everwrite.server.commands.handlers.loading import Words
+    from everwrite.server.control.healing.shredding import Shredding
+    from everwrite.server.replication.replicator.replication import Replicator
+    from everwrite.server.requests.homes.home_table import HomeTable
+
+__all__ = ["ErasureAgent"]
+
+logger = logging.getLogger("everwrite.erasure")
+audit = logging.getLogger("everwrite.audit")
+
+RETRY_SECONDS: Final = 0.5
+RETRY_SECONDS_MAX: Final = 30.0
+# A node that returns first takes its backlog, so that its deletes do not compete with newer values in there.
+BACKLOG_SECONDS: Final = 60.0
+# Without progress for so long, an erasure waits for an operator, and polling slows down.
+BUSY_SECONDS: Final = 30.0
+READERS_SECONDS: Final = 5.0
+# Nodes that join later must not repeat every dry run.
+DRY_RUN_MS: Final = 3_600_000
+
+
+@dataclass(eq=False)
+class _Job:
+    order: Order
+    erasure: Erasure
+    matches: Callable[[bytes], bool]
+    reached: int
+    changed_at: float
+    deleted: int = 0
+    swept_by: dict[int, int] | None = None  # the SWEPT marks as of the last scan that found nothing
+    horizon: dict[int, int] = field(default_factory=dict)  # what its tombstones wait for
+    set_aside: list[str] | None = None  # once the files are rewritten
+    retry_at: float = -math.inf
+
+    def postpone(self) -> None:
+        now = trio.current_time()
+        self.retry_at = now + min(max(RETRY_SECONDS, (now - self.changed_at) / 4), RETRY_SECONDS_MAX)
+
+
+class ErasureAgent:
+    """`run_commands` is that of `KeyJobs`. `flush()` has the replicator send what the agent has logged."""
+
+    def __init__(
+        self,
+        replicator: Replicator,
+        homes: HomeTable,
+        shredding: Shredding,
+        run_commands: Callable[[list[Words]], Awaitable[list[object]]],
+        flush: Callable[[], object],
+    ) -> None:
+        self._replicator, self._membership, self._homes = replicator, replicator.membership, homes
+        self._store, self._shredding, self._run_commands, self._flush = shredding.store, shredding, run_commands, flush
+        self._collection = replicator.expiry.collection
+        self._jobs: dict[str, _Job] = {}
+        self._known: set[str] = set()
+        self._posted: object = None
+        self._is_shredding = False
+
+    def unfinished(self) -> list[Order]:
+        """The erasures that are not known to be complete."""
+        return [job.order for job in self._jobs.values() if not job.order.dry_run]
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                busy = any(trio.current_time() < job.changed_at + BUSY_SECONDS for job in self._jobs.values())
+                await next_beat(poll_interval(busy=busy))
+                with suppress(StorageError):  # the healer reports it
+                    self._take_orders()
+                due = []
+                for job in [job for job in self._jobs.values() if job.retry_at <= trio.current_time()]:
+                    with self._retried([job]):
+                        due += [job] * await self._advance(job)
+                # Apart, so that a long rewrite does not delay the deletes of the next erasure.
+                if (due := [job for job in due if job.set_aside is None]) and not self._is_shredding:
+                    self._is_shredding = True
+                    nursery.start_soon(self._shred, due)
+
+    def _take_orders(self) -> None:
+        if (posted := self._store.system_items(POSTED)) == self._posted:
+            return
+        for order in orders_in(self._store):
+            erasure = Erasure(self._store, order.id)
+            if order.id not in self._known and not erasure.marks(Stage.COMPLETE):
+                reached = max((each for each in Stage if self._store.store_id in erasure.marks(each)), default=0)
+                self._jobs[order.id] = _Job(order, erasure, order.matcher(), reached, trio.current_time())
+            self._known.add(order.id)
+        self._posted = posted
+
+    @contextmanager
+    def _retried(self, jobs: list[_Job]) -> Iterator[None]:
+        try:
+            yield
+        except EverwriteError as error:
+            # Its text may name a key.
+            cause = type(error).__name__ if isinstance(error, StorageError) else "a failed delete"
+            for job in jobs:
+                logger.warning("erasure %s has to wait: %s [event=erasure_stalled]", job.order.id, cause)
+                job.postpone()
+                with suppress(StorageError):
+                    self._note(job, f"retrying after {cause}: see `everwrite status`")
+
+    async def _advance(self, job: _Job) -> bool:
+        """Do what is possible now. Returns whether the files are due to be rewritten."""
+        is_counted = job.order.dry_run and (job.reached or self._store.now_ms() > job.order.at_ms + DRY_RUN_MS)
+        if is_counted or job.erasure.marks(Stage.COMPLETE):
+            del self._jobs[job.order.id]
+            if not job.order.dry_run:
+                audit.info("erasure %s is complete [event=erasure_complete]", job.order.id)
+        elif not self._membership.stores:
+            pass
+        elif not job.reached:
+            if not self._has_backlog() or trio.current_time() > job.changed_at + BACKLOG_SECONDS:
+                await self._sweep(job)
+                self._reach(job, Stage.SWEPT, job.deleted)
+        elif job.reached == Stage.SWEPT:
+            await self._clean(job)
+        elif not self._all_reached(job):
+            pass
+        elif job.reached == Stage.CLEAN:
+            await self._purge(job)
+        elif job.reached == Stage.SHREDDED:
+            self._reach(job, Stage.COMPLETE)
+        elif job.set_aside is None:
+            return True
+        elif left := sorted({*job.set_aside} & {*self._shredding.set_aside()}):
+            self._note(job, f"keeping old files: delete {', '.join(left)} in its data directory")
+        else:
+            self._reach(job, Stage.SHREDDED)
+        return False
+
+    def _has_backlog(self) -> bool:
+        links = [peer.receiver.session.hello for peer in self._replicator.peers if peer.receiver]
+        return not all(covers(self._store.applied, {h.origin: h.applied.get(h.origin, 0)}) for h in links if h)
+
+    def _all_reached(self, job: _Job) -> bool:
+        """Whether every data node has marked this node's stage, and all their earlier writes are here."""
+        stage, others = Stage(job.reached), self._collection.other_members()
+        return (
+            others is not None
+            and self._membership.quiet()
+            and others <= job.erasure.marks(stage).keys()
+            and covers(self._store.applied, job.erasure.positions(stage))
+        )
+
+    # -- stages
+
+    async def _clean(self, job: _Job) -> None:
+        # Until a fence is closed, old writes may still turn up in late records.
+        is_last = self._all_reached(job) and not self._homes.guards
+        swept_by = job.erasure.positions(Stage.SWEPT)
+        if swept_by == job.swept_by and not is_last:
+            self._note(job, "waiting for a former owner's late writes" if self._homes.guards else "")
+        elif obstacle := await self._sweep(job):
+            self._note(job, obstacle)
+            job.postpone()
+        elif is_last:
+            self._reach(job, Stage.CLEAN, job.deleted)
+        else:
+            job.swept_by = swept_by
+
+    async def _sweep(self, job: _Job) -> str:
+        """Have the leaders delete the keys with old writes. Returns a note, or an empty one if there were none."""
+        residency, note, start = self._membership.residency, "", b""
+        while page := await self._shredding.offload(self._next_page, start, job.matches, job.erasure.deletes):
+            keys, start = page
+            if job.order.dry_run:
+                job.deleted += sum(not key.startswith(RECORD_MARK) and self._store.kind(key) != "none" for key in keys)
+                continue
+            own = [key for key in keys if self._homes.home_of(key) is None and residency.allows(residency.region, key)]
+            if len(own) < len(keys):
+                note = "waiting for the region that writes the keys to delete them"
+            if own:
+                replies = await self._run_commands([(b"EW.ERASE", key, key, job.order.id.encode()) for key in own])
+                done = (key for key, reply in zip(own, replies, strict=True) if reply == 1)
+                job.deleted += sum(not key.startswith(RECORD_MARK) for key in done)
+                note = note or "deleting the keys"
+        return note
+
+    def _next_page(self, start: bytes, *tests: Callable[[bytes], bool]) -> tuple[list[bytes], bytes] | None:
+        """Those of the next stored keys that pass all tests, and the start of the following page."""
+        if not (names := stored_names(self._store, start)):
+            return None
+        start = names[-1] + b"\0"
+        for test in tests:
+            names = [*filter(test, names)]
+        return names, start
+
+    async def _purge(self, job: _Job) -> None:
+        # The horizon needs a report also from nodes that hold none of the keys.
+        self._replicator.report_soon()
+        self._collection.look_soon()
+        self._flush()
+        if covers(self._store.horizon, job.horizon):
+            until, offload = max(job.erasure.positions(Stage.CLEAN).values()), self._shredding.offload
+            while self._store.free_deleted():
+                await trio.lowlevel.checkpoint()
+            job.horizon, rewritten, start = {}, 0, b""
+            while page := await offload(self._next_page, start, job.matches):
+                keys, start = page
+                needed, newer = await offload(purge_tombstones, self._store, keys, until) if keys else ({}, [])
+                job.horizon = merge(job.horizon, needed)
+                rewritten += sum(not key.startswith(RECORD_MARK) for key in newer)
+            if not job.horizon:
+                self._reach(job, Stage.PURGED, rewritten)
+                return
+        self._note(job, "waiting for garbage collection")
+        job.postpone()
+
+    async def _shred(self, jobs: list[_Job]) -> None:
+        def matches(key: bytes) -> bool:
+            return any(job.matches(key) for job in jobs)
+
+        def tell(text: str) -> None:
+            for job in jobs:
+                self._note(job, text)
+
+        with self._retried(jobs):
+            await self._shredding.run(matches, tell, READERS_SECONDS)
+            for job in jobs:
+                job.set_aside = self._shredding.set_aside()
+        self._is_shredding = False
+
+    # -- marks
+
+    def _reach(self, job: _Job, stage: Stage, keys: int = 0) -> None:
+        self._note(job, "")
+        job.erasure.mark(stage, Mark(str(self._membership.identity), keys))
+        self._store.durable_vector_now()
+        job.reached, job.changed_at, job.deleted = stage, trio.current_time(), 0
+        self._flush()
+        if stage is Stage.SWEPT and not job.order.dry_run:
+            audit.info("erasure %s has begun [event=erasure_begun]", job.order.id)
+
+    def _note(self, job: _Job, text: str) -> None:
+        mark = Mark(str(self._membership.identity))
+        if text != job.erasure.marks(Stage.NOTE).get(self._store.store_id, mark).text:
+            job.erasure.mark(Stage.NOTE, Mark(mark.node, text=text))
+            self._flush()

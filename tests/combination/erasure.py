@@ -1,0 +1,48 @@
+"""Erases marker keys, and searches the decoded files of all nodes."""
+
+import re
+import shutil
+
+from tests.combination.cluster import FIRST_REGION
+from tests.combination.findings import until
+from tests.combination.residency import BUCKET, DATABASE, Markers
+from tests.support.markers import files_with
+
+
+def erase_and_search(run, rng, fault):
+    cluster, erased, control = run.cluster, Markers(run, rng), Markers(run, rng)
+
+    def files(markers):
+        return [f"{node.name}/{name}" for node in cluster.nodes for name in files_with(node.folder, markers.marker)]
+
+    def is_complete():
+        found = [cluster.get(node, f"/v1/erasures/progress?id={name}") for node in cluster.nodes]
+        for node in cluster.nodes:
+            # As the status tells the operator.
+            if "keeping old files" in found[0]["pending"].get(f"{node.region}/{node.name}", ""):
+                for path in [*node.folder.rglob("*damaged*")]:
+                    shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+        return all(each["complete"] for each in found)
+
+    for markers in (erased, control):
+        markers.allowed = cluster.regions
+        markers.write("erasure")
+    backup, prefix = cluster.new_path("backup"), f"--prefix={BUCKET}{erased.marker.decode()}"
+    cluster.must("backup", backup, at=FIRST_REGION)
+    # The control is only deleted.
+    for key in sorted(control.keys):
+        cluster.command(FIRST_REGION, DATABASE, "DEL", key)
+    until(lambda: files(erased) and files(control), "the control: without an erasure, the search finds the markers")
+    cluster.command(FIRST_REGION, DATABASE, "SET", kept := min(control.keys), control.marker)
+    name = re.search(r"erasure (\w+) has begun", cluster.tool("erase", prefix, "--wait=0", at=erased.outside)[1])[1]
+    with fault:
+        run.load.advance()
+    cluster.wait_ready()
+    until(is_complete, "the erasure is complete")
+    left = files(erased)
+    cluster.must("restore", backup, prefix, f"--database={DATABASE}", at=FIRST_REGION)
+    cluster.must("repair", "--thorough", at=FIRST_REGION)
+    for path in sorted({*left, *files(erased)}):
+        run.report("erased keys are in no file", FIRST_REGION, path)
+    until(lambda: files(control), "the control: the search finds another key in the rewritten files")
+    cluster.command(FIRST_REGION, DATABASE, "DEL", kept)

@@ -1,0 +1,97 @@
+"""`everwrite erase` at one node, and restores after it."""
+
+import logging
+import os
+
+import pytest
+import redis
+
+from everwrite.bindings.discarded import LOST, Discarded
+from everwrite.server.control.erasure import agent
+from tests.server.services.backup.conftest import serving
+from tests.server.services.backup.test_restore import EVERY_KIND
+from tests.support import eventually
+from tests.support.markers import files_with
+
+MARKER = b"MARKER"
+
+
+@pytest.fixture
+def own(tmp_path_factory, monkeypatch):
+    """A node for one test, since erasures are permanent."""
+    monkeypatch.setattr(agent, "READERS_SECONDS", 0)
+    with serving(tmp_path_factory.mktemp("erasing")) as server:
+        server.option, server.data = f"--node={server.address}", server.node.config.data
+        yield server
+
+
+@pytest.mark.slow
+def test_no_file_keeps_a_name_or_a_value_and_a_restore_skips_them(ew, own, caplog):
+    caplog.set_level(logging.INFO)
+    client = own.redis
+    for line in EVERY_KIND.strip("\n").replace("\r\n", "CRLF").split("\n"):
+        client.execute_command(*(word.replace("CRLF", "\r\n").encode("latin-1") for word in line.split(" ")))
+    client.delete("bounded")
+    for key in client.keys("*"):
+        client.rename(key, MARKER + key)
+    client.execute_command("EW.ONCE", "0123456789abcdef", "GETSET", "MARKER:again", MARKER)
+    client.sadd("MARKER:large", *(MARKER + b"%d" % number for number in range(1500)))
+    for name in ("MARKER:counted", "MARKER:deleted"):
+        client.hincrby(name, MARKER, 1)
+        client.hexpire(name, 9999, MARKER)
+        client.expire(name, 9999)
+    client.delete("MARKER:deleted")
+    client.set("MARKE", "stays")
+    count = client.dbsize() - 1
+    client.move("MARKER:large", 9)
+    own.node.store.compact(keep_log=True)
+    notes = [Discarded(key, LOST, "string", 1, (1, 9), (2, len(key)), None, key, None) for key in (MARKER, b"other")]
+    own.node.conflicts.journal.keep_void(LOST, notes)
+    before = ew.backup(own)["id"]
+
+    assert [*ew.json("erase", own.option, "--prefix=MARKER", "--dry-run")["keys"].values()] == [count]
+    assert {name.split("/")[0] for name in files_with(own.data, MARKER)} == {"wal", "tables", "conflicts"}
+    found = ew.json("erase", own.option, "--prefix=MARKER")
+    assert ([*found["keys"].values()], found["rewritten"], files_with(own.data, MARKER)) == ([count], {}, [])
+    assert (client.keys(), own.node.store.verify().ok) == ([b"MARKE"], True)
+    assert [each.key for each in own.node.conflicts.journal.find()] == [b"other"]
+    assert f'"ERASE {found["id"]}: a prefix, databases all" [event=admin user="default"' in caplog.text
+    eventually(lambda: f"erasure {found['id']} is complete" in caplog.text, what="the audit line")
+    assert "MARKER" not in caplog.text
+    assert ew.json("erasures", own.option) == [found]
+
+    client.set("MARKER:again", "new")
+    after = ew.backup(own)["id"]
+    for options in (["--dry-run"], []):
+        restored = ew.restore(own, f"--backup={before}", "--existing=overwrite", *options)
+        assert (restored["restored"], restored["erased"], client.get("MARKER:again")) == (3, count, b"new")
+    client.flushall()
+    assert (ew.restore(own, f"--backup={after}")["erased"], client.get("MARKER:again")) == (0, b"new")
+
+
+@pytest.mark.slow
+def test_only_the_named_keys_go_and_old_files_keep_a_node_pending(ew, own):
+    names = [b"", b"\xff%41", b"k*"]
+    own.redis.mset(dict.fromkeys([*names, b"k*1", b"\xffA"], ""))
+    own.redis.copy("k*", "k*", destination_db=1)
+    (own.data / "damaged").mkdir()
+    status, out, err = ew.run("erase", own.option, *map(os.fsdecode, names), "--database=0", "--wait=0")
+    name = err.split()[1]
+    assert (status, "pending: " in out, "earlier backups" in out) == (1, True, True)
+    eventually(lambda: "delete damaged" in ew.run("status", own.option)[1], what="the problem")
+    (own.data / "damaged").rmdir()
+    assert "deleted 3 keys" in ew.output("erasures", name, own.option)
+    assert (sorted(own.redis.keys()), own.redis.info("keyspace")["db1"]["keys"]) == ([b"k*1", b"\xffA"], 1)
+
+
+def test_bad_requests_erase_nothing(ew, server):
+    node = f"--node={server.address}"
+    for arguments in ([], ["--prefix="], ["k", "--prefix=k"], ["--prefix=a", "--prefix=b"]):
+        assert "either keys" in ew.refusal(2, "erase", node, *arguments)
+    assert "split them" in ew.refusal(2, "erase", node, "k" * 70_000)
+    assert "no such erasure" in ew.refusal(1, "erasures", node, "absent")
+    for body in ("{}", '{"prefix": ""}', '{"keys": ["k"], "databases": [16]}', '{"keys": ["k"], "dryrun": true}'):
+        assert server.http("POST", "/v1/erasures", body=body)[0] == 400
+    with pytest.raises(redis.ResponseError, match="no such erasure"):
+        server.redis.execute_command("EW.ERASE", "k", "k", "absent")
+    assert ew.json("erasures", node) == []

@@ -1,0 +1,139 @@
+"""Erasures in the simulator, with partitions, crashes, homes and residency rules."""
+
+import pytest
+
+from everwrite.server.control.erasure import service
+from tests.simulation.disks import EngineDisk
+from tests.simulation.residency import ResidencyNode
+from tests.simulation.test_residency import Three
+from tests.support.sampling import seed_range, sized
+
+pytestmark = pytest.mark.slow
+KEY = b"a:MARKER:"
+ID = "0123456789abcdef"
+WRITES = (
+    b"SET %s MARKER", b"SET %s 1 EX 9999", b"APPEND %s MARKER", b"INCR %s", b"HINCRBY %s MARKER 1", b"SADD %s MARKER",
+    b"ZINCRBY %s 1 MARKER", b"RPUSH %s MARKER", b"EXPIRE %s 9999", b"PEXPIRE %s 300", b"DEL %s", b"SETBIT %s 99 1",
+    b"HEXPIRE %s 9999 FIELDS 1 MARKER", b"EW.ONCE 0123456789abcdef GETSET %s MARKER",
+)  # fmt: skip
+
+
+@pytest.fixture(autouse=True)
+def _repeatable(monkeypatch):
+    monkeypatch.setattr(service, "token_hex", lambda _: ID)
+    monkeypatch.setattr(ResidencyNode, "expects", lambda *_: True)
+
+
+class Erasing(Three):
+    def erase(self, at=0):
+        async def start(regions):
+            regions.erasures.start([], KEY, [])
+
+        assert self.files(), "the control"
+        self.do(start, at)
+
+    def status(self, at=0):
+        return self.nodes[at].path.regions.erasures.status(ID)
+
+    def files(self, marker=b"MARKER"):
+        return [f"{node}: {path}" for node in self.nodes if node.up for path in node.files_with(marker)]
+
+    def finish(self):
+        self.settle()
+        end = self.world.now + 120
+        while not (self.status() and self.status().complete):
+            assert self.world.now < end, self.status()
+            self.wait(0.2)
+        for node in self.nodes:
+            node.replicator.filling.repair(dry_run=False, thorough=True)
+        self.wait(2.0)
+
+
+@pytest.fixture
+def three():
+    scenario = Erasing(1, EngineDisk)
+    scenario.begin()
+    return scenario
+
+
+def test_an_isolated_region_is_pending_and_its_writes_go_but_new_values_stay(three):
+    for command in (b"SET %s:new SECRET", b"SET %s:SECRET SECRET", b"HINCRBY %s:SECRETS SECRET 1"):
+        assert three.call(0, command % KEY) in (b"OK", 1)
+    three.wait(0.5)
+    for node in three.nodes[:2]:
+        three.network.cut(node, three.nodes[2])
+    three.erase()
+    three.wait(4.0)
+    assert [node.store.key_count() for node in three.nodes] == [0, 0, 3]
+    assert [node for node, text in three.status().pending.items() if text] == ["r2/3"]
+    three.call(0, b"SET %s:new fresh" % KEY)
+    three.call(2, b"APPEND %s:SECRET more" % KEY, b"HINCRBY %s:SECRETS SECRET 1" % KEY, b"SET %s:late SECRET" % KEY)
+    three.finish()
+    assert [dict(node.store.database) for node in three.nodes] == [{KEY + b":new": b"fresh"}] * 3
+    assert [node.store.key_count() for node in three.nodes] == [1] * 3
+    assert (three.files(b"SECRET"), [*three.status().rewritten.values()]) == ([], [1] * 3)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "setting", ["regions=r1,r2", "scope=regional", "consistency=SERIAL", "policy=delete-wins", "policy=siblings"]
+)
+def test_keys_of_special_buckets(three, setting):
+    three.configure(f"buckets.a:.{setting}")
+    for at in (1, 2):
+        assert three.ask(three.nodes[at], b"SET", KEY, b"MARKER", b"EX", b"9999") == b"OK"
+    three.wait(0.5)
+    three.erase()
+    three.finish()
+    assert three.files() == []
+    assert three.call(1, b"GET %s" % KEY) is None
+    assert three.call(2, b"SET %s new" % KEY, b"GET %s" % KEY) == b"new"
+
+
+@pytest.mark.soak
+def test_the_late_writes_of_a_former_home(three):
+    three.do(lambda regions: regions.homes.move(b"a:", "r2", automatic=True))
+    three.ask(three.nodes[2], b"SET", KEY, b"MARKER")
+    three.wait(0.5)
+    for node in three.nodes[:2]:
+        three.network.cut(node, three.nodes[2])
+    assert three.call(2, b"SET %s:late MARKER" % KEY, b"APPEND %s x" % KEY) == 7
+    three.wait(12.0)
+    assert three.nodes[0].path.regions.homes.table.guards
+    three.erase()
+    three.wait(3.0)
+    three.finish()
+    assert three.files() == []
+
+
+class Faulty(Erasing):
+    sizes = ((1, 1, 1), (3, 1), (4, 1))
+    think_seconds = 0.3
+
+    def request(self, node):
+        key = KEY + b"%d" % self.random.randrange(8)
+        self.send(node, [(self.random.choice(WRITES) % key).split()], bool)
+
+    def check(self):
+        self.ask(self.nodes[0], b"SET", b"bystander", b"stays")
+        self.erase()
+        for _ in range(6):
+            self.wait(self.random.expovariate(0.7))
+            self.random.choice(self.faults())(self)
+        self.finish()
+        assert (self.files(), self.status().rewritten) == ([], {})
+        # Counters start again, although their floors are gone.
+        for node in self.nodes:
+            self.ask(node, b"INCR", KEY + b"0")
+        self.wait(2.0)
+        for node in self.nodes:
+            assert [self.ask(node, b"GET", key) for key in (KEY + b"0", b"bystander")] == [
+                b"%d" % len(self.nodes),
+                b"stays",
+            ]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", seed_range(sized(6, 60)))
+def test_nothing_is_left_after_faults(seed):
+    Faulty(seed, EngineDisk, operations=50).run()
