@@ -295,7 +295,8 @@ class FenceAgent:
             return
         states, is_complete = await self._early.ask(move, fence.region, [fence])
         if (late := self._late_in(states, move, fence)).writes:
-            await self._override(move, fence, late, adopts=False)
+            if errors := await self._override(move, fence, late, adopts=False):
+                raise refused(next(iter(errors.values())))
         elif is_complete:
             for store_id, node in self._table.stores_of(fence.region).items():
                 if node in older:
