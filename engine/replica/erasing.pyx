@@ -23,7 +23,7 @@ from everwrite.util.coding cimport Slice, empty_slice, slice_of
 from everwrite.util.status cimport Status, check
 
 from everwrite.crdt.clock import covers, merge
-from everwrite.replica.shredding import drop_locked
+from everwrite.replica.shredding import drop_keys
 
 __all__ = ["delete_if_old", "has_old_writes", "purge_tombstones", "stored_names"]
 
@@ -156,7 +156,7 @@ def purge_tombstones(Store store not None, list names not None, uint64_t until):
                 settled.append(name)
             else:
                 needed = merge(needed, context)
-        drop_locked(store, settled)
+        drop_keys(store, settled)
     finally:
         keys.unlock()
     if settled:

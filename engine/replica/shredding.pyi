@@ -1,9 +1,9 @@
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.replica.store import Store
 
-__all__ = ["Shredder", "drop_locked", "purge_keys"]
+__all__ = ["Shredder", "drop_keys", "purge_keys"]
 
-def drop_locked(store: Store, names: list[bytes]) -> None: ...
+def drop_keys(store: Store, names: list[bytes]) -> None: ...
 def purge_keys(store: Store, chosen: KeyFilter, spared: KeyFilter, start: bytes) -> tuple[bytes | None, int, int]: ...
 
 class Shredder:

@@ -14,7 +14,7 @@ from everwrite.util.status cimport Status, check
 
 import os
 
-__all__ = ["Shredder", "drop_locked", "purge_keys"]
+__all__ = ["Shredder", "drop_keys", "purge_keys"]
 
 cdef enum:
     SHRED_SCANNED_KEYS = 2000   # before others get the lock
@@ -52,7 +52,7 @@ def purge_keys(Store store not None, KeyFilter chosen not None, KeyFilter spared
                     dropped.append(slice_bytes(stored))
                     size += stored.size
             found = check(keys.lsm.next(it))
-        drop_locked(store, dropped)
+        drop_keys(store, dropped)
     finally:
         if it != NULL:
             keys.lsm.iterator_free(it)
@@ -62,15 +62,18 @@ def purge_keys(Store store not None, KeyFilter chosen not None, KeyFilter spared
     return following, len(dropped), kept
 
 
-def drop_locked(Store store not None, list names not None):
-    """Drop stored keys from this store alone. The caller holds its lock, and commits. Raises StorageError."""
+def drop_keys(Store store not None, list names not None):
+    """Drop stored keys from this store alone. The caller commits. Raises StorageError."""
     cdef Keyspace keys = store.keyspace
     cdef Buffer frame
     cdef int status
     if not names:
         return
     buffer_init(&frame)
+    with nogil:
+        keys.lock()
     try:
+        keys.errors.check_usable()
         check(put_u8(&frame, FRAME_PURGE))
         for name in names:
             check(put_purged_key(&frame, bytes_slice(<bytes?>name)))
@@ -80,6 +83,7 @@ def drop_locked(Store store not None, list names not None):
             status = forget_keys(keys, slice_of(frame.data + 1, frame.size - 1))
         keys.errors.check(status)
     finally:
+        keys.unlock()
         buffer_free(&frame)
 
 

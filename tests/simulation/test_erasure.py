@@ -106,6 +106,15 @@ def test_the_late_writes_of_a_former_home(three):
     assert three.files() == []
 
 
+def test_a_last_copy_in_an_excluded_region(three):
+    three.configure("buckets.a:.regions=r1,r2")
+    three.nodes[0].enter()
+    three.nodes[0].store.database[KEY] = b"MARKER"
+    three.erase()
+    three.finish()
+    assert three.files() == []
+
+
 class Faulty(Erasing):
     sizes = ((1, 1, 1), (3, 1), (4, 1))
     think_seconds = 0.3

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
@@ -76,6 +77,9 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str = ""
 
 
+_cached_matcher: Final = lru_cache(maxsize=4)(Order.matcher)
+
+
 def _digest(salt: bytes, name: bytes) -> bytes:
     return blake2b(salt + name, digest_size=_DIGEST_BYTES).digest()
 
@@ -142,4 +146,6 @@ def run_erase(call: StoreCall) -> object:
         raise CommandError("ERR EW.ERASE: the stored key is another key")
     if (order := erasure.order()) is None or order.dry_run:
         raise CommandError("ERR EW.ERASE: this node knows no such erasure; `everwrite erase` starts one")
+    if not _cached_matcher(order)(key):
+        raise CommandError("ERR EW.ERASE: the erasure does not cover this key")
     return int((cuts := erasure.cuts_for(key)) is not None and delete_if_old(call.store, key, cuts))

@@ -15,6 +15,7 @@ from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.database_keys import RECORD_MARK
 from everwrite.errors import EverwriteError, StorageError
 from everwrite.replica.erasing import purge_tombstones, stored_names
+from everwrite.replica.shredding import drop_keys
 from everwrite.server.commands.handlers.erasures import POSTED, Erasure, Mark, Order, Stage, orders_in
 from everwrite.server.common.util.cadence import next_beat, poll_interval
 
@@ -189,6 +190,12 @@ class ErasureAgent:
             if job.order.dry_run:
                 job.deleted += sum(not key.startswith(RECORD_MARK) and self._store.kind(key) != "none" for key in keys)
                 continue
+            # No link brings a delete for a last copy that this region may not store.
+            unsent = residency.plan.unsent(residency.region)
+            if strays := [key for key in keys if key in unsent]:
+                await self._shredding.offload(drop_keys, self._store, strays)
+                job.deleted += sum(not key.startswith(RECORD_MARK) for key in strays)
+                keys = [key for key in keys if key not in unsent]
             own = [key for key in keys if self._homes.home_of(key) is None and residency.allows(residency.region, key)]
             if len(own) < len(keys):
                 note = "waiting for the region that writes the keys to delete them"

@@ -19,6 +19,7 @@ from everwrite.crdt.database_keys import (
     without_generation,
 )
 from everwrite.errors import BackupError, EverwriteError, shown_key
+from everwrite.server.commands.handlers.erasures import Order
 from everwrite.server.commands.handlers.flush_history import Flush
 from everwrite.server.common.placement.residency import left_out
 from everwrite.server.common.settings.instance_settings import instances_in
@@ -271,16 +272,20 @@ class Restore:
                 # Before the keys, whose buckets' policies they set.
                 result.settings = add_settings(image, nodes, target)
             self.started = True
-            writer.write(image, self.existing)
-            overtaken = erased_keys({*erasures_of(nodes)} - {*orders}, image.stores, writer.keys(image))
+            try:
+                writer.write(image, self.existing)
+            except (KeyboardInterrupt, EverwriteError):
+                new = set[Order]()
+                with suppress(EverwriteError):  # the first failure is the one to report
+                    new = {*erasures_of(nodes)} - {*orders}
+                _check_not_erased(new, image, writer)
+                raise
+            new = {*erasures_of(nodes)} - {*orders}
             if config:
                 result.homes = add_homes(image, nodes, target)
                 result.scripts = add_scripts(image, client_of(0))
                 result.users, result.users_kept = add_users(image, client_of(0))
-            if overtaken:
-                raise BackupError(
-                    "an erasure began during the restore, which may have brought its keys back: erase them again"
-                )
+            _check_not_erased(new, image, writer)
         return result
 
     def _other_regions(self, image: Image) -> dict[int, list[str]]:
@@ -304,3 +309,8 @@ class Restore:
                         f"{what} is regional in the backup and global in the cluster, so nothing was restored: "
                         f"run `everwrite config set {path}=regional`, or choose other {others}"
                     )
+
+
+def _check_not_erased(orders: Collection[Order], image: Image, writer: KeyWriter) -> None:
+    if erased_keys(orders, image.stores, writer.keys(image)):
+        raise BackupError("an erasure began during the restore, which may have brought its keys back: erase them again")

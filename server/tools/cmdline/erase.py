@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import click
 
-from everwrite.errors import DeadlineError
+from everwrite.errors import DeadlineError, EverwriteError
 from everwrite.server.tools.cmdline.node_api import call_node, node_option, node_session
 from everwrite.server.tools.cmdline.options import Seconds, echo_line, output_option, shown_time
 from everwrite.server.tools.cmdline.progress import ProgressLine
@@ -50,7 +50,7 @@ def erase(
     """Delete keys, and remove their bytes from every node.
 
     This cannot be undone: a restore into this cluster skips the keys. Every data node rewrites its tables, so name
-    many keys at once. Exits with status 1 while a node is pending.
+    many keys at once. Exits with status 1 while a node is pending, or if clients have written keys again.
 
     \b
         everwrite erase user:17 cart:17
@@ -114,6 +114,8 @@ def _follow(address: str, name: str, seconds: int, output: str) -> None:
     if not status["complete"]:
         what = "dry run" if status["dry_run"] else "erasure"
         raise DeadlineError(f"the {what} is not complete, and goes on: `everwrite erasures {name}` waits for it")
+    if status["rewritten"]:
+        raise EverwriteError("keys were written during the erasure, and stay: stop their writers, and erase them again")
 
 
 def _report(status: Any) -> list[str]:

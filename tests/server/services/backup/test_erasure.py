@@ -8,6 +8,7 @@ import redis
 
 from everwrite.bindings.discarded import LOST, Discarded
 from everwrite.server.control.erasure import agent
+from everwrite.server.services.backup.key_writer import KeyWriter
 from tests.server.services.backup.conftest import serving
 from tests.server.services.backup.test_restore import EVERY_KIND
 from tests.support import eventually
@@ -79,9 +80,26 @@ def test_only_the_named_keys_go_and_old_files_keep_a_node_pending(ew, own):
     name = err.split()[1]
     assert (status, "pending: " in out, "earlier backups" in out) == (1, True, True)
     eventually(lambda: "delete damaged" in ew.run("status", own.option)[1], what="the problem")
+    with pytest.raises(redis.ResponseError, match="does not cover"):
+        own.redis.execute_command("EW.ERASE", "k*1", "k*1", name)
     (own.data / "damaged").rmdir()
     assert "deleted 3 keys" in ew.output("erasures", name, own.option)
     assert (sorted(own.redis.keys()), own.redis.info("keyspace")["db1"]["keys"]) == ([b"k*1", b"\xffA"], 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_a_restore_that_an_erasure_overtakes_says_so(ew, own, monkeypatch, interrupted):
+    def write(*_):
+        assert own.http("POST", "/v1/erasures", body='{"keys": ["k"]}')[0] == 200
+        if interrupted:
+            raise KeyboardInterrupt
+
+    own.redis.set("k", "")
+    ew.backup(own)
+    monkeypatch.setattr(KeyWriter, "write", write)
+    status, _, err = ew.run("restore", "repo", own.option, "--existing=overwrite")
+    assert (status, "erase them again" in err) == (1, True)
 
 
 def test_bad_requests_erase_nothing(ew, server):
