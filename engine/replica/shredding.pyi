@@ -1,3 +1,5 @@
+from typing_extensions import disjoint_base
+
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.replica.store import Store
 
@@ -6,6 +8,7 @@ __all__ = ["Shredder", "drop_keys", "purge_keys"]
 def drop_keys(store: Store, names: list[bytes]) -> None: ...
 def purge_keys(store: Store, chosen: KeyFilter, spared: KeyFilter, start: bytes) -> tuple[bytes | None, int, int]: ...
 
+@disjoint_base
 class Shredder:
     def __new__(cls, store: Store) -> Shredder: ...
     @property
