@@ -429,6 +429,9 @@ class Lab:
         arguments = ["lab", f"--data={self.data}", f"--base-port={self.base_port}", f"--nodes={self.nodes}"]
         arguments += [f"--regions={len(self.regions)}", f"--topology={self.topology}", *self.options]
         self._background = Background(arguments + ([] if self.wan else ["--no-wan"]), self.folder, "lab")
+        if len(self.regions) * self.nodes > 12:  # polling so many nodes would slow their start
+            started = self._background
+            eventually(lambda: "everwrite lab" in started.output() or started.process.poll(), seconds=3 * READY_SECONDS)
         self._background.wait_ready(
             [self.port(region, "http", node) for region in self.regions for node in range(self.nodes)]
         )

@@ -27,6 +27,7 @@ from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.health import LOOK_SECONDS, State
 from everwrite.server.control.region_health.health_agent import HealthAgent
 from everwrite.server.control.region_health.health_signals import LocalEvidence
+from everwrite.server.replication.protocol.dialler import STAGGER_SECONDS_MAX
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.messages import Forward
@@ -209,7 +210,9 @@ def settled(regions: int, nodes: int, *, hubs: bool = False, seed: int = 0) -> I
     with mock.patch("trio.current_time", partial(getattr, world, "now")):
         cluster = Cluster(world, regions, nodes, hubs=hubs)
         try:
-            cluster.run(SETTLE_SECONDS + world.random.random())
+            cluster.run(
+                SETTLE_SECONDS + STAGGER_SECONDS_MAX * cluster.nodes[0].replicator.peers.many + world.random.random()
+            )
             yield cluster
         finally:
             for node in cluster.nodes:

@@ -25,7 +25,7 @@ def test_idle_traffic_is_linear_and_changes_cross_once() -> None:
     for regions in (8, sized(11, 16)):
         with settled(regions, sized(1, 3), hubs=True) as cluster:
             cluster.run(10.0)  # until every report has been sampled
-            per_region.append(cluster.run(16.0)["far bytes"] / regions)
+            per_region.append(cluster.run(18.0)["far bytes"] / regions)  # a multiple of both rests
             lag, crossings = cluster.write_everywhere(10)
             assert lag < 1
             assert crossings == pytest.approx(1, abs=0.01)
@@ -50,9 +50,13 @@ def test_failover_takes_as_long_as_with_earlier_releases(seed: int, failing: tup
 
 @pytest.mark.slow
 def test_canary_without_suspects_failover_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    with settled(7, 1) as cluster:
+        cluster.run(2.0)  # past the region's turn to be sampled
+        usual = cluster.seconds_to_fail_over(1)
     monkeypatch.setattr(Polling, "_is_suspect", lambda *_: False)
     with settled(7, 1) as cluster:
-        assert cluster.seconds_to_fail_over(1) > 3
+        cluster.run(2.0)
+        assert cluster.seconds_to_fail_over(1) > usual + 0.4
 
 
 @pytest.mark.soak
@@ -84,3 +88,13 @@ def test_a_write_ends_a_rest_and_finds_a_dead_link_in_the_usual_time() -> None:
         writer.write(b"key")
         assert cluster.seconds_until(lambda: "timeout" in writer.errors) <= writer.settings.dead_after + 0.5
         assert cluster.seconds_until(lambda: b"key" in reader.replica) < 3
+
+
+@pytest.mark.soak
+def test_a_large_cluster_that_staggers_its_dials_meets_every_node() -> None:
+    with settled(6, 3, hubs=True) as cluster:
+        for replicator in (node.replicator for node in cluster.nodes):
+            assert replicator.peers.many
+            assert replicator.statistics()["reporting"]
+            assert replicator.features.usable == replicator.features.own
+        assert not any(node.agent.events for node in cluster.nodes)

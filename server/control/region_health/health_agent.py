@@ -356,24 +356,27 @@ class HealthAgent:
 
     def _plan(self, now: float, regions: Mapping[str, Sequence[str]], report: Report) -> None:
         polling, states = self._polling, self.health.states()
-        before, self._published = self._published, (report.listeners, report.away, report.rosters)
         lag = max([report.lag_seconds, *(seconds for seconds, _ in report.behind.values())])
+        # The reasons of a node that is not well have changing figures, and it is watched anyway.
+        before, self._published = self._published, (replace(_findings(report), reasons=()), lag > BEHIND_SECONDS / 2)
+        worst = max(report.finding, *report.regions.values(), *report.verdicts.values(), Finding.WELL)
+        found = {states.get(region) for region in self.health.regions()}
         troubled = (
-            any((report.finding, report.awaits, *report.regions.values(), *report.verdicts.values()))
-            or any(states.get(region) is not State.HEALTHY for region in self.health.regions())
-            or lag > BEHIND_SECONDS / 2
-            or before != self._published
+            before != self._published
+            or worst is Finding.DOWN
+            or not found <= {State.HEALTHY, State.DEGRADED}
             or not report.stores  # it learns everything from its neighbours
         )
+        well = not (worst or report.awaits) and found == {State.HEALTHY}
         if may_be_slow(report.fsync_seconds) or self.slow_disk.declines:
             polling.watch_own_region(now)
         names = {
             region: [node.rpartition("/")[2] for node in nodes if node != self._node]
             for region, nodes in regions.items()
         }
-        quiet = self._evidence.is_quiet() and not lag
+        quiet = self._evidence.is_quiet() and well and not lag
         polling.plan(now, names, troubled=troubled, idle=quiet)
-        self._idle, self._unchanged = quiet, polling.is_calm(now)
+        self._idle, self._unchanged = quiet, well and polling.is_calm(now)
         self._evidence.rest(polling.trusted.keys() if quiet else (), polling.round_seconds)
 
     def _elsewhere(self, now: float) -> dict[str, dict[str, str]]:
@@ -476,7 +479,9 @@ class HealthAgent:
             for name in self._polling.alarmed(now, by, troubled=asking.troubled, suspects=asking.suspects):
                 self._ask(now, name)
         made_at, report = self._made
-        if report is None or (now - made_at >= SAME_SECONDS and (self._polling.troubled or asking.suspects)):
+        # A report costs more in a large cluster, and is asked for more often.
+        same_seconds = min(SAME_SECONDS * max(1.0, len(self._known) / 6), 0.9 * LOOK_SECONDS)
+        if report is None or (now - made_at >= same_seconds and (self._polling.troubled or asking.suspects)):
             report = self._report(now)
             self._made, self._answers = (now, report), {}
         if not asking.stores:

@@ -4,9 +4,9 @@ While all is well a node *watches* a few nodes of its own region, and of the two
 names. It *trusts* the last reports of all others, and samples one of them each second. Its cost therefore does not grow
 with the cluster.
 
-Requests carry alarms, so that a failure is found as soon as if every node watched all others. A node that is *troubled*
-watches everybody, and everybody watches it. A region whose reports are overdue is named as a *suspect* to everybody,
-who then counts its silence from the same time.
+Requests carry alarms, so that a failure is found as soon as if every node watched all others. A node is *troubled*
+when its findings change, and while it finds a region down: it watches everybody, and everybody watches it. A region
+whose reports are overdue is named as a *suspect* to everybody, who then counts its silence from the same time.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Name = tuple[str, str]
 WATCHED_PER_REGION: Final = 3  # one while the node is idle
 SAMPLE_SECONDS: Final = 1.0
 ROUND_SECONDS_MIN: Final = 5.0
-HOLD_SECONDS: Final = 3.0  # how long an alarm lasts
+HOLD_SECONDS: Final = 1.2  # how long an alarm lasts
 # A report is overdue when a request of an earlier beat is unanswered, and the last report is this old.
 UNANSWERED_SECONDS: Final = 0.9 * LOOK_SECONDS
 OVERDUE_SECONDS: Final = 1.5 * LOOK_SECONDS
@@ -79,6 +79,7 @@ class Polling:
             self._troubled_until = now + HOLD_SECONDS
         self.troubled = now < self._troubled_until
         watched = reachable if self.troubled else {*self._held, *self._witnessed(1 if idle else WATCHED_PER_REGION)}
+        watched = watched | {name for name, (report, _) in reports.items() if report and report.finding}
         self._watch(watched, now)
         for name, (_, heard_at) in reports.items():
             if name not in watched and name not in self.trusted and now - heard_at <= OVERDUE_SECONDS:

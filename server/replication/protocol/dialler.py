@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
 from everwrite.server.replication.protocol.effects import Close, Dial
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 
 __all__ = ["Dialler"]
+
+STAGGER_SECONDS: Final = 1.0
+STAGGER_SECONDS_MAX: Final = 20.0
 
 
 class Dialler:
@@ -32,12 +36,18 @@ class Dialler:
         self._under_way: dict[int, Peer] = {}
         self._next_connection = 1
         self._stopped = False
+        self._first_at: dict[Peer, float] = {}
 
     def take_number(self) -> int:
         """A number for a connection, dialled or accepted."""
         number = self._next_connection
         self._next_connection += 1
         return number
+
+    def stagger(self, now: float, peers: Sequence[Peer]) -> None:
+        """Spread the first dials of these peers. Hundreds of handshakes at once would time out, and be repeated."""
+        gap = min(STAGGER_SECONDS, STAGGER_SECONDS_MAX / max(1, len(peers)))
+        self._first_at = {peer: now + gap * turn for turn, peer in enumerate(self._rng.sample(peers, len(peers)), 1)}
 
     def arrange(self, now: float) -> None:
         """Dial whom this node follows and has no connection with, and no others."""
@@ -46,7 +56,7 @@ class Dialler:
                 peer.redial_at = None
             elif not self._stopped:
                 idle = peer.receiver is None and peer.dialling is None and peer.redial_at is None
-                peer.redial_at = now if idle else peer.redial_at
+                peer.redial_at = max(now, self._first_at.get(peer, now)) if idle else peer.redial_at
 
     def schedule(self, now: float, peer: Peer) -> None:
         """The connection, or the attempt to make one, has ended: plan the next."""
@@ -56,7 +66,7 @@ class Dialler:
     def hurry(self, now: float, peer: Peer) -> None:
         """The peer is there: don't sit out the back-off."""
         if peer.redial_at is not None and peer.retry_soon:
-            peer.redial_at = now
+            peer.redial_at = max(now, self._first_at.get(peer, now))
 
     def ended(self, connection: int) -> Peer | None:
         """A dial has succeeded or failed: whom it was for, None when it isn't wanted any more."""

@@ -66,6 +66,7 @@ CLUSTER_WIDE: Final = int(
 _OF_NEW_CLUSTER: Final = int(Feature.REDIS_TYPES)
 # Beside the active features, in the file and in `FeatureNews`.
 _NEW_CLUSTER: Final = 1 << 31
+GATHER_SECONDS: Final = 5.0
 
 # By region and node, the wall clock time and the features of its newest hello.
 _Advertisements = Mapping[tuple[str, str], tuple[int, int]]
@@ -103,6 +104,7 @@ class Features:
         self._new_cluster = bool(self._saved & _NEW_CLUSTER) if saved is not None else new_node
         self._activated_at: dict[Feature, float] = {}
         self._advertised: dict[tuple[str, str], tuple[int, int]] = {}
+        self._tell_at = math.inf
         self._watcher: Callable[[int, bool], None] | None = None
         membership.knows_groups = lambda ring: not self.lacking(Feature.REPLICA_GROUPS, ring.region, ring.nodes)
 
@@ -165,15 +167,26 @@ class Features:
     def _learn(self, now: float, link: Link, advertised: _Advertisements, *, vouched: int, tell: bool) -> None:
         """Keep the newer advertisements. Tell all peers of a change, or else, with `tell`, the one on `link`."""
         own = self._membership.identity
-        changed = False
+        changed = urgent = False
         for node, entry in advertised.items():
             before = self._advertised.get(node)
             if node != (own.region, own.node) and (before is None or entry > before):
                 self._advertised[node] = entry
                 changed |= before is None or entry[1] != before[1]
+                urgent |= entry[1] != (self.own if before is None else before[1])
+        if changed and not urgent and self._membership.peers.many:
+            # One message per link for each node that appears would be cubic in the size of the cluster.
+            changed, self._tell_at = False, min(self._tell_at, now + GATHER_SECONDS)
         if not self.update(now, vouched=vouched):
             for each in self._links.values() if changed else [link] if tell else ():
                 self._tell(each)
+
+    def tick(self, now: float) -> None:
+        """Pass on the advertisements that have been gathered."""
+        if now >= self._tell_at:
+            self._tell_at = math.inf
+            for link in self._links.values():
+                self._tell(link)
 
     def update(self, now: float, *, vouched: int = 0) -> bool:
         """Recompute the active features; returns whether they have changed. Raises what saving them raises.

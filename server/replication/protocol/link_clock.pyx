@@ -13,7 +13,7 @@ __all__ = ["LinkClock"]
 
 # How much slower the peer's steady clock may run; leases assume the same.
 cdef double DRIFT_MAX = 0.08
-# The interval of heartbeats. A longer gap is a stall, after which the first message is the least reliable.
+# The interval of heartbeats without a rest. A longer gap is a stall, after which the first message is unreliable.
 cdef double GAP_SECONDS_MAX = 1.0
 
 
@@ -29,9 +29,9 @@ cdef class LinkClock:
         """The age at this end."""
         return <int64_t>((now - self._opened_at) * 1e6)
 
-    def heard(self, double now, int64_t age_us):
+    def heard(self, double now, int64_t age_us, double rest_seconds=0.0):
         """Take the age that the peer has sent. A delayed message does not spoil what faster ones have shown."""
-        drift = DRIFT_MAX * min(max(0.0, now - self._heard_at), GAP_SECONDS_MAX)
+        drift = DRIFT_MAX * min(max(0.0, now - self._heard_at), GAP_SECONDS_MAX + rest_seconds)
         self._peer_opened_at = min(self._peer_opened_at + drift, now - age_us / 1e6)
         self._heard_at = now
 

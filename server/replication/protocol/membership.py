@@ -293,6 +293,10 @@ class Membership:
             return False
         return True
 
+    def knows(self, document: bytes) -> bool:
+        """Whether an encoded ring is the current one of its region."""
+        return document in map(Ring.encode, self.rings().values())
+
     def adopt(self, now: float, ring: Ring) -> bool:
         """Go by a ring if it is newer than what is known of its region, and tell everyone; whether it was.
 
@@ -446,7 +450,7 @@ class Membership:
 
     def _learn(self, now: float, link: Link, document: bytes) -> None:
         # Every neighbour tells a ring: to look through it once is enough.
-        if any(document == ring.encode() for ring in self.rings().values()):
+        if self.knows(document):
             return
         try:
             ring = Ring.decode(document)

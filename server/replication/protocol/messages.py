@@ -156,16 +156,16 @@ class Heartbeat(msgspec.Struct, array_like=True, frozen=True, tag=4):
     has ever acknowledged, so that its answers count for a quorum. `reaches`: the regions of which it can pass changes
     on; within the region those whose logs it receives itself, with "!" before it if it is behind. `system_ms`: the
     speaker's system clock while it holds back a step of it, else 0. `age_us`: see link_clock.pyx. `rest_ms`: see
-    replicator/rests.py."""
+    replicator/rests.py. A peer that sends it takes `reaches` None for unchanged."""
 
     now_ms: Unsigned
     newest: Unsigned
     pending: Unsigned
     complete: bool
-    reaches: tuple[Name, ...] = ()
+    reaches: tuple[Name, ...] | None = ()
     system_ms: Unsigned = 0
     age_us: Annotated[int, msgspec.Meta(ge=0, le=1 << 60)] = 0
-    rest_ms: Unsigned = 0
+    rest_ms: Unsigned | None = None
 
 
 class Pull(msgspec.Struct, array_like=True, frozen=True, tag=5):

@@ -22,6 +22,7 @@ from everwrite.server.replication.protocol.settings import ReplicationSettings
 __all__ = ["Peer", "PeerAddress", "PeerTable", "called"]
 
 PEERS_MAX: Final = 256
+FEW_PEERS: Final = 12
 # What a `Sender` and a `Receiver` count.
 _SENT: Final = ("batches", "changes", "resyncs", "pulls_served", "asks_served", "batch_bytes", "body_bytes")
 _RECEIVED: Final = ("batches", "changes", "pulls", "resyncs")
@@ -284,6 +285,11 @@ class PeerTable:
 
     def __len__(self) -> int:
         return len(self._peers)
+
+    @property
+    def many(self) -> bool:
+        """Whether so many peers are in other regions that work for all of them has to be spread over time."""
+        return sum(peer.region != self._own_region for peer in self._peers) > FEW_PEERS
 
     def settle(self, identity: Identity) -> Peer:
         """The peer that a node of this identity is, a new one if need be."""

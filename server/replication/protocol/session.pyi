@@ -56,7 +56,7 @@ class Session:
         store: ReplicatedStore,
         pending: int,
         complete: bool,
-        reaches: tuple[str, ...],
+        reaches: tuple[str, ...] | None,
         system_ms: int,
         rest_ms: int,
     ) -> bytes: ...

@@ -90,7 +90,7 @@ cdef class Session:
         if message is not None:
             self.step(type(message))
             if type(message) is HEARTBEAT:
-                self.clock.heard(self.read_at, message.age_us)
+                self.clock.heard(self.read_at, message.age_us, (message.rest_ms or 0) / 1000)
             else:
                 self._note_traffic()
         return message

@@ -14,6 +14,7 @@ from everwrite.server.replication.protocol.receiver cimport Receiver
 from everwrite.server.replication.protocol.sender cimport Sender
 from everwrite.server.replication.protocol.session cimport Session
 
+from everwrite.crdt.need import Dependency
 from everwrite.errors import EverwriteError
 from everwrite.server.replication.protocol import effects, messages
 
@@ -21,7 +22,7 @@ __all__ = ["DataPath"]
 
 cdef object Ack = messages.Ack, Batch = messages.Batch, Forward = messages.Forward, Forwarded = messages.Forwarded
 cdef object Acknowledged = effects.Acknowledged, PERSIST = effects.Persist(), DIRECT = messages.Route.DIRECT
-cdef double FULL_RATE_LINKS = 2.0, SPACING_MAX = 10.0
+cdef double FULL_RATE_LINKS = 3.0, SPACING_MAX = 10.0
 cdef frozenset HEAVY = frozenset(messages.HEAVY)
 Resume, SendFrame, SetTimer = effects.Resume, effects.SendFrame, effects.SetTimer
 
@@ -34,9 +35,21 @@ cdef inline bint _has_held(link) except -1:
     return (<Sender>link).has_held() if type(link) is Sender else (<Receiver?>link).has_held()
 
 
+cdef bint _may_unblock(DataPath path) except -1:
+    """Whether a receiver waits for an update that has arrived, or for something else; see log_order.py."""
+    cdef Receiver link
+    cdef dict applied = None
+    for link in path._receivers:
+        if (cause := link.dependency) is not None:
+            applied = applied or path._store.applied_dict()
+            if type(cause) is not Dependency or applied.get(cause.origin, 0) >= cause.timestamp:
+                return True
+    return False
+
+
 cdef _space_batches(DataPath path):
     """With more links to other regions, each gets fewer and larger batches."""
-    cdef double factor = min(max(1.0, (len(path._senders) - path._near_senders) / FULL_RATE_LINKS), SPACING_MAX)
+    cdef double factor = min(max(1.0, len(path._senders) - path._near_senders - FULL_RATE_LINKS + 1), SPACING_MAX)
     cdef Sender link
     for link in path._senders:
         link._limits.flush_interval = link.settings.flush_interval * factor
@@ -69,6 +82,8 @@ cdef class DataPath:
             return []
         self.drain(now, link)
         self.log_may_grow |= self.review_wanted
+        if self.review_wanted and _may_unblock(self):
+            self.steady = False
         return self._machine.review(now) if self.review_wanted else self._finish(now)
 
     cpdef list local_write(self, double now, awaited=None):
@@ -270,7 +285,7 @@ cdef class DataPath:
             # A report has become due that the timer does not cover.
             self._reported is not None and self._reported != self._store.user_changes
             and self._reporter.due_at() is not None
-        ):
+        ) or _may_unblock(self):
             self.log_may_grow = True
             return self._machine.finish(now, stirred=False)
         if self._committing is None:

@@ -33,8 +33,7 @@ PASSED_SECONDS: Final = 3.0
 BEHIND: Final = "!"
 # How often this node looks into its log for who is who, and who was expelled.
 NAMES_INTERVAL: Final = 0.2
-# A new view rearranges every link. With more peers than this, changes are gathered for so long.
-PACED_PEERS: Final = 12
+# A new view rearranges every link. With many peers, changes are gathered for so long.
 PACE_SECONDS: Final = 0.25
 # The cause with which a node leaves a peer that another node of its region follows.
 STANDBY: Final = "standby"
@@ -178,7 +177,7 @@ class Gateways:
             stirred |= self._look_at_links(stirred)
             brought = self._note_brought()
         renewed = (stirred or brought != self._view.brought) and self._renew_view(brought)
-        if renewed and len(self._peers) > PACED_PEERS:
+        if renewed and self._peers.many:
             self._paced_until = now + PACE_SECONDS
         return renewed or anew
 
@@ -214,8 +213,9 @@ class Gateways:
     def handle(self, _now: float, link: Receiver | Sender, message: Message) -> bool:
         """Note whom others reach, and over which links changes come. It is for the links to take the message."""
         if isinstance(message, Heartbeat):
-            before, link.session.reaches = link.session.reaches, frozenset(message.reaches)
-            self._news |= link.session.reaches != before
+            if message.reaches is not None:
+                before, link.session.reaches = link.session.reaches, frozenset(message.reaches)
+                self._news |= link.session.reaches != before
             self._news |= isinstance(link, Receiver) and link.complete != message.complete
         elif isinstance(message, (Batch, KeyState)):
             self.note_source(link)
@@ -355,6 +355,15 @@ class Gateways:
         if not self._several or peer.node is None or (peer.region, peer.node) in self._unmet:
             return True
         return self._view.follows(Place(peer.region, peer.node)) or self._owes(peer)
+
+    def others_follow(self) -> list[Peer]:
+        """The peers in other regions whose gateway is another node while this whole region is up."""
+        near = [peer.node for peer in self._peers if peer.region == self._own.region and peer.node]
+        nodes = frozenset(ring.data_nodes() if (ring := self._membership.ring) else (self._own.node, *near))
+        far = (peer for peer in self._peers if peer.region != self._own.region)
+        return [
+            peer for peer in far if peer.node and gateway_of(Place(peer.region, peer.node), nodes) != self._own.node
+        ]
 
     def relay(self, peer: Peer) -> str | None:
         """The node that takes the log of another region's node for all of this region, whose nodes hold some partitions

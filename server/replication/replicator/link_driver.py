@@ -164,8 +164,9 @@ class LinkDriver:
         """The encoded heartbeat for a link."""
         pending = link.pending() if isinstance(link, Sender) else 0
         rest_ms = 0 if link.settings is self.links.near_settings else self.rests.offer(link)
+        reaches = self.rests.abridge(link, self.gateways.reaches(link))
         return link.session.heartbeat(
-            self.links.store, pending, self.region.complete, self.gateways.reaches(link), self.unconfirmed_ms(), rest_ms
+            self.links.store, pending, self.region.complete, reaches, self.unconfirmed_ms(), rest_ms
         )
 
     def unconfirmed_ms(self) -> int:

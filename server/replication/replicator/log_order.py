@@ -59,7 +59,7 @@ class _Stream:
 
 
 class LogOrder:
-    """Decides when blocked receivers go on. After `on_blocked`, `note_changes` must end each event until `steady`."""
+    """Decides when blocked receivers go on. `note_changes` must follow `on_blocked`, and an awaited update."""
 
     def __init__(
         self,
@@ -73,11 +73,6 @@ class LogOrder:
         self._streams: dict[int, _Stream] = {}
         self._active: dict[int, _Stream] = {}  # blocked, or with waivers that expire
         self._due_at = math.inf
-
-    @property
-    def steady(self) -> bool:
-        """Whether no link waits for the batches of another."""
-        return not self._active or all(stream.link.dependency is None for stream in self._active.values())
 
     def next_time(self) -> float | None:
         """When `note_changes` is due; None: not before something happens."""

@@ -46,6 +46,7 @@ from everwrite.server.replication.protocol.messages import (
     Backfill,
     Backfilling,
     Commits,
+    FeatureNews,
     Goodbye,
     Heartbeat,
     Hello,
@@ -61,6 +62,7 @@ from everwrite.server.replication.protocol.messages import (
     Reconciling,
     Refetch,
     Relayed,
+    RingNews,
     RouteCounts,
     Subscriptions,
     SubscriptionsAck,
@@ -247,6 +249,8 @@ class Replicator:
         self.leases.start(now)
         for peer in self.peers:
             peer.behind_since = now
+        if self.peers.many:
+            self._dialler.stagger(now, self._gateways.others_follow())
         self._dialler.arrange(now)
         return self.finish(now)
 
@@ -293,8 +297,9 @@ class Replicator:
         for link in (peer.receiver, peer.sender):
             if link is not None:
                 link.session.busy(now)
-        if peer.region == self.identity.region:
-            self.leases.peer_busy(now, hello.node, hello.origin)
+        if peer.region != self.identity.region:
+            return []
+        self.leases.peer_busy(now, hello.node, hello.origin)
         return self.finish(now, stirred=not self.region.steady)
 
     def disconnected(self, now: float, connection: int, reason: str) -> list[Effect]:
@@ -341,6 +346,7 @@ class Replicator:
         self.links.check_dials(now)
         self._gateways.read_names(now)
         self.driver.check_links(now, beat=beat)
+        self.features.tick(now)
         self.waits.expire(now)
         self.region.tick(now)
         if (at := self.leases.next_time()) is not None and at <= now:
@@ -533,6 +539,14 @@ class Replicator:
             if kind is TenureNews:
                 self._stirred, self.path.steady = True, False
             return link.session.connection in self.path.links
+        if type(message) is RingNews and self.membership.knows(message.ring):
+            return True
+        if kind is FeatureNews and link.settings is not self.links.near_settings:
+            usable = self.features.usable
+            self.features.handle(now, link, message)
+            if usable != self.features.usable:
+                self._stirred, self.path.steady = True, False
+            return True
         if kind is Relayed:
             self._relays.handle(now, link, message)
             self.path.steady &= not (self.region.uncommitted or self._gateways.passes_on)
@@ -582,7 +596,7 @@ class Replicator:
         """Whether a message concerns nobody but its link."""
         if not isinstance(message, Heartbeat):
             return isinstance(message, (Probe, Receipt))
-        same = link.session.reaches == frozenset(message.reaches) and not self.handlers
+        same = (message.reaches is None or link.session.reaches == frozenset(message.reaches)) and not self.handlers
         return same and (isinstance(link, Sender) or link.complete == message.complete)
 
     def _is_beat_near(self, now: float) -> bool:
@@ -708,6 +722,4 @@ class Replicator:
     def _parts_steady(self) -> bool:
         if self.path.is_committing and any(writer.uncommitted for writer in self._writers):
             return False
-        if not (self._log_order.steady and self._state_gate.steady):
-            return False
-        return self.filling.steady and self.region.steady
+        return self._state_gate.steady and self.filling.steady and self.region.steady

@@ -24,6 +24,7 @@ class Rests:
         self.agreed: dict[int, float] = {}  # seconds, by connection
         self._store, self._region = store, region
         self._allowed: dict[tuple[str, str], int] = {}
+        self._reaches: dict[int, tuple[str, ...]] = {}  # as last sent, by connection
         # Milliseconds, by connection.
         self._ours: dict[int, int] = {}
         self._theirs: dict[int, int] = {}
@@ -50,14 +51,20 @@ class Rests:
                 session.heard_at = max(session.heard_at, session.heartbeat_at - link.settings.heartbeat_interval)
         return offer
 
-    def heard(self, link: Receiver | Sender, offer: int) -> bool:
+    def heard(self, link: Receiver | Sender, offer: int | None) -> bool:
         """Take the offer in the peer's heartbeat. Returns whether the rest has become shorter."""
-        if offer == self._theirs.get(link.session.connection, 0):
+        if offer is None or offer == self._theirs.get(link.session.connection):
             return False
         self._theirs[link.session.connection] = offer
         shorter = self._agree(link.session.connection)
         self.changed |= shorter
         return shorter
+
+    def abridge(self, link: Receiver | Sender, reaches: tuple[str, ...]) -> tuple[str, ...] | None:
+        """`Heartbeat.reaches` for a link: None if it is unchanged, and the peer's release understands that."""
+        connection = link.session.connection
+        before, self._reaches[connection] = self._reaches.get(connection), reaches
+        return None if reaches and reaches == before and connection in self._theirs else reaches
 
     def shortened(self, links: Iterable[Receiver | Sender]) -> list[Receiver | Sender]:
         """The links whose last offer is no longer allowed; they need a heartbeat now."""
@@ -66,7 +73,7 @@ class Rests:
 
     def link_lost(self, connection: int) -> None:
         """Forget a connection."""
-        for of in (self.agreed, self._ours, self._theirs):
+        for of in (self.agreed, self._ours, self._theirs, self._reaches):
             of.pop(connection, None)
 
     def _allowance(self, link: Receiver | Sender) -> int:

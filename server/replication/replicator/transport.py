@@ -58,6 +58,8 @@ E = TypeVar("E", bound=Effect)
 
 HANDSHAKES_MAX: Final = 64
 HANDSHAKE_SECONDS: Final = 10.0
+# Most connections of a starting node end sooner, and need no monitor.
+MONITOR_DELAY_SECONDS: Final = 10.0
 TLS_LOG_SECONDS: Final = 600.0
 
 
@@ -368,6 +370,8 @@ class Transport:
             self.perform(self.replicator.peer_busy(trio.current_time(), dial.connection))
 
         with scope:
+            if dial.far and self.replicator.peers.many:
+                await trio.sleep(MONITOR_DELAY_SECONDS)
             await self.monitors.watch(dial.address, identity, context, busy, far=dial.far)
 
     async def _serve_monitor(self, connection: PeerConnection, far: bool) -> None:

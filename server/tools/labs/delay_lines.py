@@ -15,8 +15,7 @@ import select
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Final
 
 import trio
@@ -28,7 +27,7 @@ CHUNK_BYTES: Final = 1 << 16
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
 # The switch returns to trio after so long without an event, and after so long in any case.
 LINGER_SECONDS: Final = 0.001
-TURN_SECONDS: Final = 0.005
+TURN_SECONDS: Final = 0.02
 _HUNG_UP: Final = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 
 
@@ -64,7 +63,7 @@ class DelayLine:
         return now if self._can_read() else due
 
     def _can_read(self) -> bool:
-        return self.readable and not self._drained and self.in_flight_bytes < self._bytes_max
+        return self.readable and not self._drained and self.in_flight_bytes < (1 if self.held else self._bytes_max)
 
     def _read(self, now: float) -> None:
         try:
@@ -136,6 +135,7 @@ class Switch:
         self._poller = select.epoll()
         self._poller.register(self._timer.descriptor, select.EPOLLIN | select.EPOLLET)
         self._ends: dict[int, tuple[DelayLine, DelayLine]] = {}  # by socket: the lines from it and to it
+        self._listeners: dict[int, Callable[[], object]] = {}
         self._due: dict[DelayLine, float] = {}
         self._heap: list[tuple[float, int, DelayLine]] = []
         self._order = itertools.count()
@@ -148,20 +148,28 @@ class Switch:
             trio.lowlevel.spawn_system_task(switch._run)
         return switch
 
-    @contextmanager
-    def connected(self, there: DelayLine, back: DelayLine) -> Iterator[None]:
-        """Drive both directions of a connection. Its sockets must stay open within the block."""
-        ends = {there.source.fileno(): (there, back), back.source.fileno(): (back, there)}
-        self._ends |= ends
-        for descriptor in ends:
-            self._poller.register(descriptor, select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET)
-        try:
-            yield
-        finally:
-            for descriptor, (line, _) in ends.items():
-                self._poller.unregister(descriptor)
-                del self._ends[descriptor]
-                self._due.pop(line, None)
+    def listen(self, listener: socket.socket, accept: Callable[[], object]) -> None:
+        """Call `accept` when connections arrive, until `stop_listening`. It has to take all that wait."""
+        self._listeners[listener.fileno()] = accept
+        self._poller.register(listener, select.EPOLLIN | select.EPOLLET)
+
+    def stop_listening(self, listener: socket.socket) -> None:
+        """Forget a listener, before it is closed."""
+        del self._listeners[listener.fileno()]
+        self._poller.unregister(listener)
+
+    def connect(self, there: DelayLine, back: DelayLine) -> None:
+        """Drive both directions of a connection."""
+        for ends in ((there, back), (back, there)):
+            self._ends[ends[0].source.fileno()] = ends
+            self._poller.register(ends[0].source, select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET)
+
+    def disconnect(self, line: DelayLine) -> None:
+        """Stop driving a line, before its source is closed."""
+        line.held, line.readable = True, False
+        del self._ends[line.source.fileno()]
+        self._due.pop(line, None)
+        self._poller.unregister(line.source)
 
     def release(self, line: DelayLine) -> None:
         """Let a line that was held deliver again."""
@@ -174,7 +182,7 @@ class Switch:
             while True:
                 await trio.lowlevel.wait_readable(self._poller)
                 until = time.monotonic() + TURN_SECONDS
-                while time.monotonic() < until and (events := self._poller.poll(LINGER_SECONDS, 256)):
+                while time.monotonic() < until and (events := self._poller.poll(LINGER_SECONDS)):
                     self._serve(events)
         finally:
             self._poller.close()
@@ -184,8 +192,9 @@ class Switch:
         for descriptor, flags in events:
             if descriptor == self._timer.descriptor:
                 self._timer_at = math.inf
+            if (ends := self._ends.get(descriptor)) is None:
                 continue
-            outgoing, incoming = self._ends[descriptor]
+            outgoing, incoming = ends
             outgoing.readable, outgoing.hung_up = True, bool(flags & _HUNG_UP)
             self._step(outgoing, time.monotonic())
             if not incoming.writable:
@@ -197,6 +206,10 @@ class Switch:
             if self._due.get(line) == due:
                 del self._due[line]
                 self._step(line, time.monotonic())
+        # Last, as a new connection may reuse the descriptor of one that has ended above.
+        for descriptor, _ in events:
+            if descriptor in self._listeners:
+                self._listeners[descriptor]()
         self._set_timer()
 
     def _step(self, line: DelayLine, now: float) -> None:

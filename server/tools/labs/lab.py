@@ -28,7 +28,7 @@ from everwrite.server.common.settings.writer import to_toml
 from everwrite.server.tools.labs import control as lab_control
 from everwrite.server.tools.labs.control import Answer, LabStatus, LinkStatus, NodeStatus, Request, ways
 from everwrite.server.tools.labs.demo_load import DemoLoad
-from everwrite.server.tools.labs.pace import Pace
+from everwrite.server.tools.labs.pace import SMALL_LAB_NODES, Pace
 from everwrite.server.tools.labs.plan import CLUSTER, Place, Plan
 from everwrite.server.tools.labs.process import Child, get_json
 from everwrite.server.tools.labs.proxy import Link
@@ -305,6 +305,8 @@ class Lab:
         command = (*self._command, "--config", str(file), "--parent-pid", str(os.getpid()))
         command += ("--lab", str(self._folder.absolute()))
         node.child = Child(command, node.log, environment)
+        if len(self._nodes) > SMALL_LAB_NODES:  # this one process is the network of all
+            node.child.lower_priority()
         node.state, node.reasons, node.exit_status, node.report = "starting", [], None, {}
         node.became_ready, node.answered = trio.Event(), trio.Event()
         nursery.start_soon(self._watch, node, node.child)

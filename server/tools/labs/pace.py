@@ -9,7 +9,7 @@ import trio
 
 from everwrite.server.common.util.cadence import beat_after
 
-__all__ = ["Pace"]
+__all__ = ["SMALL_LAB_NODES", "Pace"]
 
 # A larger lab polls less often, as each answer lists all nodes.
 SMALL_LAB_NODES: Final = 9
@@ -39,6 +39,6 @@ class Pace:
                 await self._calm.park()
 
     async def starting_pause(self, seconds: float) -> None:
-        """As `pause`, at the full rate."""
+        """As `pause`, while nodes start. In a large lab they need the processors themselves."""
         self.hurry()
-        await self.pause(seconds)
+        await self.pause(seconds * self._factor)

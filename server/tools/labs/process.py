@@ -21,6 +21,7 @@ __all__ = ["Child", "end_with_parent", "get_json"]
 PR_SET_PDEATHSIG = 1
 SYS_PIDFD_OPEN = 434  # on x86-64 and aarch64 alike
 TAIL_BYTES = 4096
+NICENESS = 8
 
 
 def end_with_parent(parent_pid: int) -> None:
@@ -84,6 +85,14 @@ class Child:
         finally:
             trio.lowlevel.notify_closing(self._descriptor)
             os.close(self._descriptor)
+
+    def lower_priority(self) -> None:
+        """Let the lab run ahead of the process when the processors are saturated, where the system allows it."""
+        with contextlib.suppress(OSError):
+            os.setpriority(os.PRIO_PROCESS, self.pid, NICENESS)
+        # With autogroups, a session competes by its own nice value.
+        with contextlib.suppress(OSError):
+            Path(f"/proc/{self.pid}/autogroup").write_text(str(NICENESS), encoding="ascii")
 
     def send_signal(self, number: int) -> None:
         """Signal it, if it still runs."""

@@ -20,3 +20,10 @@ def test_drift_does_not_accumulate(rate):
     for second in range(1000):
         clock.heard(second, int(second * rate * 1e6))
     assert clock.peer_age_us(999.0) == pytest.approx(999 * rate * 1e6, abs=2)
+
+
+def test_a_rest_allows_for_a_slower_clock_throughout() -> None:
+    clock = LinkClock(0.0)
+    clock.heard(0.0, 0)
+    clock.heard(30.0, 28_000_000, rest_seconds=29.0)
+    assert clock.peer_age_us(30.0) == 28_000_000

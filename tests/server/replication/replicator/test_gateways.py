@@ -198,6 +198,7 @@ def test_what_a_node_told_only_its_neighbours_before_it_died_crosses_once() -> N
     assert network.nodes["us-b"].store.get(b"tail-29") == b"x"
     author.halt()
     network.run_until(lambda: settled_but(network, author), seconds=20.0)
+    network.run(5.0)  # the cut links time out, and a stalled origin would be sent again
     assert passages(network, author, "us", "eu") == 30 + passages_lost(network, author, "eu")
     assert passages(network, author, "us", "ap") == 30 + passages_lost(network, author, "ap")
     assert followers(network, author, "eu") == []

@@ -106,7 +106,8 @@ async def linked(delay_seconds: float = 0.0) -> AsyncIterator[tuple[Link, Target
 
 
 async def dial(link: Link) -> trio.SocketStream:
-    return await trio.open_tcp_stream("127.0.0.1", link.port)
+    # Without a checkpoint, at which the link could already reset the connection.
+    return trio.SocketStream(trio.socket.from_stdlib_socket(socket.create_connection(("127.0.0.1", link.port))))
 
 
 async def exchange(stream: trio.SocketStream, data: bytes) -> None:
@@ -261,5 +262,16 @@ def test_a_muted_direction_arrives_after_heal() -> None:
             assert link.statistics().carried_bytes == 4
             link.heal()
             assert await stream.receive_some() == b"echo"
+
+    trio.run(main)
+
+
+def test_abandoned_dials_leave_nothing_open() -> None:
+    async def main() -> None:
+        async with linked(0.01) as (link, target):
+            for _ in range(50):
+                with socket.create_connection(("127.0.0.1", link.port)) as abandoned:
+                    abandoned.send(b"x")
+            await eventually_async(lambda: target.connections == 50 and link.statistics().connections == 0)
 
     trio.run(main)
