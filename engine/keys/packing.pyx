@@ -51,6 +51,7 @@ cdef void choose_packing(Keyspace keys, int kind, size_t size) noexcept nogil:
 
 
 cdef int store_element(Keyspace keys, int kind, bint grows) noexcept nogil:
+    """Afterwards only the sizes of the element's values are valid: their bytes may have moved with the pack."""
     cdef bint empty = keys.element.size == 0 and keys.element.row_count == 0
     cdef int status = Status.OK
     if kind == keys.head.pack.kind:

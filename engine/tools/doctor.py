@@ -453,7 +453,9 @@ class _Rescue:
 
     def _hand_over(self, store: SalvageStore, target: Path, absences: Absences) -> None:
         self.uncertain.update(store.adopt_elements())
-        with open_database(target, "os", max_clock_drift_ms=_ANY_DRIFT_MS) as db:
+        version = (self.patient.manifest or manifests.Manifest()).version
+        pack_bytes = 0 if version == manifests.VERSION_UNPACKED else None
+        with open_database(target, "os", max_clock_drift_ms=_ANY_DRIFT_MS, pack_bytes=pack_bytes) as db:
             db.set_placement(*self.patient.placement())
             absences.mark(db)
             for batch in store.resync_batches({}):

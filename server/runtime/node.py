@@ -26,6 +26,7 @@ import trio
 
 import everwrite
 from everwrite.errors import CorruptionError, EverwriteError, ReadOnlyError, StorageError
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.process import systemd
 from everwrite.server.common.process.descriptors import raise_descriptor_limit
 from everwrite.server.common.process.name_lookups import NameLookups
@@ -43,6 +44,7 @@ from everwrite.server.control.region_health.agent_check import AgentCheck
 from everwrite.server.control.region_health.endpoints import own_listeners
 from everwrite.server.control.rings.ring_keeper import RingKeeper
 from everwrite.server.control.traffic.node_nameserver import NodeNames
+from everwrite.server.replication.protocol.features import Feature, was_active
 from everwrite.server.replication.protocol.rollback_guard import check_folder
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
 from everwrite.server.runtime.subsystems.client_limits import descriptor_budget
@@ -457,6 +459,15 @@ async def _opened(config: NodeConfig) -> AsyncIterator[everwrite.Database]:
         await trio.to_thread.run_sync(store.close)
 
 
+def _pack_bytes(config: NodeConfig) -> int | None:
+    """No packing until the node has seen every peer leave release 0.3, and then also in the replay of its log."""
+    try:
+        # The store lowers it to its maximum.
+        return 1 << 20 if was_active(RingFile(config.data, "features"), Feature.MERGE_RULES) else 0
+    except (EverwriteError, OSError, ValueError):
+        return None  # loading the features reports it
+
+
 def _open(config: NodeConfig) -> everwrite.Database:
     Quarantine(config.data).resume()
     return everwrite.open(
@@ -470,4 +481,5 @@ def _open(config: NodeConfig) -> everwrite.Database:
         log_keep_seconds=config.log_keep_seconds,
         note_conflicts=config.conflicts_keep_bytes > 0,
         boot_id=current_boot_id(),
+        pack_bytes=_pack_bytes(config),
     )

@@ -75,6 +75,8 @@ def test_compaction_collects_the_floors_in_a_pack():
 
 def test_a_store_keeps_the_released_format_until_packing_is_enabled(tmp_path):
     everwrite.open(path := tmp_path / "store", "os", pack_bytes=0).close()
+    salvage(path, tmp_path / "salvaged")
+    assert version(tmp_path / "salvaged") == 1
     with everwrite.open(path, "os") as db:
         db.set(b"old").add(b"a")
         assert entries(db) == 2
