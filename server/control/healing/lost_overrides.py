@@ -11,8 +11,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
+from everwrite.bindings.overrides import key_positions
+from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.need import LateWrite
-from everwrite.errors import shown_key
+from everwrite.errors import StorageError, shown_key
+from everwrite.replica.exchange import contexts
 from everwrite.server.commands.handlers.overriding import Override
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import LOST_WRITES
@@ -34,24 +37,22 @@ ASK_SECONDS: Final = 15.0
 RETRY_SECONDS: Final = 0.5
 # A log that stands still for this long may be waiting for a held state.
 STALL_SECONDS: Final = 2.0
+POLL_SECONDS: Final = 0.02
 
-
-class _Lost(msgspec.Struct, array_like=True, frozen=True):
-    """Lost `writes`, and the `positions` of the logs of the region that has them."""
-
-    writes: list[LateWrite]
-    positions: dict[int, int]
+# For each lost write, the writes of other regions to its key. An override would win over those that it has not seen.
+_Rivals = dict[LateWrite, dict[int, int]]
+_REQUEST: Final = msgspec.msgpack.Decoder(list[tuple[LateWrite, dict[int, int]]])
+_REPLY: Final = msgspec.msgpack.Decoder(list[LateWrite])
 
 
 @dataclass(eq=False)
 class LostOverrides:
-    """Both sides of the request `LOST_WRITES`, at a node of `region`.
+    """Both sides of the request `LOST_WRITES`.
 
     `regions()` gives the nodes of each other region that answer it. `run_commands` runs commands at their leaders.
     """
 
     store: Database
-    region: str
     losses: RemoteLosses
     remote: Remote
     arrivals: Arrivals
@@ -60,6 +61,7 @@ class LostOverrides:
     allows: Callable[[str, bytes], bool] = lambda _region, _key: True  # see `Residency`
     _overriding: trio.Lock = field(default_factory=trio.Lock)
     _cursors: dict[LateWrite, bytes] = field(default_factory=dict)  # they outlast a request that times out
+    _first_sent: _Rivals = field(default_factory=dict)  # a request without a reply may have run
     _stalled_at: dict[int, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -70,45 +72,82 @@ class LostOverrides:
         while True:
             while self.losses.pending:
                 for region in list(self.losses.pending):
-                    await self._request(region)
+                    try:
+                        await self._request(region)
+                    except StorageError:
+                        await trio.sleep(RETRY_SECONDS)  # for the repair of a damaged table
             found = trio.Event()
             self.losses.found = found.set
             await found.wait()
 
     async def _request(self, region: str) -> None:
-        writes, names = [*islice(self.losses.pending[region], REQUEST_KEYS)], origin_names(self.store)
-        own = {origin: at for origin, at in self.store.applied.items() if names.get(origin, [""])[0] == self.region}
-        sent = [write for write in writes if self.allows(region, write.key)]
-        request = Request(self.remote.ask, LOST_WRITES, msgspec.msgpack.encode(_Lost(sent, own)), bytes, ASK_SECONDS)
-        if (await call_peers(request, InTurn(lambda: self.regions().get(region, ())))).first:
+        writes = [*islice(self.losses.pending[region], REQUEST_KEYS)]
+        sent = self._rivals(region, (write for write in writes if self.allows(region, write.key)))
+        self._first_sent = sent | self._first_sent
+        request = Request(self.remote.ask, LOST_WRITES, msgspec.msgpack.encode([*sent.items()]), bytes, ASK_SECONDS)
+        if reply := (await call_peers(request, InTurn(lambda: self.regions().get(region, ())))).first:
+            await self._report_races(region, _REPLY.decode(reply))
+            self._first_sent = {write: seen for write, seen in self._first_sent.items() if write not in sent}
             self.losses.note_overridden(trio.current_time(), region, writes)
         else:
             await trio.sleep(RETRY_SECONDS)
 
+    def _rivals(self, region: str, writes: Iterable[LateWrite]) -> _Rivals:
+        theirs = {origin for origin, name in origin_names(self.store).items() if name[0] == region}
+        return {
+            write: {o: at for o, at in contexts(self.store, [write.key])[0].items() if o not in theirs}
+            for write in writes
+        }
+
+    async def _report_races(self, region: str, overridden: list[LateWrite]) -> None:
+        """Name the keys that were written between the request and the arrival of their override."""
+        with trio.move_on_after(STALL_SECONDS):
+            for write in overridden:
+                while key_positions(self.store, write.key)[1].get(write.origin, 0) < write.timestamp:  # noqa: ASYNC110
+                    await trio.sleep(POLL_SECONDS)
+        for write, rivals in self._rivals(region, overridden).items():
+            # A context includes the horizon, which advances without writes to the key.
+            if not covers(merge(self._first_sent[write], self.store.horizon), rivals):
+                logger.error(
+                    "region %s has rewritten %s to remove a lost write, which may have undone a concurrent write: "
+                    "check its value and `everwrite conflicts list` [event=override_raced]",
+                    region, shown_key(write.key),
+                )  # fmt: skip
+
     async def _serve(self, payload: bytes, _seconds: float) -> bytes:
-        asked = msgspec.msgpack.decode(payload, type=_Lost)
-        await self._catch_up(asked.positions)
+        asked = dict(_REQUEST.decode(payload))
+        # Keys that need no wait go first, because their rivals grow meanwhile.
+        done = await self._override(asked)
+        if rest := {write: rivals for write, rivals in asked.items() if write not in done}:
+            await self._catch_up(merge(*rest.values()))
+            done |= await self._override(rest)
+        for write in asked:
+            if failure := done.get(write, "a later write of another region has not arrived"):
+                logger.error(
+                    "lost writes to %s may merge: %s [event=lost_writes_merged]", shown_key(write.key), failure
+                )
+        return msgspec.msgpack.encode([write for write, error in done.items() if error is None])
+
+    async def _override(self, asked: _Rivals) -> dict[LateWrite, Exception | None]:
+        """Override the writes whose rivals have arrived. Returns them, each with its error if it has failed."""
+        done: dict[LateWrite, Exception | None] = {}
         # Each node of each other region may ask for the same keys.
         async with self._overriding:
-            left = asked.writes
-            while left:
-                left = await self._override(left)
-        return b"\1"
-
-    async def _override(self, writes: list[LateWrite]) -> list[LateWrite]:
-        """Run one step for each write. Returns those of large keys, which need more."""
-        steps = [Override([each], {}, cursor=self._cursors.get(each, b"")) for each in writes]
-        commands = [(b"EW.OVERRIDE", step.writes[0].key, msgspec.msgpack.encode(step)) for step in steps]
-        for write, reply in zip(writes, await self.run_commands(commands), strict=True):
-            self._cursors.pop(write, None)
-            if isinstance(reply, bytes):
-                self._cursors[write] = reply
-            elif isinstance(reply, Exception):
-                logger.error("lost writes to %s may merge: %s [event=lost_writes_merged]", shown_key(write.key), reply)
-        return [each for each in writes if each in self._cursors]
+            ready = [write for write, rivals in asked.items() if covers(self.store.applied, rivals)]
+            while left := [write for write in ready if write not in done]:
+                # As the cut, the rivals are checked again at the key's leader.
+                steps = [Override([each], asked[each], cursor=self._cursors.get(each, b"")) for each in left]
+                commands = [(b"EW.OVERRIDE", step.writes[0].key, msgspec.msgpack.encode(step)) for step in steps]
+                for write, reply in zip(left, await self.run_commands(commands), strict=True):
+                    self._cursors.pop(write, None)
+                    if isinstance(reply, bytes):
+                        self._cursors[write] = reply
+                    else:
+                        done[write] = reply if isinstance(reply, Exception) else None
+        return done
 
     async def _catch_up(self, positions: Mapping[int, int]) -> None:
-        """An override is a new write, which would win over the other region's writes that are still on their way."""
+        """Wait for `positions`, for as long as the logs advance."""
         while behind := {o: held for o, at in positions.items() if (held := self.store.applied.get(o, 0)) < at}:
             if behind == self._stalled_at:
                 return

@@ -11,15 +11,17 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
+import msgspec
+
 from everwrite.api.database import Database
 from everwrite.bindings.discarded import LOST
 from everwrite.bindings.overrides import key_positions
 from everwrite.crdt.need import LateWrite
-from everwrite.errors import LogCutError, StorageError
+from everwrite.errors import LogCutError, ReadOnlyError, StorageError
 from everwrite.replica.ordered_writes import OrderedWrites
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.leadership.ledger import Writes, write_ranges
-from everwrite.server.replication.leadership.replica_sets import decode_mask
+from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
 from everwrite.server.replication.leadership.void_writes import VoidWrites
 from everwrite.server.replication.protocol.messages import TenureNews
 
@@ -29,6 +31,7 @@ __all__ = ["RemoteLosses"]
 HOLD_SECONDS: Final = 20.0
 # One for each review after writes. They reach back past the cut of an ordinary failover.
 LOG_MARKS: Final = 64
+_STORED: Final = msgspec.msgpack.Decoder(list[tuple[str, int, int, int, bytes]])
 
 
 class RemoteLosses:
@@ -46,6 +49,14 @@ class RemoteLosses:
         self._heard_at: dict[str, float] = {}
         self._marks: deque[tuple[int, dict[int, int]]] = deque(maxlen=LOG_MARKS)
         self._user_changes = -1
+        # The void ranges with pending writes. Their keys are not stored, because system entries reach every region.
+        self._name = b"remote-losses/%012x" % database.store_id
+        self._open: set[tuple[str, Writes]] = set()
+        for region, origin, after, upto, bitmap in _STORED.decode(database.system_get(self._name) or b"\x90"):
+            whole = Writes(origin, after, upto, decode_mask(bitmap))
+            self._open.add((region, whole))
+            self._searched.setdefault(region, {})[whole] = after
+        self._stored = set(self._open)
 
     def note_seals(self, now: float, region: str, news: TenureNews, forgotten: int) -> None:
         """Take the chosen seals of a region, and drop those that end before the timestamp `forgotten`."""
@@ -70,12 +81,28 @@ class RemoteLosses:
             # After damage or a full journal the next review tries again.
             with suppress(StorageError, LogCutError):
                 self._search(now, region, searched)
+        if self._open or self._stored:
+            with suppress(StorageError, ReadOnlyError):
+                self._save()
         if self._user_changes != self._database.user_changes:
             self._user_changes = self._database.user_changes
             self._marks.append(self._writes.log_mark())
         awaited = [region for region in self._ranges if now < self._heard_at[region] + HOLD_SECONDS]
         before, self.held = self.held, [each for region in awaited for each in self._ranges[region]]
         return self.held != before
+
+    def _save(self) -> None:
+        self._open = {
+            (region, each)
+            for region, each in self._open
+            if region in self.pending or self._searched[region].get(each) == each.after
+        }
+        if self._open != self._stored:
+            entries = [
+                (region, w.origin, w.after, w.upto, encode_mask(w.partitions)) for region, w in sorted(self._open)
+            ]
+            self._database.system_set(self._name, msgspec.msgpack.encode(entries), wait=False)
+            self._stored = set(self._open)
 
     def _search(self, now: float, region: str, searched: dict[Writes, int]) -> None:
         applied = self._database.applied
@@ -99,6 +126,7 @@ class RemoteLosses:
                 self._void_writes.journal(LOST, lost)
                 writes = (LateWrite(key, part.origin, at, b"", False) for key, (at, _) in lost.items())
                 self.pending.setdefault(region, set()).update(writes)
+                self._open.add((region, whole))
                 # This region may be divided into other partitions.
                 self._ranges.setdefault(region, []).append(whole._replace(partitions=-1))
                 self._heard_at[region] = now

@@ -125,6 +125,7 @@ class Tenures:
         """Roll back what the stored ledger voids."""
         self._withheld_until = now + WITHHELD * self._duration
         self._host.guarded(now, self._apply, now)
+        self._review_remote_losses(now)
 
     def stop(self, now: float) -> None:
         """Store the commit positions, so that the next process need not wait for a leader to learn them."""

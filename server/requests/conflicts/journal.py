@@ -15,7 +15,7 @@ import shutil
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -117,7 +117,7 @@ class Journal:
         self._lock = threading.Lock()
         self._entries: Database | None = None
         self._bytes = self._lost_bytes = 0
-        self._lost: Counter[tuple[int, str, bool]] = Counter()  # by the minute of Unix time, the rule and `left_out`
+        self._lost: Counter[tuple[int, str, bool, int]] = Counter()  # by Unix minute, rule, `left_out` and origin
         if keep_bytes:
             try:
                 self._entries = self._open(folder)
@@ -151,12 +151,12 @@ class Journal:
 
     def _measure(self, entries: Database) -> None:
         self._bytes = self._lost_bytes = 0
-        lost: Counter[tuple[int, str, bool]] = Counter()
+        lost: Counter[tuple[int, str, bool, int]] = Counter()
         for _, entry in entries.scan():
             self._bytes += len(entry)
             if (conflict := _lost_write(entry)) is not None:
                 self._lost_bytes += len(entry)
-                lost[conflict.at_ms // 60_000, conflict.rule, conflict.left_out] += 1
+                lost[conflict.at_ms // 60_000, conflict.rule, conflict.left_out, conflict.loser[0]] += 1
         self._lost = lost
 
     async def run(self) -> None:
@@ -188,7 +188,9 @@ class Journal:
         rest = iter(notes)
         with self._lock:
             if self._entries is None:
-                self._lost.update((note.at_ms // 60_000, rule, True) for note in (rest if rule in LOSSES else ()))
+                self._lost.update(
+                    (note.at_ms // 60_000, rule, True, note.loser[0]) for note in (rest if rule in LOSSES else ())
+                )
                 return
             try:
                 while some := list(islice(rest, VOID_NOTES_AT_ONCE)):
@@ -198,13 +200,20 @@ class Journal:
                     raise
                 self.left_out += 1
 
-    def recently_lost(self, *rules: str) -> tuple[int, int]:
+    def lost_origins(self, default_region: str) -> dict[str, set[int]]:
+        """The origins of the `LOSSES`, by region. Those without a name count for `default_region`."""
+        names, found = self._names() if self._lost else {}, dict[str, set[int]]()
+        for *_, origin in list(self._lost):
+            found.setdefault(names[origin][0] if origin in names else default_region, set()).add(origin)
+        return found
+
+    def recently_lost(self, *rules: str, origins: Container[int] | None = None) -> tuple[int, int]:
         """The number of entries with some of the `LOSSES` within `LOST_SECONDS`, and of those without a value."""
         since = (self._store.now_ms() - 1000 * LOST_SECONDS) // 60_000
         recent = [
             (count, left_out)
-            for (minute, rule, left_out), count in list(self._lost.items())
-            if minute >= since and rule in rules
+            for (minute, rule, left_out, origin), count in list(self._lost.items())
+            if minute >= since and rule in rules and (origins is None or origin in origins)
         ]
         return sum(count for count, _ in recent), sum(count for count, left_out in recent if left_out)
 
@@ -276,7 +285,7 @@ class Journal:
                         lost.append((conflict, len(entry)))
             self._bytes += size
             self._lost_bytes += sum(length for _, length in lost)
-            self._lost.update((each.at_ms // 60_000, each.rule, each.left_out) for each, _ in lost)
+            self._lost.update((each.at_ms // 60_000, each.rule, each.left_out, each.loser[0]) for each, _ in lost)
         if self._bytes - self._lost_bytes > self._keep_bytes:
             self._cut()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from itertools import product
 from typing import Any, Final
 
 import trio
@@ -33,12 +34,13 @@ class LostWrites:
         self._cluster, self._region, self._node = place
 
     def problems(self) -> list[str]:
-        """One line for each rule under which the journal has recent losses."""
+        """One line for each region and rule under which the journal has recent losses."""
         found = []
-        for rule, finding in _FINDINGS.items():
-            keys, left_out = self._journal.recently_lost(rule)
+        regions = sorted(self._journal.lost_origins(self._region).items())
+        for (region, origins), (rule, finding) in product(regions, _FINDINGS.items()):
+            keys, left_out = self._journal.recently_lost(rule, origins=origins)
             text = (
-                f"region {self._region} {finding.format(plural(keys, 'key'))}: run `everwrite conflicts list --rule "
+                f"region {region} {finding.format(plural(keys, 'key'))}: run `everwrite conflicts list --rule "
                 f"{rule}` on node {self._node}, and restore those that you need"
             )
             if keys:

@@ -252,7 +252,7 @@ class Serial:
                     # Operations that have not run wait for the repair of a damaged table.
                     for operation in (each for each in queue if done or each.begun):
                         unknown = no_answer(writes=not operation.reads)
-                        operation.end(error if isinstance(error, EverwriteError) else unknown)
+                        operation.end(error if isinstance(error, EverwriteError) and not operation.begun else unknown)
                 now = trio.current_time()
                 for operation in queue:
                     if operation.write_by <= now and not operation.over.is_set():

@@ -54,7 +54,7 @@ class Conflicts:
             tenures.void_writes.keep = self.journal.keep_void
             jobs = KeyJobs(store, routing.coordination, routing.remote, messaging.arrivals)
             self.lost_overrides = LostOverrides(
-                store, config.region, tenures.remote_losses, routing.remote, messaging.arrivals,
+                store, tenures.remote_losses, routing.remote, messaging.arrivals,
                 lambda: core.reachable(LOST_WRITES), jobs.run_commands, core.membership.residency.allows,
             )  # fmt: skip
 

@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from everwrite.errors import EverwriteError, Unavailable, WriteTimeout
+from everwrite.errors import CorruptionError, EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.replication.protocol.messages import Forward
@@ -117,3 +117,21 @@ def test_a_write_with_an_unknown_outcome_isnt_refused(
         assert links.answers == [answer]
 
     run_in_virtual_time(1, run)
+
+
+@pytest.mark.trio
+async def test_damage_after_a_write_at_serial_has_begun_leaves_its_outcome_unknown(monkeypatch) -> None:
+    async def damaged_round(_key, queue, _attempts):
+        queue[0].begun = True
+        raise CorruptionError("bad checksum")
+
+    remote, local = links_that_break().remote, SimpleNamespace(serves=lambda _key: True, partition_of=lambda _key: 0)
+    reach = Reach("us", dict, remote.ask, remote.route, remote.choice)
+    serial = Serial(open_store(1), local, reach, joined=lambda: None, patience=1.0, drift_ms=0)
+    monkeypatch.setattr(serial, "_round", damaged_round)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serial.run)
+        await trio.testing.wait_all_tasks_blocked()
+        with pytest.raises(WriteTimeout):
+            await serial.operate([b"INCR", b"k"], 60.0, 3)
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,90 @@
+"""Region `us` has lost a write that `eu` still has."""
+
+from contextlib import closing
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import trio
+
+from everwrite.bindings.discarded import LOST, Discarded
+from everwrite.crdt.need import LateWrite
+from everwrite.server.commands.handlers.overriding import Override, override_key
+from everwrite.server.control.healing import lost_overrides
+from everwrite.server.replication.leadership.remote_losses import RemoteLosses
+from everwrite.server.requests.conflicts.journal import Journal
+from everwrite.server.requests.conflicts.lost_writes import LostWrites
+from tests.support.stores import join_state, open_store, send_changes
+
+
+def lose_write():
+    """The stores of both regions, the lost write, and the seal's cut."""
+    leader, us, eu = (open_store(number) for number in (1, 2, 3))
+    leader[b"k"] = b"old"
+    send_changes(leader, us)
+    leader[b"k"] = b"lost"
+    send_changes(leader, eu)
+    return us, eu, LateWrite(b"k", leader.origin, leader.applied[leader.origin], b"", False), us.applied[leader.origin]
+
+
+@pytest.mark.parametrize("written", ["never", "before", "meanwhile"])
+@pytest.mark.trio
+async def test_an_override_spares_or_reports_a_later_write(written, monkeypatch, caplog, autojump_clock):
+    us, eu, lost, _ = lose_write()
+    monkeypatch.setattr(lost_overrides, "origin_names", lambda _: dict.fromkeys((lost.origin, us.origin), ("us", "")))
+
+    async def run_commands(commands):
+        return [override_key(us, key, msgspec.msgpack.decode(step, type=Override)) for _, key, step in commands]
+
+    async def ask(_node, kind, payload, seconds):
+        if written == "meanwhile":
+            eu[b"k"] = b"later"
+        us.set_time(eu.now_ms() + 10)
+        reply = await remote.servers[kind](payload, seconds)
+        join_state(us, eu, b"k")
+        return SimpleNamespace(data=reply)
+
+    losses = SimpleNamespace(pending={"us": {lost}}, note_overridden=lambda *_: losses.pending.clear())
+    remote, stalled = SimpleNamespace(servers={}, ask=ask), SimpleNamespace(reach=lambda _: trio.Event().wait())
+    asking, _ = (
+        lost_overrides.LostOverrides(store, losses, remote, stalled, lambda: {"us": ["us-0"]}, run_commands)
+        for store in (eu, us)
+    )
+    if written == "before":
+        eu[b"k"] = b"later"
+    with trio.move_on_after(60):
+        await asking.run()
+    assert not losses.pending
+    assert eu[b"k"] == (b"later" if written == "before" else b"old")
+    assert ("lost_writes_merged" in caplog.text) == (written == "before")
+    assert ("override_raced" in caplog.text) == (written == "meanwhile")
+
+
+def test_a_pending_override_survives_a_restart():
+    _, eu, lost, cut = lose_write()
+    seal = SimpleNamespace(origin=lost.origin, cut=cut, end=lost.timestamp + 1)
+    log = SimpleNamespace(keys_received=lambda *_: {(lost.origin, b"k"): lost.timestamp}, log_mark=lambda: (0, {}))
+
+    def started():
+        losses = RemoteLosses(eu, log, SimpleNamespace(journal=lambda *_: None), lambda _: SimpleNamespace(bits=0))
+        losses.review(0)
+        return losses
+
+    first = started()
+    first.note_seals(0, "us", SimpleNamespace(seals=[(seal, b"\1")]), 0)
+    first.review(0)
+    second = started()
+    assert second.pending == {"us": {lost}}
+    assert second.held == first.held != []
+    second.note_overridden(0, "us", [lost])
+    second.review(0)
+    assert not started().pending
+
+
+def test_the_problem_names_the_region_that_lost_the_write(tmp_path):
+    eu, options = open_store(3), {"keep_seconds": 0, "keep_bytes": 1000, "bucket_of": bytes}
+    with closing(Journal(eu, tmp_path, names=lambda: {1: ("us", "us-0")}, **options)) as journal:
+        journal.keep_void(LOST, [Discarded(b"k", LOST, "string", eu.now_ms(), (2, 9), (1, 1), None, b"lost")])
+        [problem] = LostWrites(journal, ("shop", "eu", "eu-0"), None).problems()
+    assert problem.startswith("region us has lost committed writes to 1 key")
+    assert "on node eu-0" in problem
