@@ -5,9 +5,9 @@ from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, KIND_JSON, KIND_MAP, MAX_VALUE, TTL_EVICTED, ContextWalk, Element, Head,
-    Row, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode, head_find,
-    head_free, head_init, is_element_kind, row_live,
+    DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, KIND_JSON, KIND_MAP, MAX_VALUE, TTL_EVICTED, ContextWalk, Element,
+    Head, Row, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode,
+    head_find, head_free, head_init, is_element_kind, row_live,
 )
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u16, get_u64, get_varint, load_u64, put_slice, put_u8,
@@ -66,8 +66,8 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
         part.deadline, part.flags = <int64_t>get_u64(r), 0
         if part.tag == PartTag.PART_BOUNDED_EXPIRY:
             part.tag, part.flags = PartTag.PART_EXPIRY, get_u8(r)
-            r.failed |= not IF_GREATER <= part.flags <= TTL_EVICTED or part.deadline == 0
-        if part.flags == TTL_EVICTED:
+            r.failed |= not IF_GREATER <= part.flags <= TTL_EVICTED | IF_SET or part.deadline == 0
+        if part.flags & TTL_EVICTED:
             part.over.origin = get_u64(r)
             part.over.timestamp = get_u64(r)
         if part.deadline < 0:

@@ -403,7 +403,7 @@ cdef int _decode_ttls(Head* head, Reader* r) noexcept nogil:
         write.dot = _get_dot(r) if i + 1 < count else head.expiry_dot
         write.deadline = <int64_t>get_varint(r)
         write.condition = get_u8(r)
-        r.failed |= write.deadline < 0 or write.condition > TTL_EVICTED
+        r.failed |= write.deadline < 0 or write.condition > TTL_EVICTED | IF_SET
         r.failed |= i != 0 and dot_compare(head.ttls[i - 1].dot, write.dot) >= 0
     head.deadline, head.ttl_count = head.deadline & INT64_MAX, count
     return Status.OK

@@ -30,7 +30,7 @@ cdef void _remove_ttl(TtlList* ttls, int at) noexcept nogil:
 
 cdef inline int _ttl_stage(const TtlWrite* write) noexcept nogil:
     """One dot is written, then perhaps evicted, then ended."""
-    return 2 if write.deadline == 0 else write.condition == TTL_EVICTED
+    return 3 if write.deadline == 0 else 2 if write.condition == TTL_EVICTED else write.condition > TTL_EVICTED
 
 
 cdef void _insert_ttl(TtlList* ttls, TtlWrite write) noexcept nogil:
@@ -76,7 +76,7 @@ cdef void _reduce_ttls(const Head* head, TtlList* ttls) noexcept nogil:
         else:
             at += 1
     while ttls.count > TTL_WRITES_MAX:
-        _remove_ttl(ttls, ttls.count - 2)
+        _remove_ttl(ttls, 1)    # the first to be superseded by a late unconditional write
 
 
 cdef int _deciding_ttl(const Head* head, const TtlWrite* writes, int count) noexcept nogil:
@@ -95,7 +95,7 @@ cdef int _deciding_ttl(const Head* head, const TtlWrite* writes, int count) noex
         elif held == 0:
             holds = condition == IF_LESS
         else:
-            holds = condition == IF_SET or (given > held if condition == IF_GREATER else given < held)
+            holds = condition & ~TTL_EVICTED == IF_SET or (given > held if condition == IF_GREATER else given < held)
         by_nx = by_nx or holds if condition == IF_FIRST else by_nx and condition == IF_GREATER
         if holds:
             deciding, held = i, given

@@ -7,13 +7,13 @@ from everwrite.crdt.change cimport (
     Change, change_parse, put_bounded_expiry, put_change, put_clear, put_deadline_over, put_dot, put_element_reset,
     put_expiry, put_floor_fraction, put_floor_list, put_floors, put_register, put_seen, put_stamp,
 )
-from everwrite.crdt.clock cimport Dot, vector_get, vector_raise
+from everwrite.crdt.clock cimport Dot, dot_compare, vector_get, vector_raise
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, TTL_EVICTED, Kind, Row, element_has_increments, head_context, head_deadline, head_kind,
-    head_live_kinds, head_string_live, row_live, rows_find,
+    DECIMAL_ROW, IF_SET, TTL_EVICTED, Kind, Row, TtlWrite, element_has_increments, head_context, head_deadline,
+    head_kind, head_live_kinds, head_string_live, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
@@ -286,12 +286,28 @@ cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
     return status if status < 0 else 1
 
 
+cdef int _put_early_expiry(Keyspace keys) noexcept nogil:
+    """Cut the TTL short under its own dots. That hides concurrent updates too, and loses to a concurrent PERSIST."""
+    # Every clock is past this time.
+    cdef int64_t deadline = max(keys.clock.now_ms() - <int64_t>keys.clock.max_drift_ms, <int64_t>1)
+    cdef TtlWrite first = TtlWrite(keys.head.expiry_dot, 0, 0)
+    if keys.head.ttl_count > 1:
+        first = keys.head.ttls[<int>(keys.head.ttls[0].deadline == 0)]
+    if first.condition == TTL_EVICTED:
+        deadline = min(deadline, first.deadline)
+    cdef int status = put_bounded_expiry(&keys.delta, deadline, TTL_EVICTED) or put_dot(&keys.delta, first.dot)
+    if dot_compare(first.dot, keys.head.expiry_dot) == 0:
+        return status
+    # The newest write has a condition, so a PERSIST before it still counts.
+    status = status or put_bounded_expiry(&keys.delta, deadline, TTL_EVICTED | IF_SET)
+    return status or put_dot(&keys.delta, keys.head.expiry_dot)
+
+
 cdef int put_eviction(Keyspace keys) noexcept nogil:
     # A concurrent update would survive as a part of the key. Other strings are only written whole, and may survive.
     cdef bint has_parts = takes_updates(keys) and head_kind(&keys.head) != Kind.KIND_MULTI
     cdef bint wins = has_parts and not keys.absent and keys.evictions_win(keys.loaded_key())
     cdef uint32_t volatile_databases = keys.evicting_databases & keys.volatile_databases
-    cdef int64_t deadline
     cdef int status = _begin_update(keys, wins) or put_seen(&keys.delta, NULL, 0)
     if wins:
         status = status or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
@@ -300,10 +316,7 @@ cdef int put_eviction(Keyspace keys) noexcept nogil:
     elif keys.absent:
         status = status or put_removals(keys, Kind.KIND_NONE)
     elif takes_updates(keys) and head_deadline(&keys.head) and keys.is_shared_in(volatile_databases, keys.loaded_key()):
-        # An early expiry hides concurrent updates too, and loses to a concurrent PERSIST. Every clock is past it.
-        deadline = max(keys.clock.now_ms() - <int64_t>keys.clock.max_drift_ms, <int64_t>1)
-        status = status or put_bounded_expiry(&keys.delta, deadline, TTL_EVICTED)
-        status = status or put_dot(&keys.delta, keys.head.expiry_dot)
+        status = status or _put_early_expiry(keys)
     elif status == Status.OK:
         if head_deadline(&keys.head) and not takes_updates(keys):
             # No concurrent update can need this TTL, and it would keep the tombstone until its time.

@@ -245,7 +245,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                 if status < 0:
                     break
         elif part.tag == PART_EXPIRY:
-            dot = part.over if part.flags == TTL_EVICTED else change.dot
+            dot = part.over if part.flags & TTL_EVICTED else change.dot
             status = join_expiry(&keys.head, dot, part.deadline, part.flags)
         elif part.tag == PART_SEEN:
             for i in range(part.dot_count):

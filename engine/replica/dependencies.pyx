@@ -8,13 +8,13 @@ from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport memcmp
 
 from everwrite.crdt.change cimport (
-    PART_DEADLINE_OVER, PART_EDIT, PART_HEAD, PART_REGISTER, Change, Part, change_parse, dot_at, part_builds_on,
-    part_next,
+    PART_DEADLINE_OVER, PART_EDIT, PART_EXPIRY, PART_HEAD, PART_REGISTER, Change, Part, change_parse, dot_at,
+    part_builds_on, part_next,
 )
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_merge, vector_raise,
 )
-from everwrite.crdt.state cimport SPACE_USER
+from everwrite.crdt.state cimport SPACE_USER, TTL_EVICTED
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.staging cimport context_of
 from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of, slice_of
@@ -99,8 +99,10 @@ cdef int _scan_change(Keyspace keys, const Change* change, DependencyScan* scan)
     cdef Part part
     cdef size_t i
     cdef int status = 0
+    cdef bint evicts
     while status == 0 and part_next(&parts, &part) == 1:
-        if part.tag == PART_REGISTER or part.tag == PART_EDIT or part.tag == PART_DEADLINE_OVER:
+        evicts = part.tag == PART_EXPIRY and part.flags & TTL_EVICTED
+        if evicts or part.tag in (PART_REGISTER, PART_EDIT, PART_DEADLINE_OVER):
             status = _scan_dot(keys, change, part.over, scan)
         for i in range(part.dot_count if part_builds_on(&part) else 0):
             status = status or _scan_dot(keys, change, dot_at(part.dots, i), scan)

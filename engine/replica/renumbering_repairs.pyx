@@ -131,7 +131,7 @@ cdef class Renumbering:
         return found
 
     cdef bint plan(self, Keyspace keys, MovedItems repair) except -1:
-        """Fill in the repair. Returns whether another renumbering was concurrent."""
+        """Fill in the repair. Returns whether its result may fit no serial order."""
         depth, targets = len(self.array), {identity_of(new): new for new in self.moves.values()}
         held = self.held(keys)
         positions = {path[depth][1:] for path in held}
@@ -142,7 +142,7 @@ cdef class Renumbering:
             # Replicas could choose different positions, so only the store that has inserted the item moves it.
             if is_own(keys, int.from_bytes(identity_of(old)[9:17], "big")):
                 moves[old] = new
-        kept = set()
+        kept, inexact = set(), False
         for path, (value, unseen) in held.items():
             if (position := moves.get(path[depth][1:])) is None:
                 continue
@@ -150,12 +150,17 @@ cdef class Renumbering:
             kept.add(home)
             if unseen:
                 repair.causes.update(unseen)
-            if unseen and home != path:
-                repair.removals.append(_name_of_path(self.kind, path))
-                if self.written.get(_path_identity(path)) != (home, value):
-                    repair.writes[_name_of_path(self.kind, home)] = value
+            if not unseen or home == path:
+                continue
+            if self.written.get(_path_identity(path)) != (home, value):
+                # Another replica's copy could undo what the author has done since its own repair.
+                inexact = True
+                if not any([is_own(keys, origin) for origin, _ in unseen]):
+                    continue
+                repair.writes[_name_of_path(self.kind, home)] = value
+            repair.removals.append(_name_of_path(self.kind, path))
         repair.removals += [_name_of_path(self.kind, path) for path, _ in self.written.values() if path not in kept]
-        return bool(twins)
+        return inexact or bool(twins and repair.removals)
 
 
 cdef Repair renumbering_repair(Keyspace keys, const Change* change):
@@ -166,10 +171,10 @@ cdef Repair renumbering_repair(Keyspace keys, const Change* change):
         if not renumbering.read(change):
             return None
         repair.key, repair.kind = copied(keys.loaded_key()), renumbering.kind
-        twice = renumbering.plan(keys, repair)
+        inexact = renumbering.plan(keys, repair)
     except ValueError:
         return None     # a step that is no position, which no renumbering writes
-    if twice and repair.removals and keys.claims is not None:
-        # The items that only one of them has moved may be out of order.
+    if inexact and keys.claims is not None:
+        # Of two copies the last one wins, and the items that only one renumbering has moved may be out of order.
         keys.claims.report(CLAIM_UPDATE, keys.loaded_key(), change.dot.origin)
     return repair if repair.removals else None

@@ -128,6 +128,10 @@ def test_a_renumbering_undoes_no_concurrent_update(kind, concurrent):
                 break
     send_changes(theirs, follower)
     send_changes(ours, follower)
+    if concurrent == "write":
+        send_changes(ours, theirs)
+        assert items.read() == model
+        assert items.pop(1) == model.pop(1)
     for _ in range(3):
         exchange(*stores)
     assert ours.digest() == theirs.digest() == follower.digest()

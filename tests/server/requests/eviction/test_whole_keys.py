@@ -160,6 +160,20 @@ def test_a_volatile_policy_spares_a_key_that_has_no_ttl_elsewhere(volatile, comm
         assert for_each_key(region, "ttl") == [-1] * 14
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("condition", ["gt", "xx"])
+def test_a_persistent_key_outlasts_the_eviction_of_a_later_conditional_ttl(volatile, condition):
+    east, west, _ = volatile
+    west.run("persist hash / persist text / set number 7")
+    for_each_key(east.after(west), "expire", 2000, condition)
+    evict_all(east, "volatile-lru")
+    join_state(east.store, west.store, b"hash")
+    settle(*volatile)
+    for region in volatile:
+        assert region.run("hlen hash / mget text number / dbsize") == [2, [b"old", b"7"], 3]
+        assert for_each_key(region, "ttl") == [-1] * 3
+
+
 def test_a_persistent_key_outlasts_two_evictions(volatile):
     east, west, third = volatile
     for_each_key(west, "persist")
