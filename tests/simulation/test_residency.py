@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import ConfigError, EverwriteError, Unavailable
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import parse_pairs
@@ -144,6 +145,36 @@ def test_an_allowed_region_runs_anti_entropy_if_the_first_is_excluded(three):
     assert [node.path.regions.convergence._leads() for node in three.nodes] == [True, False, False]
     three.configure("buckets.a:.regions=r1,r2")
     assert [node.path.regions.convergence._leads() for node in three.nodes] == [True, True, False]
+
+
+@pytest.mark.soak
+def test_a_last_copy_survives_further_changes(three):
+    three.configure("databases.4.regions=r1")
+    assert three.call(1, b"SET x:1 v", b"MOVE x:1 4") == 1
+    for pair in ("buckets.x:.regions=r0", "databases.5.regions=r0"):
+        three.configure(pair, settle=False)
+        three.wait(4.0)
+        assert "keeping 1 key" in three.nodes[0].agent.status()["pending"]["r1/2"]
+    with pytest.raises(ConfigError, match="r1/2 may have the last copy"):
+        three.configure("databases.4.regions=r0")
+    three.configure("buckets.x:.regions=", "databases.4.regions=")
+    assert [node.store.get(database_prefix(4) + b"x:1") for node in three.nodes] == [b"v"] * 3
+    three._check_collection()
+
+
+@pytest.mark.soak
+def test_an_imposed_stale_configuration_lifts_no_rule(three):
+    first = three.nodes[0]
+    configuration = first.path.regions.configuration
+    stale = configuration.document
+    three.configure("buckets.b:.regions=r0")
+    first.path.run(partial(configuration._council.impose, stale.imposed(stale.leader, stale.voters)))
+    three.wait(5.0)
+    assert [*first.agent.status()["pending"]] == ["the configuration"]
+    assert MARKERS[1] in first.residency.withheld("r2")
+    three.configure("buckets.b:.regions=r0")
+    three.configure("buckets.b:.regions=")
+    assert MARKERS[1] not in first.residency.withheld("r2")
 
 
 @pytest.mark.soak

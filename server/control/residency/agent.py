@@ -6,6 +6,7 @@ import json
 import logging
 import math
 from collections.abc import Callable
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -16,6 +17,7 @@ from everwrite.errors import StorageError
 from everwrite.replica.shredding import purge_keys
 from everwrite.replica.withholding import placeholder_positions
 from everwrite.server.common.placement.residency import Phase, stored_nowhere
+from everwrite.server.common.settings.global_config import IMPOSED_EPOCHS
 from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.util.cadence import beat_after
 from everwrite.server.replication.protocol.protocol import State
@@ -96,7 +98,8 @@ class ResidencyAgent:
     async def _step(self) -> None:
         residency, document = self._residency, self._document()
         plan, source = residency.plan, tuple(map(int, document.order))
-        if plan.phase is Phase.DONE and source > plan.source and (rules := rules_in(document.settings)) != plan.new:
+        rules = rules_in(document.settings) if plan.phase is Phase.DONE and source > plan.source else plan.new
+        if rules != plan.new and not self._is_unintended(document):
             residency.adopt(plan.followed_by(rules, source))
             self._flush()
         if not residency.plan.epoch or self._membership.ring is None:
@@ -116,6 +119,16 @@ class ResidencyAgent:
         self._advance()
         if residency.own is not before:
             self._flush()
+
+    def _is_unintended(self, document: Document) -> bool:
+        """Whether an imposed configuration, or that of another cluster, has other rules without anybody's choice."""
+        plan, (*founded, epoch) = self._residency.plan, document.order
+        if not plan.new or (tuple(founded) == plan.source[:-1] and epoch - plan.source[-1] < IMPOSED_EPOCHS // 2):
+            return False
+        return not any(
+            after.at_ms > self._residency.own.at_ms and rules_in(before.settings) == plan.new
+            for before, after in pairwise(document.history)
+        )
 
     def _report_positions(self) -> None:
         """Garbage collection elsewhere needs this node's report, even if it receives only placeholders."""
@@ -211,9 +224,8 @@ class ResidencyAgent:
             self._note(f"purging, {plural(dropped, 'key')} so far")
         await self.shredding.run(unheld.__contains__ if unheld else None, self._note)
         aside = self.shredding.set_aside() if unheld else []
-        undrained = residency.own.undrained and strays > 0
         dirty = not residency.plan.is_same_change(plan)
-        residency.record(dirty=dirty, undrained=undrained, strays=strays, set_aside=aside, note="")
+        residency.record(dirty=dirty, undrained=strays > 0, strays=strays, set_aside=aside, note="")
         self._flush()
         logger.info("purged %s that this region may not store [event=residency_purged]", plural(dropped, "key"))
 
@@ -233,6 +245,8 @@ class ResidencyAgent:
             return None
         pending = {name: text for name, each in self._members().items() if (text := self._pending(each))}
         pending |= {peer.region: "unreachable" for peer in self._peers if peer.region not in self._membership.rings()}
+        if rules != plan.new and self._is_unintended(document):
+            pending["the configuration"] = f"from elsewhere: set these rules again: {'; '.join(map(str, plan.new))}"
         phase = plan.phase if rules == plan.new else Phase.WIDEN
         return {
             "rules": [str(rule) for rule in rules],

@@ -47,7 +47,7 @@ class ResidencyChecks:
         """Raise `ConfigError` if the rules or the topology may not change."""
         plan, rules = self.membership.residency.plan, rules_in(after)
         if rules != rules_in(before):
-            if plan.phase is not Phase.DONE or plan.new != rules_in(before):
+            if plan.phase is not Phase.DONE or plan.new not in (rules_in(before), rules):
                 raise ConfigError("the last change of residency has not finished: see `everwrite status`")
             if obstacle := next(self._obstacles(rules, after), None):
                 raise ConfigError(f"the residency rules were not changed: {obstacle}")
@@ -72,6 +72,13 @@ class ResidencyChecks:
                 yield f"{each.holder} serves {each}: hand it back first"
         # Other nodes may have further such keys. They keep and report them.
         nowhere = stored_nowhere(rules, regions := self.membership.rings())
+        # A region that began to store such keys without their last copy would take them for deleted.
+        freed = stored_nowhere(self.membership.residency.plan.new, regions) - nowhere
+        for name, progress in self.membership.residency.progress().items():
+            region, _, node = name.partition("/")
+            is_member = region in regions and node in regions[region].nodes
+            if progress.strays and is_member and (keys := freed & excluded(rules, region)):
+                yield f"{name} may have the last copy of keys of {name_keys(keys)}: allow {region} too"
         for number, prefix in sorted({(number, prefix) for number, _, prefix in nowhere.classes()}):
             for region in ("*", *regions):
                 start = database_prefix(instance_in(settings, number, region).id) + prefix

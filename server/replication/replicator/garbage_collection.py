@@ -78,6 +78,8 @@ class Collection:
         rings = membership.rings()
         if not membership.vouches or membership.awaits_repair() or {peer.region for peer in self._peers} - rings.keys():
             return {}
+        if membership.residency.own.undrained:
+            return {}  # behind the horizon, keys that only this node has would pass for deleted
         if self._epochs_of[0] is not rings:
             self._epochs_of = rings, {region: ring.epoch for region, ring in rings.items()}
         return self._epochs_of[1]

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from everwrite.crdt.database_keys import client_key, database_prefix
+from everwrite.crdt.key_filter import NO_KEYS
 from everwrite.errors import BackupError
 from everwrite.server.common.placement.residency import excluded
 from everwrite.server.common.settings.residency_settings import rules_in
@@ -37,20 +38,25 @@ class RestoreResidency:
             scope, databases=tuple(n for n in scope.databases if database_prefix(ids[n]) not in self._barred)
         )
 
-    def check(self, image: Image, scope: Scope, *, adds_settings: bool) -> None:
-        """Raise `BackupError` if keys of the backup would reach a region that may not store them."""
-        unset = [rule for rule in image.rules if rule.name not in {each.name for each in self._rules}]
-        if unset and adds_settings and len(self._target.regions) > 1:
-            raise BackupError(
-                f"the backup keeps {unset[0]}, and the cluster has no rule for it, so nothing was restored: set one, "
-                "or add --no-config to store these keys in all regions"
-            )
+    def check(self, image: Image, scope: Scope, *, keeps_rules: bool) -> None:
+        """Raise `BackupError` if keys of the backup would reach a region that may not store them.
+
+        With `keeps_rules` the rules of the backup count too.
+        """
+        released = NO_KEYS
+        for region in self._target.regions if keeps_rules else ():
+            released |= excluded(image.rules, region) - excluded(self._rules, region)
         status = json.loads(self._nodes.fetch("GET", "/v1/cluster", None))["residency"] if self._rules else None
         if status and not status["hold"]:
             raise BackupError("the residency rules do not hold yet, so nothing was restored: see `everwrite status`")
-        for number in scope.databases if self._barred else ():
+        for number in scope.databases if self._barred or released else ():
             selected = self._key_map.ids[number]
             for _, key, _ in image.keys_of(number, scope.region, scope.prefix):
+                if key in released:
+                    raise BackupError(
+                        f"the backup keeps {'; '.join(map(str, image.rules))}, and this cluster would store such keys "
+                        "elsewhere, so nothing was restored: set these rules, or add --no-config to ignore them"
+                    )
                 if self._key_map.stored(selected, client_key(key)) in self._barred:
                     raise BackupError(
                         f"{self._target.region} may not store some keys of database {number} in the backup, so nothing "

@@ -263,7 +263,7 @@ class Restore:
             result.other_regions = self._other_regions(image)
             result.unrepaired = [*map(client_key, image.unrepaired(writer.keys(image)))]
             self._check_scopes(image, nodes, adds_settings=config)
-            residency.check(image, self.scope, adds_settings=config)
+            residency.check(image, self.scope, keeps_rules=self.config is not False)
             result.left_out = left_out(image.rules, image.backup.region)
             if self.dry_run:
                 writer.preview(image, self.existing)

@@ -63,6 +63,12 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
     eventually(lambda: first.get(KEY) == second.get(KEY) == MARKER + b"!")
     assert marked_files(lab, OUTSIDE) == []
 
+    configure(lab, "buckets.eu:.regions=", "buckets.eu:.elsewhere=")
+    words = "restore", "whole", "--prefix=eu:", "--existing=overwrite"
+    assert "would store such keys elsewhere" in tool(lab, FIRST, *words, check=False)
+    tool(lab, FIRST, *words, "--no-config")
+    assert first.get(KEY) == MARKER
+
 
 def test_only_a_standby_takes_an_instance_over(lab):
     tool(lab, FIRST, "config", "set", "databases.1.scope=regional")
