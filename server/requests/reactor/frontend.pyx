@@ -110,8 +110,10 @@ cdef class Frontend:
     cdef Source alarm_source
     cdef readonly int64_t alarm_ns      # monotonic; 0: not set
     cdef int64_t expire_ns
+    cdef dict pauses                    # by holder: whether writes and reads are paused
 
     def __cinit__(self, Store store not None, handler, *, clients_max=10000, buffer_bytes_max=1 << 30):
+        self.pauses = {}
         self.quorums = Quorums()
         self.quorums.keyspace = store.keyspace
         self.shedding = Shedding()
@@ -342,9 +344,11 @@ cdef class Frontend:
             c = c.next
         return found
 
-    def pause_clients(self, bint writes, bint reads):
-        """Hold back the writes of this node's clients, or with `reads` all their commands. Neither: go on with them."""
+    def pause_clients(self, bint writes, bint reads, str holder=""):
+        """Pause the writes of this node's clients, or with `reads` all their commands. The strictest holder decides."""
         cdef Connection* c = self.connections.first
+        self.pauses[holder] = writes, reads
+        writes, reads = map(any, zip(*self.pauses.values()))
         self.connections.pause = Pausing.PAUSE_ALL if reads else Pausing.PAUSE_WRITES if writes else Pausing.PAUSE_NONE
         while c != NULL and not self.connections.closed:
             if not (self.connections.pause or c.each_ns):

@@ -209,7 +209,8 @@ class Regions:
         configuration.after_change.append(databases.confirm)
         core.replicator.hello_checks.append(lambda hello: check_peer(hello, configuration.document.settings))
         self.first_settings = FirstSettings(
-            configuration, core.replicator.peers, remote.ask, lambda on: redis.frontend.pause_clients(on, on),
+            configuration, core.replicator.peers, remote.ask,
+            lambda on: redis.frontend.pause_clients(on, on, "settings"),
             region=region, is_new=not store.key_count() and len({*core.origin_names().values()}) <= 1,
         )  # fmt: skip
         core.replicator.hello_checks.append(self.first_settings.peer_greeted)

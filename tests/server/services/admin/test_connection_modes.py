@@ -147,6 +147,16 @@ def test_a_paused_follower_forwards_reads_but_not_the_writes_behind_them(node: L
         node.tick(lambda: node.sent)
 
 
+def test_a_pause_outlasts_that_of_another_holder(node):
+    node.follow(1)
+    node.frontend.pause_clients(True, False, "settings")
+    node.frontend.pause_clients(False, False)
+    with node.host.connect() as peer:
+        send(peer, "get k / set k 1")
+        node.tick(lambda: node.sent)
+        assert [each.text for each in node.sent] == [request("get", "k")]
+
+
 def test_only_idle_clients_time_out(host: Serving) -> None:
     with host.connect() as idle, host.connect() as blocked, host.connect() as subscriber, host.connect() as monitor:
         assert idle.ask("config", "set", "timeout", 7) == b"+OK\r\n"
