@@ -65,6 +65,7 @@ def test_races_are_reported_with_their_prefix_and_fix(pair: Lab, alerts: Path) -
         shared.sadd("pool:1", "token")
         shared.sadd("members:1", "user")
         shared.rpush("capped:1", 1, 2)
+        shared.rpush("batch:1", 1, 2)
         replicate()
         # In turn, these are safe.
         for each, its_queues, _ in clients:
@@ -82,12 +83,13 @@ def test_races_are_reported_with_their_prefix_and_fix(pair: Lab, alerts: Path) -
             assert its_queues.lpop("queue:default", 2)
             assert each.zpopmin("due:1")
             assert each.spop("pool:1")
+            assert each.ltrim("batch:1", 1, -1)
             assert each.set("lock:secret", "mine", nx=True, ex=3600)
             assert each.setnx("released42", "mine")
             assert each.delete("released42")
             # These are not races, or are allowed.
             assert each.srem("members:1", "user")
-            assert each.ltrim("capped:1", 1, -1)
+            assert each.ltrim("capped:1", -1, -1)
             assert each.set("session:1", "updated")
             assert each.set("cache:1", "filled", nx=True)
             assert regional.set("lock:1", "mine", nx=True)
@@ -97,7 +99,7 @@ def test_races_are_reported_with_their_prefix_and_fix(pair: Lab, alerts: Path) -
 
     expected = {
         ("1", "bull:", "pop"): 1, ("1", "celery", "pop"): 1, ("1", "queue:", "pop"): 2, ("0", "due:", "pop"): 1,
-        ("0", "pool:", "pop"): 1, ("0", "lock:", "nx"): 1, ("0", "released", "nx"): 1,
+        ("0", "pool:", "pop"): 1, ("0", "lock:", "nx"): 1, ("0", "released", "nx"): 1, ("0", "batch:", "pop"): 1,
     }  # fmt: skip
     for region in pair.regions:
         eventually(lambda region=region: len(samples(pair, region, "everwrite_unsafe_sharing")) >= len(expected))
