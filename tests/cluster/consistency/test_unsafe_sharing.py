@@ -125,4 +125,9 @@ def test_races_are_reported_with_their_prefix_and_fix(pair: Lab, alerts: Path) -
     assert sent("bull:") == [(each, "databases.1.scope=regional") for each in ("firing", "resolved")]
     assert post_to(port, {"changes": {"buckets.lock:.sharing": "allow"}})[0] == 200
     active = samples(pair, "us-east", "everwrite_unsafe_sharing")
-    assert [prefix for (_, prefix, _), value in sorted(active.items()) if value] == ["due:", "pool:", "released"]
+    assert [prefix for (_, prefix, _), value in sorted(active.items()) if value] == [
+        "batch:",
+        "due:",
+        "pool:",
+        "released",
+    ]

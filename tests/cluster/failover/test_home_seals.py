@@ -180,7 +180,7 @@ def test_a_bucket_fails_over_under_its_clients(
     events = json.dumps(feed(f"cursor={cursor}"))
     assert ('"third"' in events, '"late"' in events, '"rewind"' in events) == (True, False, False)
     (line,) = (each.split() for each in run(c, "ownership").stdout.splitlines() if each.startswith(prefix))
-    assert (line[:6], line[-1]) == ([prefix, "homed", home_at(c, prefix), failover, "lww", "1"], "2")
+    assert (line[:6], line[-2:]) == ([prefix, "homed", home_at(c, prefix), failover, "lww", "1"], ["2", "all"])
     assert ("deleted 2 sealed keys" in discard(c, 0), late(c, 0)) == (True, {})
 
 
