@@ -53,7 +53,7 @@ class ClusterPath(RequestPath):
             self.regions = Regions(core, self, messaging, routing, self.multi_node)
         checks = core.replicator.hello_checks
         checks[:] = [partial(self._check_hello, check) for check in checks]
-        routing.serial._chance = random.random
+        routing.serial._chance = self.regions.convergence._chance = random.random
         routing.coordination.across._dispute_ms = node.scenario.dispute_ms
         routing.coordination.gate.open = True
         for part in (routing.serial, self.multi_node.watermarks, self.multi_node.missed_keys, *self.regions.agents):

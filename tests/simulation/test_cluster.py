@@ -9,7 +9,7 @@ from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.quorum.read_tracker import Shown
 from tests.simulation.disks import EngineDisk
 from tests.simulation.homes import KEYS, PREFIX, HomeScenario
-from tests.simulation.levels import GlobalScenario
+from tests.simulation.levels import GlobalScenario, SerialScenario
 from tests.simulation.runner import run_seeds
 from tests.support.sampling import seed_range, sized
 
@@ -107,3 +107,10 @@ def test_a_rerun_of_a_global_write_that_was_read_is_found(monkeypatch):
     runs = (Hasty(seed, EngineDisk, operations=150).run() for seed in range(25))
     with pytest.raises(AssertionError, match="not linearizable"):
         list(runs)
+
+
+def test_a_seed_repeats_its_history():
+    first, second = [], []
+    for lines in (first, second):
+        SerialScenario(0, EngineDisk, lines.append, operations=20).run()
+    assert first == second
