@@ -19,7 +19,7 @@ def is_resting(cluster: Cluster, one: int, other: int) -> bool:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_idle_traffic_is_linear_and_changes_cross_once() -> None:
     per_region = []
     for regions in (8, sized(11, 16)):
