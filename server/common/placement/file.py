@@ -72,20 +72,11 @@ class RingFile:
         with self._lock:
             self._files.replace_file(self.path, _framed(data))
             try:
-                self._write_mirror(_framed(data))
+                self._files.replace_file(self.mirror, _framed(data))
             except StorageError:
                 # The save has happened, so an older mirror must not stay. The next scrub writes it again.
                 if self._files.exists(self.mirror):
                     self._files.remove(self.mirror)
-
-    def _write_mirror(self, content: bytes) -> None:
-        """In place, which saves a sync: the file is intact if a crash tears this write."""
-        if not self._files.exists(self.mirror):
-            self._files.replace_file(self.mirror, content)
-            return
-        with self._files.open_file(self.mirror, "fresh") as mirror:
-            mirror.write(0, content)
-            mirror.sync()
 
     def heal(self) -> Path | None:
         """Rewrite a copy that is damaged, missing or out of date, and return its path. Raises as `load` and `save`."""
