@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from everwrite.bindings.overrides import key_positions
 from everwrite.crdt.clock import covers, merge
-from everwrite.crdt.database_keys import database_of, database_prefix, recorded_key
+from everwrite.crdt.database_keys import client_key, database_of, database_prefix, recorded_key
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import WriteTimeout
 from everwrite.replica.updated_keys import logged_keys, updated_keys
@@ -54,23 +54,37 @@ class EarlyStates:
     async def fetch(self, move: Move) -> set[bytes]:
         """The states that the reachable regions have beyond the fences of a move.
 
-        Raises `Unavailable` if one does not answer, or if those that do are no majority of the move's voters.
+        Raises `Unavailable` if one does not answer, or if those that do may all lack a write of a majority.
         """
-        deposed, states, heard = move.fences[-1].region, set[bytes](), 0
-        needed = len(move.voters) // 2 + 1 if move.voters else 0
-        voters = self._homes.table.residency.voters_of(move.prefix, dict.fromkeys(move.voters))
-        if len(voters) < len(move.voters):
-            needed = (len(voters) + 1) // 2  # enough to meet every majority of the regions that store the keys
+        deposed, states, heard = move.fences[-1].region, set[bytes](), set[str]()
+        quorums = self._quorums(move) if move.voters else []
+
+        def has_quorums() -> bool:
+            return all(len(heard & regions) >= needed for regions, needed in quorums)
+
         for region in sorted(self._homes.reachable(), key=deposed.__eq__):
             # The former owner can still look reachable, and a request to it would wait for the link's timeout.
-            if region != deposed or heard < needed:
+            if region != deposed or not has_quorums():
                 new = [each for each in move.fences if not self._homes.table.has_reached(move, each, "adopted")]
                 found, is_complete = await self.ask(move, region, new)
                 states |= found
-                heard += is_complete and region in voters
-        if heard < needed:
+                heard.update([region] * is_complete)
+        if not has_quorums():
             raise refused("no majority of the regions has told its writes at GLOBAL_QUORUM and SERIAL")
         return states
+
+    def _quorums(self, move: Move) -> list[tuple[set[str], int]]:
+        """Sets of regions, each with the number that intersects every majority which has written keys of a move."""
+        residency = self._homes.table.residency
+        if not residency.plan.epoch:
+            return [({*move.voters}, len(move.voters) // 2 + 1)]
+        # Rules within the prefix have their own regions, and the move's voters follow a change only later.
+        rules, regions = residency.plan.voting, dict.fromkeys((self._homes.region, *self._homes.regions()))
+        databases = {database_of(move.prefix), *(rule.number for rule in rules)}
+        prefixes = {client_key(move.prefix), *(rule.prefix for rule in rules)}
+        nested = self._keys_of(move, [database_prefix(each) + prefix for each in databases for prefix in prefixes])
+        holders = ({*residency.voters_of(key, regions)} for key in (move.prefix, *nested))
+        return [(each, (len(each) + 1) // 2) for each in holders]
 
     async def ask(self, move: Move, region: str, fences: Iterable[Fence]) -> tuple[set[bytes], bool]:
         """A region's states beyond some fences, and `States.complete`. Raises `Unavailable`."""

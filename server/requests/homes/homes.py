@@ -117,7 +117,7 @@ class Homes:
         # What carries requests out, by kind, at whichever nodes of this region answer for their keys.
         self.carriers: dict[int, Server] = {}
         # Gives the voters of an automatic home; see `LeaseAgent.electorate`.
-        self.electorate: Callable[[], Awaitable[tuple[str, ...]]] | None = None
+        self.electorate: Callable[[bytes], Awaitable[tuple[str, ...]]] | None = None
         # Gets `HomeTable.lapsed_routes`, and the `get_monotonic_ns` from which they apply; 0: never.
         self.leases_changed: Callable[[Mapping[bytes, int], int], object] = lambda _routes, _until_ns: None
         # See `FenceAgent.check_replica`.
@@ -505,7 +505,7 @@ class Homes:
         if not region or self.electorate is None:
             raise ConfigError("automatic failover needs a home region")
         if not force:
-            return await self.electorate()
+            return await self.electorate(prefix)
         if region not in voters:
             raise ConfigError(
                 f"{region} does not vote on this home yet, and every node must acknowledge new voters: leave out "

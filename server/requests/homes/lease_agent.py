@@ -90,8 +90,8 @@ class LeaseAgent:
                 with trio.move_on_at(beat_after(TICK_SECONDS) if active else float("inf")):
                     await self._homes.table_changed()
 
-    async def electorate(self) -> tuple[str, ...]:
-        """The regions that vote on a home which becomes automatic now.
+    async def electorate(self, prefix: bytes) -> tuple[str, ...]:
+        """The regions that vote on the home of a prefix if that becomes automatic now.
 
         Raises `ConfigError` if they are too few or lack direct links, and `Unavailable` unless all their nodes answer.
         """
@@ -101,6 +101,8 @@ class LeaseAgent:
                 f"automatic failover needs at least {VOTERS_MIN} regions, so that a majority survives the loss of one; "
                 f"there are only {', '.join(regions)}: choose manual failover"
             )
+        if len(self._allowed(prefix)) < 2:
+            raise ConfigError(f"no second region may store {name_of(prefix)}: allow one, or choose manual failover")
         for region in regions:
             if region != self._broadcast.region and self._tunnelled(region):
                 raise ConfigError(f"automatic failover needs direct links, but {region} is reached through Kafka")
@@ -111,7 +113,16 @@ class LeaseAgent:
                     f"all nodes must acknowledge the move, but {who} is unreachable or runs an older release",
                     required=1, alive=0,
                 )  # fmt: skip
-        return tuple(regions)
+        return self._voters(prefix)
+
+    def _allowed(self, prefix: bytes) -> list[str]:
+        return [region for region in self._regions() if self._homes.table.residency.keeps(region, prefix)]
+
+    def _voters(self, prefix: bytes) -> tuple[str, ...]:
+        """The regions that store a prefix. Two of them need a third as a witness, which gets no keys."""
+        allowed = self._allowed(prefix)
+        witnesses = [region for region in self._regions() if region not in allowed]
+        return tuple(sorted([*allowed, *witnesses][: max(len(allowed), VOTERS_MIN)]))
 
     def problems(self) -> list[str]:
         """The automatic homes that the loss of one region would leave without a majority of their voters."""
@@ -119,6 +130,8 @@ class LeaseAgent:
         for move in self._homes.table.automatic():
             left = [voter for voter in move.voters if voter in regions]
             if 2 * (len(left) - 1) > len(move.voters):
+                if len(self._allowed(move.prefix)) < 2:
+                    found.append(f"the home of {name_of(move.prefix)} cannot fail over: no other region may store it")
                 continue
             if 2 * len(left) <= len(move.voters):
                 remedy = "run `everwrite home move` for it"
@@ -133,17 +146,17 @@ class LeaseAgent:
         return found
 
     async def _follow_regions(self) -> None:
-        """Keep the voters of this region's homes equal to the cluster's regions."""
+        """Keep the voters of this region's homes in step with the regions and the residency rules."""
         while True:
             await next_poll(VOTERS_SECONDS)
             if not (outdated := self._outdated()):
                 continue
             # By then a poll that was won among earlier voters has become a claim, which `electorate` learns.
             await trio.sleep(ROUND_SECONDS + TICK_SECONDS)
-            with suppress(EverwriteError, msgspec.MsgspecError):  # `problems` reports it
-                regions = await self.electorate()
-                for move in self._outdated():
-                    if move in outdated and move.voters != regions:
+            for move in outdated:
+                with suppress(EverwriteError, msgspec.MsgspecError):  # `problems` reports it
+                    regions = await self.electorate(move.prefix)
+                    if move in self._outdated():
                         self._grantor.adopt(changed := with_next_voters(move, regions, self._store.store_id))
                         logger.info(
                             "the voters on the home of %s are now %s [event=home_voters]",
@@ -155,8 +168,8 @@ class LeaseAgent:
         table = self._homes.table
         if not table.automatic() or self._standing().rank:
             return []
-        regions = tuple(self._regions())
-        return [move for move in table.served() if move.voters not in ((), regions) and not table.lacks_seal(move)]
+        automatic = (move for move in table.served() if move.voters and not table.lacks_seal(move))
+        return [move for move in automatic if move.voters != self._voters(move.prefix)]
 
     def _regions(self) -> list[str]:
         return sorted({self._broadcast.region, *self._broadcast.regions(None)})
