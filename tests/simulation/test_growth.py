@@ -8,6 +8,7 @@ import pytest
 
 from everwrite.server.control.region_health.health import State
 from everwrite.server.control.region_health.polling import Polling
+from everwrite.server.replication.replicator import gateways
 from tests.simulation.growth import Cluster, settled
 from tests.support.sampling import seeds, sized
 
@@ -98,3 +99,17 @@ def test_a_large_cluster_that_staggers_its_dials_meets_every_node() -> None:
             assert replicator.statistics()["reporting"]
             assert replicator.features.usable == replicator.features.own
         assert not any(node.agent.events for node in cluster.nodes)
+
+
+@pytest.mark.soak
+def test_flap_damping_does_not_delay_the_replacement_of_a_hub(monkeypatch: pytest.MonkeyPatch) -> None:
+    def seconds_without_hub():
+        with settled(6, 3, hubs=True) as cluster:
+            for node in cluster.regions[0]:
+                node.pause(3600)
+            cluster.regions[1][0].write(b"key")
+            return cluster.seconds_until(lambda: all(b"key" in node.replica for node in cluster.nodes[3:]))
+
+    damped = seconds_without_hub()
+    monkeypatch.setattr(gateways, "PACE_SECONDS_MAX", gateways.PACE_SECONDS)
+    assert damped <= seconds_without_hub() + 0.5

@@ -135,14 +135,14 @@ class Stalls:
         for origin, target in list(self._stalled.items()):
             if peer.get(origin, 0) >= target:
                 del self._stalled[origin]
-        for origin, held in here.items():
-            position = peer.get(origin, 0)
-            if position >= held:
-                self._still.pop(origin, None)
+        before, self._still = self._still, {}
+        for origin, held in here.items() - peer.items():
+            if (position := peer.get(origin, 0)) >= held:
                 continue
-            still = self._still.get(origin)
+            still = before.get(origin)
             if still is None or still[0] != position:
-                self._still[origin] = position, now
+                still = position, now
             elif now - still[1] >= self._after:
                 self._stalled.setdefault(origin, held)
+            self._still[origin] = still
         return self._stalled.keys()

@@ -14,6 +14,8 @@ __all__ = ["Dialler"]
 
 STAGGER_SECONDS: Final = 1.0
 STAGGER_SECONDS_MAX: Final = 20.0
+# Of the dial timeout in a large cluster. Under overload, repeating timed-out handshakes would sustain the overload.
+PATIENCE: Final = 4
 
 
 class Dialler:
@@ -30,6 +32,7 @@ class Dialler:
         follows: Callable[[Peer], bool],
     ) -> None:
         self._peers = peers
+        self._far_regions: set[str] = set()  # of a large cluster
         self._settings = settings
         self._rng = rng
         self._follows = follows
@@ -46,8 +49,13 @@ class Dialler:
 
     def stagger(self, now: float, peers: Sequence[Peer]) -> None:
         """Spread the first dials of these peers. Hundreds of handshakes at once would time out, and be repeated."""
+        self._far_regions = {peer.region for peer in peers}
         gap = min(STAGGER_SECONDS, STAGGER_SECONDS_MAX / max(1, len(peers)))
         self._first_at = {peer: now + gap * turn for turn, peer in enumerate(self._rng.sample(peers, len(peers)), 1)}
+
+    def timeout(self, peer: Peer) -> float:
+        """How many seconds a dial of the peer may take."""
+        return self._settings.dial_timeout * (PATIENCE if peer.region in self._far_regions else 1)
 
     def arrange(self, now: float) -> None:
         """Dial whom this node follows and has no connection with, and no others."""
@@ -91,7 +99,7 @@ class Dialler:
             if peer.redial_at is not None and peer.redial_at <= now and peer.address is not None:
                 peer.redial_at = None
                 peer.dialling = self.take_number()
-                peer.dial_deadline = now + self._settings.dial_timeout
+                peer.dial_deadline = now + self.timeout(peer)
                 self._under_way[peer.dialling] = peer
                 dials.append(Dial(peer.dialling, peer.next_address()))
         return dials

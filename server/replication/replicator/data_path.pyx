@@ -1,8 +1,8 @@
 """The frequent events of the replication machine: local writes, batches, acknowledgements, commits, forwarded requests.
 
 Sans-I/O, like the `Replicator` that owns it. While every part of that is steady, these events concern only their link,
-and no Python code runs for them. Any other message goes to the replicator, and so does the end of an event when
-housekeeping is due.
+and no Python code runs for them. Any other message goes to the replicator, and so does the end of an event while a
+part is not steady.
 
 Invariant: a batch is acknowledged only after a commit that began when it was applied as a whole.
 """
@@ -281,7 +281,8 @@ cdef class DataPath:
         self._unserved = [peer for peer in machine.peers if peer.sender is None and peer.behind_since is None]
 
     cdef list _finish(self, double now):
-        if not self.steady or now >= self.housekeeping_at or self._membership.known_rings is not self._rings or (
+        # Overdue housekeeping is left to the timer: a node that is behind would repeat it after every event.
+        if not self.steady or self._membership.known_rings is not self._rings or (
             # A report has become due that the timer does not cover.
             self._reported is not None and self._reported != self._store.user_changes
             and self._reporter.due_at() is not None

@@ -33,8 +33,10 @@ PASSED_SECONDS: Final = 3.0
 BEHIND: Final = "!"
 # How often this node looks into its log for who is who, and who was expelled.
 NAMES_INTERVAL: Final = 0.2
-# A new view rearranges every link. With many peers, changes are gathered for so long.
+# A new view rearranges every link. With many peers, changes are gathered for so long. The time doubles while they keep
+# coming (flap damping): under overload, rerouting would otherwise cause the lag that causes more rerouting.
 PACE_SECONDS: Final = 0.25
+PACE_SECONDS_MAX: Final = 4.0
 # The cause with which a node leaves a peer that another node of its region follows.
 STANDBY: Final = "standby"
 _NOBODY: Final[frozenset[str]] = frozenset()
@@ -86,14 +88,14 @@ class Gateways:
         self._was_complete: bool | None = None
         # Of nodes that may not hold everything those that can relay to each other: they needn't have what they pass on.
         self._there: frozenset[str] = frozenset()
-        # What the view's places were made of, and what followed from it for links, by the stores that there were.
+        # What the view's places were made of, and what followed from it for links, by the origins that there were.
         self._made_of: tuple[object, ...] = ()
         # The links with the logs of other regions, by region, those of them that are far behind, and `_look_at_links`.
         self._far: list[tuple[str, Receiver]] = []
         self._late: list[str] = []
         self.lagging = False  # one of them may become or cease to be far behind within a second
         self._linked: set[str] = set()
-        self._paced_until = -math.inf
+        self._pace, self._paced_until = PACE_SECONDS, -math.inf
         self._news = False  # a heartbeat has told something new, or the log may have
         self._shares: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
         # The results of `_partitions` under the current `_kept_by`, by region, node and wanted partitions.
@@ -178,7 +180,9 @@ class Gateways:
             brought = self._note_brought()
         renewed = (stirred or brought != self._view.brought) and self._renew_view(brought)
         if renewed and self._peers.many:
-            self._paced_until = now + PACE_SECONDS
+            flapping = now < self._paced_until + self._pace
+            self._pace = min(2 * self._pace, PACE_SECONDS_MAX) if flapping else PACE_SECONDS
+            self._paced_until = now + self._pace
         return renewed or anew
 
     def next_time(self) -> float | None:
@@ -398,10 +402,10 @@ class Gateways:
         # What some have of the last updates of a store that is over nobody but they can tell the others.
         if not self._several:
             return self._over.union(self._expelled, stalled, (self._store.store_id, hello.store_id))
-        peer_store, stores = hello.store_id, frozenset([origin >> 16 for origin in here])
-        found = self._shares.get(place)
-        if found is None or found[:2] != (peer_store, stores):
-            self._shares[place] = found = peer_store, stores, self._view.carried(place, peer_store, stores)
+        peer_store, found = hello.store_id, self._shares.get(place)
+        if found is None or found[0] != peer_store or not found[1].issuperset(here):
+            carried = self._view.carried(place, peer_store, {origin >> 16 for origin in here})
+            self._shares[place] = found = peer_store, frozenset(here), carried
         if not (stalled or self._expelled or self._over):
             return found[2]
         helped = [store for store in stalled if self._view.may_help(store)]

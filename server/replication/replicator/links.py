@@ -62,7 +62,7 @@ class Links:
         self.peers.forget_former()
         for peer, close in self.dialler.expire(now):
             self.path.effects.append(close)
-            self.unreachable(now, peer, f"no answer within {self.settings.dial_timeout:g} s")
+            self.unreachable(now, peer, f"no answer within {self.dialler.timeout(peer):g} s")
         self.path.effects.extend(self.dialler.due(now))
 
     def unreachable(self, now: float, peer: Peer, reason: str) -> None:

@@ -30,7 +30,8 @@ __all__ = ["Monitors"]
 
 logger = logging.getLogger("everwrite.replication")
 
-DIAL_SECONDS: Final = 5.0
+# Long, because the peer may be overloaded. If it is dead, its replication link ends, which cancels the dial.
+DIAL_SECONDS: Final = 30.0
 REDIAL_SECONDS: Final = 1.0
 # A peer counts as busy for so long after its last signal.
 BUSY_SECONDS: Final = 1.0

@@ -158,7 +158,9 @@ class Replicator:
         self._own_log = OwnLog(store, setup.database, self._emit)
         self.membership.start()
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
-        self._reporter = Reporter(store, self.settings.report_interval, self._collection.epochs)
+        # The total cost of reports is cubic in the number of nodes.
+        report_interval = self.settings.report_interval * (2 if self.peers.many else 1)
+        self._reporter = Reporter(store, report_interval, self._collection.epochs)
         self._absence = Absence(self.membership, self.peers)
         self.expiry = Expiry(self._reporter, self._collection, self._absence, self.settings.report_interval / 4)
         self.forwards = Forwards(identity.region, self.peers, path.links, self._emit)
