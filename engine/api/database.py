@@ -47,7 +47,6 @@ from everwrite.crdt.stability import Stability
 from everwrite.crdt.version_vector import VersionVector
 from everwrite.errors import (
     ClosedError,
-    CorruptionError,
     LogCutError,
     NotAnIntegerError,
     OverflowError,
@@ -60,6 +59,7 @@ from everwrite.fs.files import Files
 from everwrite.replica import read_repair
 from everwrite.replica.reclaimer import Reclaimer
 from everwrite.replica.store import Store
+from everwrite.storage.checked_table import is_unreadable_table
 from everwrite.util.resources import default_bytes
 
 if TYPE_CHECKING:
@@ -724,8 +724,7 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         try:
             return not (self._is_damaged and self._is_damaged()) and self._reclaim()
         except StorageError as error:
-            unreadable = isinstance(error, CorruptionError) or str(error.strerror).startswith("reading")
-            if self._is_damaged is None or not unreadable or ".table" not in str(error):
+            if self._is_damaged is None or not is_unreadable_table(error):
                 raise
         return False
 

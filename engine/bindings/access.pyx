@@ -24,7 +24,7 @@ from everwrite.keys.scans cimport (
 )
 from everwrite.keys.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
-from everwrite.storage.lsm cimport LsmIterator
+from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
@@ -384,6 +384,11 @@ def key_count(Store store not None):
 
 # ---- the system's registers: replicated like users' keys, but apart from them ----
 
+def keep_system_resident(Store store not None):
+    """Serve the system registers from memory from now on, whatever happens to the table files. Raises StorageError."""
+    store.keyspace.lsm.keep_resident(SPACE_SYSTEM + 1)
+
+
 def system_get(Store store not None, bytes name not None):
     """The value of a system register, or None."""
     cdef Slice key = bytes_slice(name)
@@ -442,7 +447,7 @@ def system_items(Store store not None, bytes prefix=b""):
         if it == NULL:
             raise MemoryError("out of memory for a scan")
         with nogil:
-            status = store.keyspace.lsm.seek(it, first)
+            status = store.keyspace.lsm.bound_to_prefix(it, first, UNFILTERED) or store.keyspace.lsm.seek(it, first)
         while status == 1:
             stored = store.keyspace.lsm.key(it)
             name = stored.data[: stored.size]

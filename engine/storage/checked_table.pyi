@@ -4,6 +4,7 @@ from everwrite.fs.files import Files
 
 __all__ = ["CheckedTable", "is_damage"]
 
+def is_unreadable_table(error: BaseException) -> bool: ...
 def is_damage(error: BaseException) -> bool: ...
 
 @final

@@ -17,13 +17,20 @@ from everwrite.util.status cimport Status, check, fault_corrupt
 
 from everwrite.errors import CorruptionError, StorageError
 
-__all__ = ["CheckedTable", "is_damage"]
+__all__ = ["CheckedTable", "is_damage", "is_unreadable_table"]
 
 
 def is_damage(error):
     """Whether an exception from reading a file means that its data is lost, as opposed to a lack of resources."""
     return isinstance(error, CorruptionError) or isinstance(error, StorageError) and (
         errno_numbers.errorcode.get(error.errno) in ("EIO", "ENOENT", "EBADMSG", "EUCLEAN")
+    )
+
+
+def is_unreadable_table(error):
+    """Whether an exception comes from reading a table file, so that a table repair may remove its cause."""
+    return isinstance(error, StorageError) and ".table" in str(error) and (
+        isinstance(error, CorruptionError) or str(error.strerror).startswith("reading")
     )
 
 

@@ -16,7 +16,7 @@ from everwrite.storage.merge_iterator cimport (
 )
 from everwrite.storage.table_format cimport KEY_HASH_SEED
 from everwrite.storage.table_reader cimport (
-    TABLE_ABSENT, TABLE_FOUND, table_get, table_prefetch, table_prefetch_entry,
+    TABLE_ABSENT, TABLE_FOUND, TABLE_REMOVED, table_get, table_prefetch, table_prefetch_entry,
 )
 from everwrite.storage.versions cimport Version
 from everwrite.util.arguments cimport slice_bytes
@@ -46,6 +46,7 @@ cdef struct LsmIterator:
     Buffer bounds                      # holds `lower` and `upper`
     Slice lower
     Slice upper
+    bint resident                      # the merge has the tables' resident entries in place of their files
     bint filtered
     int64_t now_ms
     uint64_t hidden                    # hidden entries stepped over
@@ -77,6 +78,22 @@ cdef inline void _pin(Pin* pin, Counted* block) noexcept nogil:
     counted_hold(block)
     pin_release(pin)
     pin.block = block
+
+
+cdef inline bint _is_resident_key(Lsm lsm, Slice key) noexcept nogil:
+    return key.size > 0 and key.data[0] < lsm.resident_stop
+
+
+cdef int _get_resident(Memtable* entries, Slice key, Counted** holder, Slice* value) noexcept nogil:
+    """As `table_get`."""
+    cdef Entry* e = memtable_find(entries, hash64(key, entries.seed), key)
+    if e == NULL:
+        return TABLE_ABSENT
+    if entry_removed(e):
+        return TABLE_REMOVED
+    counted_hold(&entries.counted)
+    holder[0], value[0] = &entries.counted, entry_value(e)
+    return TABLE_FOUND
 
 
 cdef inline Slice _slice(bytes data):
@@ -188,6 +205,7 @@ cdef class Lsm(LsmFiles):
         self, Version* version, Slice key, uint64_t key_hash, Pin* pin, Slice* value
     ) noexcept nogil:
         cdef Counted* holder
+        cdef bint resident = _is_resident_key(self, key)
         cdef size_t i
         cdef int status
         if version.table_count == 0:
@@ -195,7 +213,10 @@ cdef class Lsm(LsmFiles):
         if self.noted_epoch != ew_load(&self.versions.epoch):
             self._note_tables(version)
         for i in range(version.table_count):
-            status = table_get(version.tables[i], self.cache, key, key_hash, &holder, value)
+            if resident and version.tables[i].resident != NULL:
+                status = _get_resident(<Memtable*>version.tables[i].resident, key, &holder, value)
+            else:
+                status = table_get(version.tables[i], self.cache, key, key_hash, &holder, value)
             if status == TABLE_FOUND:
                 pin_release(pin)
                 pin.block = holder
@@ -311,7 +332,10 @@ cdef class Lsm(LsmFiles):
         for i in range(version.frozen_count):
             merge_add_memtable(&merge, version.frozen[i])
         for i in range(version.table_count):
-            merge_add_table(&merge, version.tables[i])
+            if it.resident and version.tables[i].resident != NULL:
+                merge_add_memtable(&merge, <Memtable*>version.tables[i].resident)
+            else:
+                merge_add_table(&merge, version.tables[i])
         merge_free(&it.merge)
         it.merge = merge
         if it.version != NULL:
@@ -329,6 +353,9 @@ cdef class Lsm(LsmFiles):
         it.ranges = NULL
         it.filtered = False
         it.bounds.size = 0
+        if it.resident != (upper.size > 0 and _is_resident_key(self, lower)):
+            it.resident = not it.resident
+            it.epoch = ~<uint64_t>0  # the next move renews the merge
         if lower.size == 0 or upper.size == 0:
             return Status.OK
         if put_bytes(&it.bounds, lower.data, lower.size) | put_bytes(&it.bounds, upper.data, upper.size):

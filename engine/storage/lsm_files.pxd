@@ -7,7 +7,7 @@ Invariants: only `freeze` and `close` change `active`. A table file is in the ma
 version lists it, and leaves the manifest before it is removed.
 """
 
-from libc.stdint cimport uint64_t
+from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.fs.files cimport Files
 from everwrite.storage.block_cache cimport BlockCache
@@ -54,6 +54,7 @@ cdef class LsmFiles:
     cdef void* kept
     cdef unsigned long long kept_epoch
     cdef bint keeps
+    cdef uint8_t resident_stop         # see `keep_resident`
 
     cdef size_t flushable_bytes(self) noexcept
     cdef void _drop_kept(self) noexcept nogil

@@ -4,7 +4,7 @@ See lsm_files.pxd for who may call what from where.
 """
 
 cimport cython
-from libc.stdint cimport uint64_t
+from libc.stdint cimport uint8_t, uint64_t
 
 import os
 import re
@@ -18,6 +18,7 @@ from everwrite.storage.compaction cimport CompactionFilter, merge_to_table
 from everwrite.storage.dead_ranges cimport DeadRanges
 from everwrite.storage.memtable cimport Memtable, memtable_new
 from everwrite.storage.merge_iterator cimport Merge, merge_add_memtable, merge_add_table, merge_free, merge_init
+from everwrite.storage.resident cimport load_resident
 from everwrite.storage.table_format cimport Table
 from everwrite.storage.table_reader cimport table_close, table_open
 from everwrite.storage.versions cimport Exchange, Version, Versions
@@ -153,6 +154,7 @@ cdef class LsmFiles:
         cdef const char* raw = path
         cdef uint64_t number = info.number
         cdef uint64_t size = info.size
+        cdef BlockCache uncached = BlockCache(self.files, 0, bypass=True) if self.resident_stop else None
         cdef int status
         if not self.files.exists(path):
             raise CorruptionError(
@@ -162,8 +164,29 @@ cdef class LsmFiles:
             )
         with nogil:
             status = table_open(self.files, raw, number, size, self.mapped_reads, &table)
+            if status >= 0 and self.resident_stop:
+                load_resident(table, uncached, self.resident_stop, self.seed)  # after an error, reads use the file
         check(status)
         return table
+
+    def keep_resident(self, uint8_t stop):
+        """From now on, keep in memory the entries whose keys begin with a byte below `stop`. Call it only once.
+
+        Lookups and bounded iterators then read no file for them. Raises `StorageError`.
+        """
+        cdef BlockCache uncached = BlockCache(self.files, 0, bypass=True)
+        cdef Version* version
+        cdef size_t i
+        with self.manifest_lock:
+            if self.resident_stop:
+                raise ValueError("the map has resident entries already")
+            self.resident_stop = stop
+            version = self.versions.hold()
+            try:
+                for i in range(version.table_count):
+                    check(load_resident(version.tables[i], uncached, stop, self.seed))
+            finally:
+                self.versions.release(version)
 
     # ---- freezing, flushing, compacting ----
 

@@ -240,6 +240,7 @@ cdef struct Table:
     uint64_t* heads                    # of the index keys behind their first `head_skip` bytes, which all share;
     size_t head_skip                   # the first index key is empty, and is left out of both
     size_t memory                      # bytes that an open table takes
+    void* resident                     # a Memtable, or NULL; see resident.pxd
 
 
 cdef struct TableEntry:

@@ -270,6 +270,8 @@ cdef void table_close(Files files, Table* table) noexcept nogil:
         counted_release(&table.directory.counted)
     if table.properties != NULL:
         counted_release(&table.properties.counted)
+    if table.resident != NULL:
+        counted_release(<Counted*>table.resident)
     free(table.residence)
     free(table.offsets)
     free(table.separators)

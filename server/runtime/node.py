@@ -18,13 +18,14 @@ import os
 import signal
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, Final
 
 import trio
 
 import everwrite
+from everwrite.bindings.access import keep_system_resident
 from everwrite.errors import CorruptionError, EverwriteError, ReadOnlyError, StorageError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.process import systemd
@@ -65,6 +66,7 @@ from everwrite.server.runtime.subsystems.reloading import Reloader
 from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.runtime.subsystems.web import DRAIN_HTTP_SECONDS, Web
 from everwrite.server.services.web.lab_routes import LabHost
+from everwrite.storage.checked_table import is_unreadable_table
 from everwrite.wal.watermark import current_boot_id
 
 __all__ = ["Node", "run_node"]
@@ -321,10 +323,13 @@ class Node:
             self.redis.control.idle_clients.sweep(trio.current_time())
             # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
             # Those in a damaged table stay until its repair.
-            with suppress(ReadOnlyError, CorruptionError):
+            try:
                 while self._remove_dead():
                     await trio.lowlevel.checkpoint()
                     self.core.clock.check()
+            except StorageError as error:
+                if not (isinstance(error, (ReadOnlyError, CorruptionError)) or is_unreadable_table(error)):
+                    raise
 
     def _remove_dead(self) -> bool:
         """One step of freeing deleted collections and removing expired keys. Returns whether more are left."""
@@ -427,7 +432,7 @@ async def run_node(
             gc.collect()  # the old store's caches
         try:
             async with _opened(config) as store:
-                list(store.system_items(b""))  # a node must not start half-way on damaged ones
+                keep_system_resident(store)  # most tasks read these entries, and cannot wait for a repair
                 check_folder(store)
                 node = Node(config, store, lab, load, repair.record)
                 repair.record.repaired_files += heal_state_files(config.data, store.files)[0]

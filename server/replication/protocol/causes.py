@@ -15,6 +15,7 @@ from everwrite.errors import (
     ReadOnlyError,
     TooLargeError,
 )
+from everwrite.storage.checked_table import is_unreadable_table
 from everwrite.util.resources import out_of_descriptors
 
 __all__ = ["cause_of"]
@@ -37,4 +38,6 @@ def cause_of(error: EverwriteError) -> str | None:
         return error.cause
     if out_of_descriptors(error):
         return "descriptors"
+    if is_unreadable_table(error):
+        return "corruption"
     return next((cause for kind, cause in _CAUSES if isinstance(error, kind)), None)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
-from everwrite.errors import EverwriteError, SiblingsError, WrongTypeError, shown_key
+from everwrite.errors import EverwriteError, SiblingsError, StorageError, WrongTypeError, shown_key
 from everwrite.server.commands.handlers.command_table import keys_of
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.environment import child_environment
@@ -107,7 +107,7 @@ class Resolvers:
     async def _answer_later(self, number: int, protocol: int, args: list[bytes], ordered: bool) -> None:
         found: dict[bytes, bytes | None] = {}
         for key in keys_of(args):
-            with suppress(WrongTypeError):
+            with suppress(WrongTypeError, StorageError):  # `_answer` reports them
                 found[key] = await self.value(key)
         reply = encode(self._answer(args, found), protocol)
         if ordered and self._replicas is not None:

@@ -8,7 +8,7 @@ from hashlib import blake2b, sha1
 from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings import access
-from everwrite.errors import LogCutError
+from everwrite.errors import LogCutError, StorageError
 from everwrite.replica.key_stream import KeyStream
 from everwrite.server.commands.handlers.command_table import has_flag
 from everwrite.server.requests.pubsub.notifications import split_database
@@ -91,7 +91,10 @@ class Changes:
         if key not in self._expired:
             return False
         del self._expired[key]
-        return access.kind(self._store, key) == "none"
+        try:
+            return access.kind(self._store, key) == "none"
+        except StorageError:
+            return False  # a second invalidation is harmless
 
     def next_messages(self) -> list[Publication] | None:
         """The messages for the next part of the log; None at its end."""

@@ -12,7 +12,7 @@ from everwrite.bindings.census import count_expiring
 from everwrite.bindings.expired_keys import count_expired
 from everwrite.crdt.database_keys import database_number, database_prefix, instances_prefix, is_instance, is_regional_id
 from everwrite.crdt.key_map import KeyMap
-from everwrite.errors import EverwriteError
+from everwrite.errors import EverwriteError, StorageError
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -28,7 +28,10 @@ Counts = tuple[int, int, float]
 
 
 def _live_counts(store: Database) -> list[int]:
-    return [held - expired for held, expired in zip(database_key_counts(store), count_expired(store)[0], strict=True)]
+    counts = database_key_counts(store)
+    with suppress(StorageError):  # clients send INFO when they connect, also during a table repair
+        return [held - expired for held, expired in zip(counts, count_expired(store)[0], strict=True)]
+    return counts
 
 
 class _Census:

@@ -120,9 +120,10 @@ class Monitor:
         capacity = free = None
         with suppress(OSError):
             capacity, _, free = shutil.disk_usage(self._directory)
-        waits_for: list[str] = []
+        waits_for, expired_bytes = list[str](), 0
         with suppress(StorageError):
             waits_for = self._expiry.waits_for(self._store)
+            expired_bytes = count_expired(self._store, 0)[1] if waits_for else 0
         return Vitals(
             window_seconds=trio.current_time() - first.at,
             replies=replies - first.replies,
@@ -130,7 +131,7 @@ class Monitor:
             disk_free_bytes=free,
             disk_capacity_bytes=capacity,
             disk_full_seconds=seconds_until_full(self._free_bytes),
-            expired_bytes=count_expired(self._store, 0)[1] if waits_for else 0,
+            expired_bytes=expired_bytes,
             expiry_waits_for=waits_for,
             memory_bytes=private_memory(),
             memory_limit_bytes=memory_capacity(),

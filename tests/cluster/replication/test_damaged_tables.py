@@ -90,7 +90,9 @@ def region(tmp_path):
 def test_clients_read_on_while_the_leader_heals_and_a_lost_file_is_fetched_at_the_start(region):
     leader = leader_of(region, "key:0300")
     other = next(node for node in region.nodes if node is not leader)
-    flip(only_table(leader), VALUES[b"key:0300"])
+    table = only_table(leader)
+    eventually(region.quiet)  # a replica that lacks a part of the truncated log has no good copy
+    flip(table, VALUES[b"key:0300"])
     with other.client() as client:
         assert client.get("key:0300") == VALUES[b"key:0300"]
     assert command(leader, "repair", "--thorough").returncode == 0
@@ -98,6 +100,7 @@ def test_clients_read_on_while_the_leader_heals_and_a_lost_file_is_fetched_at_th
     assert_whole(leader)
 
     table = only_table(other)
+    eventually(region.quiet)
     other.end()
     table.unlink()
     wait_repaired(other.start())

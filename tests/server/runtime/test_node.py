@@ -19,6 +19,7 @@ import redis.retry
 import trio
 
 import everwrite
+from everwrite.crdt.clock import covers
 from everwrite.errors import ConfigError, LockedError, PortInUseError, ReadOnlyError, StaleStoreError, StorageError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.file import RingFile
@@ -30,6 +31,7 @@ from everwrite.server.runtime.node import Node, _open, run_node
 from everwrite.server.services.web.connection_slots import Places
 from tests.support import eventually, eventually_async, free_port
 from tests.support.http import read_response
+from tests.support.sampling import sized
 
 pytestmark = pytest.mark.slow
 
@@ -352,12 +354,48 @@ def test_who_looks_after_a_node_gets_in_when_its_http_connections_are_used_up(tm
     run(test)
 
 
+async def only_table(node: Node, source: Node) -> Path:
+    """Leave the node's data in one table and not in its log, and wait until `source` has a good copy."""
+    await eventually_async(lambda: node.core.replicator.features.is_active(Feature.REFETCH))
+    await execute(node, "EW.COMPACT", "TRUNCATE")
+    await eventually_async(lambda: covers(source.store.applied, node.store.applied))
+    return max((node.config.data / "tables").glob("*.table"))
+
+
+def test_a_node_keeps_its_clients_while_its_whole_table_is_unreadable(tmp_path, certificates, monkeypatch) -> None:
+    async def test() -> None:
+        async with serving(*pair(tmp_path, certificates)) as (node, source):
+            may_install, healer = trio.Event(), node.core.healer
+            monkeypatch.setattr(healer, "_catch_up", lambda _positions: may_install.wait())
+            await connected(node, source)
+            await execute(node, "CONFIG", "SET", "notify-keyspace-events", "KEA")
+            await execute(node, "SET", "key", "value")
+            await execute(node, "SET", "expiring", "value", "PX", 800)
+            await only_table(node, source)
+            with client(node) as connection:
+                number = await trio.to_thread.run_sync(connection.client_id)
+                # In one step of the loop, so that no task caches a block.
+                node.store.system_set(b"flushed", b"")
+                assert node.store.reclaim_space()
+                for table in (node.config.data / "tables").glob("*.table"):
+                    table.write_bytes(bytes(table.stat().st_size))
+                healer.suspect()
+                await execute(source, "APPEND", "key", "s")
+                for _ in range(sized(3, 24)):  # writes keep the polls running
+                    node.store.system_set(b"flushed", b"again")
+                    node.notify_write()
+                    await trio.sleep(0.5)
+                assert "db0" in await trio.to_thread.run_sync(connection.info)
+                assert node.web.monitor.vitals().damage
+                may_install.set()
+                await eventually_async(lambda: not healer.damaged and node.store[b"key"] == b"values")
+                assert await trio.to_thread.run_sync(connection.client_id) == number
+
+    run(test)
+
+
 def test_damaged_tables_heal_from_another_region_while_running_and_at_the_start(tmp_path, certificates) -> None:
     value = Random(0).randbytes(5000)
-
-    async def table_of(node: Node) -> Path:
-        await execute(node, "EW.COMPACT", "TRUNCATE")
-        return max((node.config.data / "tables").glob("*.table"))
 
     async def test() -> None:
         us, eu = pair(tmp_path, certificates)
@@ -365,15 +403,16 @@ def test_damaged_tables_heal_from_another_region_while_running_and_at_the_start(
             async with serving(us) as (node,):
                 await connected(node, source)
                 await execute(node, "SET", "key", value)
-                with (await table_of(node)).open("r+b") as file:
+                with (await only_table(node, source)).open("r+b") as file:
                     file.seek(file.read().index(value))
                     file.write(bytes(100))
+                assert node.store.system_items()  # as background tasks do at any time
                 await node.web.scrubber.scrub(1e12)
                 while node.core.healer.damaged:
                     await node.core.healer.attempt()
                 assert node.web.monitor.vitals().repaired_files == 1
                 assert await execute(node, "GET", "key") == value
-                table = await table_of(node)
+                table = await only_table(node, source)
             table.unlink()
             async with serving(us) as (node,):
                 assert node.store[b"key"] == value
@@ -402,10 +441,9 @@ def test_a_command_in_a_region_of_one_node_waits_for_the_repair(tmp_path, certif
         async with serving(*configs) as (node, source):
             monkeypatch.setattr(node.core.healer, "_catch_up", lambda _positions: may_install.wait())
             await connected(node, source)
-            await execute(node, "MSET", "filler", value[::-1], "key", value)  # scans of system entries end there
-            await eventually_async(lambda: len(node.store) == len(source.store) == 2)
-            await execute(node, "EW.COMPACT", "TRUNCATE")
-            with max((node.config.data / "tables").glob("*.table")).open("r+b") as file:
+            await execute(node, "SET", "key", value)
+            await eventually_async(lambda: len(node.store) == len(source.store) == 1)
+            with (await only_table(node, source)).open("r+b") as file:
                 file.seek(file.read().index(value))
                 file.write(bytes(100))
 

@@ -1,0 +1,48 @@
+"""Resident entries are read without the table files."""
+
+from random import Random
+
+import pytest
+
+import everwrite
+from everwrite.bindings.access import keep_system_resident
+from everwrite.errors import StorageError
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.storage.checked_table import is_unreadable_table
+from everwrite.storage.lsm import Lsm
+
+
+def test_lookups_match_a_dict_across_flushes_and_compactions():
+    files, random, expected = MemoryFiles(), Random(0), {}
+    lsm, keys = Lsm(files, "/tables", block_cache_bytes=0), [b"\1%d" % number for number in range(40)]
+    lsm.keep_resident(2)
+    for _ in range(20):
+        for key in random.sample(keys, 10):
+            lsm[key] = lsm[b"\2" + key] = expected[key] = random.randbytes(random.choice((0, 300, 9000)))
+            if random.random() < 0.3:
+                del lsm[key], expected[key]
+        lsm.freeze(b"checkpoint")
+        lsm.flush_frozen()
+        lsm.compact()
+        files.fail("read", times=-1)
+        assert {key: lsm[key] for key in keys if key in lsm} == expected
+        files.heal()
+    lsm.close()
+
+
+def test_system_entries_are_read_and_written_while_no_table_is_readable():
+    files = MemoryFiles()
+    with everwrite.open("/data", files=files, background=False) as store:
+        store[b"key"] = b"value"
+        store.system_set(b"a/1", b"old")
+        store.system_set(b"a/2", b"old")
+        store.compact()
+        keep_system_resident(store)
+        files.fail("read", path=".table", times=-1)
+        store.system_set(b"a/2", b"new")
+        assert store.system_items(b"a/") == store.system_items() == [(b"a/1", b"old"), (b"a/2", b"new")]
+        assert (store.system_get(b"a/1"), store.system_get(b"absent")) == (b"old", None)
+        with pytest.raises(StorageError) as caught:
+            store[b"key"]
+        assert is_unreadable_table(caught.value)
+        files.heal()
