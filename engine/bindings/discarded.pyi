@@ -5,7 +5,8 @@ from everwrite.replica.store import Store
 LOST: str
 DOUBTFUL: str
 ROLLBACK: str
-VOID_RULES: tuple[str, str, str]
+OVERRIDE: str
+VOID_RULES: tuple[str, ...]
 RULE_NAMES: dict[int, str]
 
 class Discarded(NamedTuple):

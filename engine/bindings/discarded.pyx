@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from everwrite.crdt.state cimport KIND_JSON, KIND_STRING
-from everwrite.keys.conflicts cimport RULE_DELETE, RULE_EXPIRY, RULE_LWW, RULE_REPLACE, RULE_TYPE
+from everwrite.keys.conflicts cimport RULE_DELETE, RULE_EXPIRY, RULE_LWW, RULE_OVERRIDE, RULE_REPLACE, RULE_TYPE
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, get_u64, reader_left, reader_of, slice_of
 
@@ -13,7 +13,9 @@ from everwrite.crdt.kinds import KIND_NAMES
 RULE_NAMES = {RULE_LWW: "lww", RULE_TYPE: "type", RULE_EXPIRY: "expiry", RULE_REPLACE: "replace", RULE_DELETE: "delete"}
 # Rules of writes that a seal has voided: those known to be committed, those that may be, and the others.
 LOST, DOUBTFUL, ROLLBACK = "lost", "doubtful", "rollback"
-VOID_RULES = (LOST, DOUBTFUL, ROLLBACK)
+# The rule of writes that the override of a lost write may have undone.
+OVERRIDE = "override"
+VOID_RULES = (LOST, DOUBTFUL, ROLLBACK, OVERRIDE)
 
 
 class Discarded(NamedTuple):
@@ -90,7 +92,7 @@ cdef list _decoded(bytes data):
             lost = content[0][1]
         found.append(
             Discarded(
-                key, RULE_NAMES[rule], KIND_NAMES[kind], at_ms, winner, loser,
+                key, OVERRIDE if rule == RULE_OVERRIDE else RULE_NAMES[rule], KIND_NAMES[kind], at_ms, winner, loser,
                 None if deleted & 1 else values[0], lost, content,
             )
         )

@@ -15,6 +15,7 @@ cdef enum Rule:
     RULE_EXPIRY = 3        # a deadline was reached somewhere, while others had taken it away or moved it
     RULE_REPLACE = 4       # of two concurrent replacements of a whole key the newer one
     RULE_DELETE = 5        # a delete has won over concurrent updates
+    RULE_OVERRIDE = 6      # the override of a lost write may undo concurrent updates
 
 cdef enum:
     # Of notes that nobody has taken yet. Beyond, conflicts are only counted.
@@ -51,6 +52,8 @@ cdef int note_discarded(Keyspace keys, int rule, int kind, Dot loser, Slice cont
 cdef int note_defeated_register(Keyspace keys, const Head* head, Dot delete) noexcept nogil
 # A write of a path of the loaded JSON document has lost. Its value is its content; empty if that is too large.
 cdef int note_path(Keyspace keys, const Written* winner, const Written* loser) noexcept nogil
+# All that the loaded key shows, before the override with this `notice` is joined.
+cdef int note_overridden(Keyspace keys, Dot notice, Dot loser) noexcept nogil
 cdef int kinds_alive(const Head* head) noexcept nogil     # how many kinds have something alive
 # To be called when a change says which deadline was reached (`over`), before anything is removed.
 cdef int note_standing(Notes* notes, Keyspace keys, Dot over, int64_t now_ms) noexcept nogil

@@ -132,6 +132,27 @@ cdef int note_path(Keyspace keys, const Written* winner, const Written* loser) n
     return _note(&keys.notes, buffer_slice(&keys.key), RULE_LWW, KIND_JSON, keys.clock.now_ms(), winner, loser, cut)
 
 
+cdef int note_overridden(Keyspace keys, Dot notice, Dot loser) noexcept nogil:
+    cdef int status = 1, kind = head_kind(&keys.head)
+    cdef Written won = Written(notice, True, slice_of(NULL, 0))
+    cdef Written lost = Written(loser, kind == 0, won.value)
+    cdef Buffer content
+    buffer_init(&content)
+    if kind == KIND_STRING:
+        lost.value = keys.head.value
+        status = min(show_with_bits(keys, &lost.value), 0) or 1
+    elif kind:
+        status = kind_content(keys, kind, CONTENT_BYTES_MAX, &content)
+        lost.value = buffer_slice(&content)
+    if status >= 0:
+        status = _note(
+            &keys.notes, buffer_slice(&keys.key), RULE_OVERRIDE, kind or <int>KIND_STRING, keys.clock.now_ms(), &won,
+            &lost, status == 0,
+        )
+    buffer_free(&content)
+    return status
+
+
 cdef int _added(Keyspace keys, const Change* change, int kind, Buffer* into) noexcept nogil:
     """What a change that was joined has written of a kind, as the elements are now: 1, 0 for too much, or an error."""
     cdef Reader r = reader_of(change.parts)

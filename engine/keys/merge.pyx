@@ -34,6 +34,7 @@ from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.json_conflicts cimport note_json_losers
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
+from everwrite.keys.override_races cimport check_overridden_state, check_override_notice
 from everwrite.keys.packing cimport choose_packing, own_pack
 from everwrite.keys.race_checks cimport check_element_race, check_nx_race, check_races, check_state_races
 from everwrite.keys.replacements cimport discard_writes
@@ -248,6 +249,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             dot = part.over if part.flags & TTL_EVICTED else change.dot
             status = join_expiry(&keys.head, dot, part.deadline, part.flags)
         elif part.tag == PART_SEEN:
+            status = check_override_notice(keys, change, &part)
             for i in range(part.dot_count):
                 dot = dot_at(part.dots, i)
                 held = head_row(&keys.head, dot.origin)
@@ -390,7 +392,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     status = head_decode(&keys.theirs, part.value)
     if status < 0:
         return status
-    status = defeat_before_state(keys) or spell_out_context(keys)
+    status = check_overridden_state(keys) or defeat_before_state(keys) or spell_out_context(keys)
     if status < 0:
         return status
     if keys.claims is not None:

@@ -15,6 +15,7 @@ import msgspec
 from everwrite.api.database import Database, open_database
 from everwrite.bindings import contents
 from everwrite.bindings.late_writes import written_after
+from everwrite.bindings.override_notices import announce_override
 from everwrite.bindings.overrides import key_positions, override, override_page, replay
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.content import KeyContent
@@ -44,7 +45,7 @@ class Override(msgspec.Struct, array_like=True, frozen=True):
     """Late `writes` of one key, beyond the fence's `cut`. Without the name of a `record`, they are not kept.
 
     `positions` cover the key's other late writes, so that it is rewritten only once. `adopts`: they are states, and
-    take effect. `cursor`: the reply to the previous step.
+    take effect. `cursor`: the reply to the previous step. `announces`: replicas journal concurrent writes.
     """
 
     writes: list[LateWrite]
@@ -53,6 +54,7 @@ class Override(msgspec.Struct, array_like=True, frozen=True):
     positions: dict[int, int] = {}
     adopts: bool = False
     cursor: bytes = b""
+    announces: bool = False
 
 
 def run_override(call: StoreCall) -> object:
@@ -93,6 +95,8 @@ def override_key(store: Store, key: bytes, asked: Override) -> int | bytes:
     reply: int | bytes = 1
     if not covers(floors, late):
         base = b""
+        if asked.announces:
+            announce_override(store, key, merge(context, late))
         if asked.adopts:
             with scratch_store(store) as scratch:
                 for state in (store.key_state(_USER_SPACE + key), *(write.body for write in asked.writes)):

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from everwrite.bindings.overrides import key_positions
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import StorageError, shown_key
@@ -37,12 +36,10 @@ ASK_SECONDS: Final = 15.0
 RETRY_SECONDS: Final = 0.5
 # A log that stands still for this long may be waiting for a held state.
 STALL_SECONDS: Final = 2.0
-POLL_SECONDS: Final = 0.02
 
 # For each lost write, the writes of other regions to its key. An override would win over those that it has not seen.
 _Rivals = dict[LateWrite, dict[int, int]]
 _REQUEST: Final = msgspec.msgpack.Decoder(list[tuple[LateWrite, dict[int, int]]])
-_REPLY: Final = msgspec.msgpack.Decoder(list[LateWrite])
 
 
 @dataclass(eq=False)
@@ -61,7 +58,6 @@ class LostOverrides:
     allows: Callable[[str, bytes], bool] = lambda _region, _key: True  # see `Residency`
     _overriding: trio.Lock = field(default_factory=trio.Lock)
     _cursors: dict[LateWrite, bytes] = field(default_factory=dict)  # they outlast a request that times out
-    _first_sent: _Rivals = field(default_factory=dict)  # a request without a reply may have run
     _stalled_at: dict[int, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -83,11 +79,8 @@ class LostOverrides:
     async def _request(self, region: str) -> None:
         writes = [*islice(self.losses.pending[region], REQUEST_KEYS)]
         sent = self._rivals(region, (write for write in writes if self.allows(region, write.key)))
-        self._first_sent = sent | self._first_sent
         request = Request(self.remote.ask, LOST_WRITES, msgspec.msgpack.encode([*sent.items()]), bytes, ASK_SECONDS)
-        if reply := (await call_peers(request, InTurn(lambda: self.regions().get(region, ())))).first:
-            await self._report_races(region, _REPLY.decode(reply))
-            self._first_sent = {write: seen for write, seen in self._first_sent.items() if write not in sent}
+        if (await call_peers(request, InTurn(lambda: self.regions().get(region, ())))).first:
             self.losses.note_overridden(trio.current_time(), region, writes)
         else:
             await trio.sleep(RETRY_SECONDS)
@@ -98,21 +91,6 @@ class LostOverrides:
             write: {o: at for o, at in contexts(self.store, [write.key])[0].items() if o not in theirs}
             for write in writes
         }
-
-    async def _report_races(self, region: str, overridden: list[LateWrite]) -> None:
-        """Name the keys that were written between the request and the arrival of their override."""
-        with trio.move_on_after(STALL_SECONDS):
-            for write in overridden:
-                while key_positions(self.store, write.key)[1].get(write.origin, 0) < write.timestamp:  # noqa: ASYNC110
-                    await trio.sleep(POLL_SECONDS)
-        for write, rivals in self._rivals(region, overridden).items():
-            # A context includes the horizon, which advances without writes to the key.
-            if not covers(merge(self._first_sent[write], self.store.horizon), rivals):
-                logger.error(
-                    "region %s has rewritten %s to remove a lost write, which may have undone a concurrent write: "
-                    "check its value and `everwrite conflicts list` [event=override_raced]",
-                    region, shown_key(write.key),
-                )  # fmt: skip
 
     async def _serve(self, payload: bytes, _seconds: float) -> bytes:
         asked = dict(_REQUEST.decode(payload))
@@ -126,7 +104,7 @@ class LostOverrides:
                 logger.error(
                     "lost writes to %s may merge: %s [event=lost_writes_merged]", shown_key(write.key), failure
                 )
-        return msgspec.msgpack.encode([write for write, error in done.items() if error is None])
+        return msgspec.msgpack.encode(None)
 
     async def _override(self, asked: _Rivals) -> dict[LateWrite, Exception | None]:
         """Override the writes whose rivals have arrived. Returns them, each with its error if it has failed."""
@@ -136,7 +114,9 @@ class LostOverrides:
             ready = [write for write, rivals in asked.items() if covers(self.store.applied, rivals)]
             while left := [write for write in ready if write not in done]:
                 # As the cut, the rivals are checked again at the key's leader.
-                steps = [Override([each], asked[each], cursor=self._cursors.get(each, b"")) for each in left]
+                steps = [
+                    Override([each], asked[each], cursor=self._cursors.get(each, b""), announces=True) for each in left
+                ]
                 commands = [(b"EW.OVERRIDE", step.writes[0].key, msgspec.msgpack.encode(step)) for step in steps]
                 for write, reply in zip(left, await self.run_commands(commands), strict=True):
                     self._cursors.pop(write, None)

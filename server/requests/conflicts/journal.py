@@ -27,7 +27,7 @@ import trio
 
 import everwrite
 from everwrite.bindings.contents import read_content
-from everwrite.bindings.discarded import DOUBTFUL, LOST, VOID_RULES, Discarded, notes_bytes, take_notes
+from everwrite.bindings.discarded import DOUBTFUL, LOST, OVERRIDE, VOID_RULES, Discarded, notes_bytes, take_notes
 from everwrite.errors import EverwriteError, StorageError
 from everwrite.keys.json_view import ROOT_LOCATION
 from everwrite.replica.store import clock_of
@@ -48,8 +48,8 @@ LOST_BYTES_MAX: Final = 63 << 20
 # How long lost writes count as a problem.
 LOST_SECONDS: Final = 86_400
 VOID_NOTES_AT_ONCE: Final = 1000
-LOSSES: Final = (LOST, DOUBTFUL)
-_PACKED_LOST, _PACKED_DOUBTFUL = map(msgspec.msgpack.encode, LOSSES)
+LOSSES: Final = (LOST, DOUBTFUL, OVERRIDE)
+_PACKED_LOST, _PACKED_DOUBTFUL, _PACKED_OVERRIDE = map(msgspec.msgpack.encode, LOSSES)
 BATCH_BYTES: Final = 8 << 20
 # What is cut off at once when there is too much, as a part of the limit.
 CUT_PART: Final = 0.1
@@ -291,14 +291,14 @@ class Journal:
             self._cut()
 
     def _with_ttls(self, conflict: Conflict, note: Discarded) -> Conflict:
-        """Add the TTLs of a key that has yet to be rolled back."""
+        """Add the TTLs of a key that has yet to be rolled back, or those that an override has left."""
         content = read_content(self._store, note.key)
         fields = tuple(content.field_expiries_ms.items())
         if fields and len(conflict.packed or b"") + len(msgspec.msgpack.encode(fields)) > LOST_BYTES_MAX:
             self.left_out += 1
             return msgspec.structs.replace(conflict, packed=None, left_out=True)
         # A key that has expired since the note was taken must not come back without a TTL.
-        expired = content.kind == "none" and (note.content or note.loser_value is not None)
+        expired = note.rule != OVERRIDE and content.kind == "none" and (note.content or note.loser_value is not None)
         expiry_ms = note.at_ms if expired else content.expiry_ms
         return msgspec.structs.replace(conflict, expiry_ms=expiry_ms, field_expiries_ms=fields)
 
@@ -410,7 +410,7 @@ class Journal:
 
 def _lost_write(entry: bytes) -> Conflict | None:
     # Decoding every entry would slow down each start.
-    if _PACKED_LOST not in entry and _PACKED_DOUBTFUL not in entry:
+    if _PACKED_LOST not in entry and _PACKED_DOUBTFUL not in entry and _PACKED_OVERRIDE not in entry:
         return None
     conflict = msgspec.msgpack.decode(entry, type=Conflict)
     return conflict if conflict.rule in LOSSES else None

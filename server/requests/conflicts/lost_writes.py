@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import trio
 
-from everwrite.bindings.discarded import DOUBTFUL, LOST
+from everwrite.bindings.discarded import DOUBTFUL, LOST, OVERRIDE
 from everwrite.server.common.util.cadence import next_poll
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.util.quantities import plural
@@ -21,6 +21,7 @@ RETRY_SECONDS: Final = 120.0
 _FINDINGS: Final = {
     LOST: "has lost committed writes to {}, because a replica had lost data",
     DOUBTFUL: "has discarded writes to {} that may have been acknowledged, if a disk went back to a snapshot",
+    OVERRIDE: "has made writes to {} that another region may have undone when it removed its lost writes",
 }
 
 

@@ -28,7 +28,7 @@ from everwrite.util.terminal import escape
 __all__ = ["bucket", "conflicts", "why"]
 
 VALUE_SHOWN = 60
-VOID_RULES = ("lost", "doubtful", "rollback")
+VOID_RULES = ("lost", "doubtful", "rollback", "override")
 RULES = ("lww", "type", "expiry", "replace", "delete", *VOID_RULES)
 # The rules whose losers are whole keys, with what has won.
 WHOLE_KEY_RULES = {"replace": "a replacement", **dict.fromkeys(VOID_RULES, "a new leader")}

@@ -15,7 +15,7 @@ let prefix = "";
 let listed = null; // the newest conflicts, or an Error
 let selected = null; // {id, conflict, replicas, error}
 
-const isVoid = (rule) => ["lost", "doubtful", "rollback"].includes(rule);
+const isVoid = (rule) => ["lost", "doubtful", "rollback", "override"].includes(rule);
 const isWholeKey = (rule) => rule === "replace" || isVoid(rule);
 
 const lostValue = (conflict) =>
@@ -56,6 +56,7 @@ function reason({ rule, winner, loser }) {
   if (rule === "delete") return "The key was deleted concurrently, and its bucket has the policy delete-wins.";
   if (rule === "lost") return "The write was committed, but a replica lost it, and a new leader went on without it.";
   if (rule === "doubtful") return "The write may have been acknowledged before a replica lost data.";
+  if (rule === "override") return "Another region rewrote the key concurrently, to remove a write that it had lost.";
   if (rule === "rollback") return "A deposed leader made the write, and it is not known to have been committed.";
   if (rule === "type") return "The key was written as two types concurrently, and the newer write decided its type.";
   return "A replica expired the key before it learned that the TTL had been extended.";

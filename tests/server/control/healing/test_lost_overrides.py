@@ -7,8 +7,10 @@ import msgspec
 import pytest
 import trio
 
-from everwrite.bindings.discarded import LOST, Discarded
+from everwrite.bindings import access
+from everwrite.bindings.discarded import LOST, OVERRIDE, Discarded, keep_notes, take_notes
 from everwrite.crdt.need import LateWrite
+from everwrite.server.commands.handlers import overriding
 from everwrite.server.commands.handlers.overriding import Override, override_key
 from everwrite.server.control.healing import lost_overrides
 from everwrite.server.replication.leadership.remote_losses import RemoteLosses
@@ -24,6 +26,7 @@ def lose_write():
     send_changes(leader, us)
     leader[b"k"] = b"lost"
     send_changes(leader, eu)
+    keep_notes(eu)
     return us, eu, LateWrite(b"k", leader.origin, leader.applied[leader.origin], b"", False), us.applied[leader.origin]
 
 
@@ -57,7 +60,61 @@ async def test_an_override_spares_or_reports_a_later_write(written, monkeypatch,
     assert not losses.pending
     assert eu[b"k"] == (b"later" if written == "before" else b"old")
     assert ("lost_writes_merged" in caplog.text) == (written == "before")
-    assert ("override_raced" in caplog.text) == (written == "meanwhile")
+    assert [note.loser_value for note in overridden(eu)] == [b"later"] * (written == "meanwhile")
+
+
+def overridden(store):
+    return [note for note in take_notes(store)[0] if note.rule == OVERRIDE]
+
+
+RACES = {
+    "none": (lambda _: None, []),
+    "write": (lambda store: store.map(b"k").update({b"a": b"new"}), [{b"a": b"new", b"b": b"old"}]),
+    "removal": (lambda store: store.map(b"k").pop(b"a"), [{b"b": b"old"}]),
+    "delete": (lambda store: access.delete(store, b"k"), [{}]),
+}
+
+
+@pytest.mark.parametrize("race", RACES)
+@pytest.mark.parametrize("arrival", ["log", "pages", "state", "merged state"])
+def test_a_region_without_the_lost_write_notes_what_the_override_may_undo(race, arrival, monkeypatch):
+    leader, us, apac = (open_store(number) for number in (1, 2, 3))
+    keep_notes(apac)
+    apac.map(b"k").update({b"a": b"old", b"b": b"old"})
+    for store in leader, us:
+        send_changes(apac, store)
+    leader.map(b"k")[b"b"] = b"lost"
+    write, expected = RACES[race]
+    write(apac)
+    if arrival == "pages":
+        monkeypatch.setattr(overriding, "PAGE_BYTES", 1)
+    step = Override([LateWrite(b"k", leader.origin, leader.applied[leader.origin], b"", False)], {}, announces=True)
+    while isinstance(cursor := override_key(us, b"k", step), bytes):
+        step = msgspec.structs.replace(step, cursor=cursor)
+    if arrival == "merged state":
+        send_changes(apac, us)
+    if "state" in arrival:
+        join_state(us, apac, b"k")
+    send_changes(us, apac)
+    # The journal keeps the first note of each write.
+    assert [dict(note.content or ()) for note in overridden(apac)[:1]] == expected
+
+    apac.map(b"k")[b"a"] = b"afterwards"
+    join_state(us, apac, b"k")
+    assert not overridden(apac)
+
+
+def test_an_undone_write_is_a_problem_also_after_a_restart(tmp_path):
+    us, eu, lost, _ = lose_write()
+    eu[b"k"] = b"later"
+    override_key(us, b"k", Override([lost], {}, announces=True))
+    send_changes(us, eu)
+    for _ in range(2):
+        with closing(Journal(eu, tmp_path, names=dict, keep_seconds=0, keep_bytes=1, bucket_of=bytes)) as journal:
+            journal.take()
+            [problem] = LostWrites(journal, ("shop", "eu", "eu-0"), None).problems()
+        assert problem.startswith("region eu has made writes to 1 key")
+        assert "--rule override" in problem
 
 
 def test_a_pending_override_survives_a_restart():

@@ -1,0 +1,3 @@
+from everwrite.replica.store import Store
+
+def announce_override(store: Store, key: bytes, seen: dict[int, int]) -> None: ...
