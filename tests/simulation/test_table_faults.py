@@ -2,6 +2,7 @@
 
 import pytest
 
+from everwrite.bindings.access import keep_system_resident
 from tests.simulation.lease_region import KEY, Region
 from tests.simulation.runner import run_seeds
 from tests.simulation.storage_faults import FAULTS
@@ -48,3 +49,34 @@ def test_a_closed_store_is_repaired_while_the_surveys_of_its_peers_wait_for_it()
     assert any(node.repair() for _ in range(5))  # connections break at random
     node.start()
     assert node.store.get_many([KEY]) == [b"1"]
+
+
+@pytest.mark.parametrize("transfer", ["pulls", "resyncs"])
+def test_a_transfer_of_states_keeps_its_link_while_a_table_is_unreadable(transfer):
+    region = Region(3)
+    source, (other, behind) = region.leader, region.followers
+    for node in source, other:
+        region.network.cut(node, behind)
+    behind.crash()
+    # The removal builds on a write that `behind` cannot get from its origin.
+    other.store.set(b"set").update({b"a", b"b"})
+    other.perform(other.replicator.local_write(other.enter()))
+    region.wait(0.2)
+    source.store.set(b"set").discard(b"a")
+    source.perform(source.replicator.local_write(source.enter()))
+    region.wait(0.2)
+    keep_system_resident(source.store.database)
+    assert source.store.reclaim_space(truncate_log=transfer == "resyncs")
+    source.disk.files.fail("read", path=".table", times=-1)
+    region.network.heal(source, behind)
+    behind.start()
+    region.wait(0.5)
+    [peer] = (peer for peer in behind.replicator.peers if peer.node == source.identity.node)
+    link = peer.receiver
+    region.wait(1.5)
+    assert getattr(link, transfer)
+    assert not behind.store.set(b"set")
+    source.disk.heal()
+    region.wait(1.5)
+    assert set(behind.store.set(b"set")) == {b"b"}
+    assert peer.receiver is link

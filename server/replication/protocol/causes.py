@@ -15,10 +15,13 @@ from everwrite.errors import (
     ReadOnlyError,
     TooLargeError,
 )
-from everwrite.storage.checked_table import is_unreadable_table
+from everwrite.storage.checked_table import is_damage, is_unreadable_table
 from everwrite.util.resources import out_of_descriptors
 
-__all__ = ["cause_of"]
+__all__ = ["REPAIR_RETRY_SECONDS", "awaits_repair", "cause_of"]
+
+# Until a resync that has met damage starts its scan again.
+REPAIR_RETRY_SECONDS: Final = 1.0
 
 _CAUSES: Final[tuple[tuple[type[EverwriteError], str], ...]] = (
     (ClockDriftError, "clock_drift"),
@@ -30,6 +33,11 @@ _CAUSES: Final[tuple[tuple[type[EverwriteError], str], ...]] = (
     # The peer sends it again; until there is space, dialling again is put off more and more.
     (ReadOnlyError, "disk_full"),
 )
+
+
+def awaits_repair(error: EverwriteError, failed_with: BaseException | None) -> bool:
+    """Whether a read should be repeated, on the same link, after a table repair. `failed_with` is the store's."""
+    return is_damage(error) and failed_with is None
 
 
 def cause_of(error: EverwriteError) -> str | None:

@@ -19,12 +19,12 @@ from everwrite.crdt.need import Damaged, Dependency, Prerequisite
 from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, StorageError, TooLargeError, shown_key
 from everwrite.server.common.placement.ring import includes
 from everwrite.server.replication.protocol import messages
+from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
 from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX
 from everwrite.server.replication.protocol.messages import (
     Heartbeat, KeyState, Pull, Relayed, Reroute, Resync, ResyncEnd, Route, Want,
 )
 from everwrite.server.replication.protocol.protocol import Local, State, check_clock
-from everwrite.storage.checked_table import is_damage
 
 __all__ = ["REFUSALS", "Receiver", "wanted_part"]
 
@@ -54,6 +54,15 @@ cdef inline _wanted_data(Receiver link, batch):
     if type(batch) is not Batch:
         return wanted_part(link._store, batch, link.wanted)
     return select_wanted(link._store, batch.data, link.wanted) if link._divides else batch.data
+
+
+cdef _unless_damaged(Receiver link, read, tuple arguments):
+    """The result of a method of the store; None if it has to wait for a table repair."""
+    try:
+        return read(*arguments)
+    except StorageError as error:
+        if not awaits_repair(error, link._store.failed_with):
+            raise
 
 
 @cython.final
@@ -225,8 +234,8 @@ cdef class Receiver:
         """Do another portion of what ends a resync; the frames to answer with. Raises what `apply_batch` raises."""
         batch = self._paused
         assert batch is not None, "nothing to settle"
-        if self._store.settle(batch.data):
-            self.settle_at = now + SETTLE_INTERVAL
+        if (more := _unless_damaged(self, self._store.settle, (batch.data,))) is not False:
+            self.settle_at = now + (SETTLE_INTERVAL if more else REPAIR_RETRY_SECONDS)
             return []
         self.settle_at = INFINITY
         return self._apply(batch)
@@ -295,7 +304,7 @@ cdef class Receiver:
                 cause="illegal_message",
             )
         self._paused = batch
-        if self.session.state is RESYNCING and self._store.settle(batch.data):
+        if self.session.state is RESYNCING and _unless_damaged(self, self._store.settle, (batch.data,)) is not False:
             self.settle_at = self.session.heard_at  # at once, after whoever waits for a turn
             return []
         return self._apply(batch)
@@ -339,7 +348,7 @@ cdef class Receiver:
             data = b""
         except StorageError as error:
             # The link stays, because this node's clients need it to reach the leader.
-            if self.on_blocked is None or not is_damage(error) or self._store.failed_with is not None:
+            if self.on_blocked is None or not awaits_repair(error, self._store.failed_with):
                 raise
             self._need = Damaged()
         if not data:
@@ -360,13 +369,15 @@ cdef class Receiver:
         if self._need in self._asked:
             return self._wait([])
         # Each answer takes a round trip: ask at once for what the rest of the batch is going to need, too.
-        wanted = [need for need in self._store.needs(data, PULLS_MAX) if need not in self._asked]
+        needs = _unless_damaged(self, self._store.needs, (data, PULLS_MAX)) or ()
+        wanted = [need for need in needs if need not in self._asked]
         if self._need not in wanted:
             wanted.insert(0, self._need)
         # Not within a region: the answer for a later batch may wait for a commit that needs this one acknowledged.
         if self._held and not (self._asked or self.takes_prerequisites):
             chosen = {need[:2] for need in wanted}
-            ahead = [need for need in self._store.needs_ahead(self._backlog(data)) if need[:2] not in chosen]
+            needs = _unless_damaged(self, self._store.needs_ahead, (self._backlog(data),)) or ()
+            ahead = [need for need in needs if need[:2] not in chosen]
             # The store can only guess the sizes of states, so the last ones limit their number too.
             wanted += ahead[: max(PULLS_MAX, int(self._states * min(8, BACKLOG_STATE_BYTES / (self._state_bytes + 1))))]
             self._states = self._state_bytes = 0

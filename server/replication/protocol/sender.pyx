@@ -19,12 +19,12 @@ from everwrite.errors import LogCutError, PeerError, StorageError
 from everwrite.server.common.placement.topology import Selection, Stalls
 from everwrite.server.replication.protocol import messages
 from everwrite.server.replication.protocol.backlog import Backlog
+from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
 from everwrite.server.replication.protocol.committed_states import RESYNC_WAIT, Substitute
 from everwrite.server.replication.protocol.messages import (
     Answer, Ask, Heartbeat, KeyState, Pull, Reroute, Resync, ResyncEnd, Route, Want,
 )
 from everwrite.server.replication.protocol.protocol import Local, State, check_clock
-from everwrite.storage.checked_table import is_damage
 
 __all__ = ["REPAIRS_SHARE", "Sender"]
 
@@ -425,7 +425,18 @@ cdef class Sender:
         if self.committed_states is not None:
             make = partial(self._committed_state, pull, self.committed_states.number(pull))
             substitute = Substitute(now + self.committed_states.pull_wait(), make)
-        return self._once_committed(now, self._state_frames(pull, self._store.key_state(pull.key)), substitute)
+        if (frames := self._current_state(pull)) is None:
+            self.gate.postpone(now, self, partial(self._current_state, pull), substitute)
+            return []
+        return self._once_committed(now, frames, substitute)
+
+    def _current_state(self, pull):
+        """The frames that answer a pull; None while its key is damaged."""
+        try:
+            return self._state_frames(pull, self._store.key_state(pull.key))
+        except StorageError as error:
+            if self.gate is None or not awaits_repair(error, self._store.failed_with):
+                raise
 
     def _committed_state(self, pull, number, double now):
         state = self.committed_states.answer(now, pull, number, self.wanted)
@@ -440,7 +451,7 @@ cdef class Sender:
         try:
             states, rest = self._store.answer_piece(ask.question, limit, None if ask.whole else positions)
         except StorageError as error:
-            if not is_damage(error) or self._store.failed_with is not None:
+            if not awaits_repair(error, self._store.failed_with):
                 raise
             return []  # the peer asks another replica, as when this one is slow
         if rest:
@@ -534,7 +545,15 @@ cdef class Sender:
 
     def _flush_resync(self, double now):
         assert self._resync is not None
-        data = next(self._resync, None) if not self._log_does(now) else None
+        try:
+            data = next(self._resync, None) if not self._log_does(now) else None
+        except StorageError as error:
+            if not awaits_repair(error, self._store.failed_with):
+                raise
+            # It ends without a claim, so another resync follows.
+            self._resync = iter(())
+            self.flush_at = self._paced_until = now + REPAIR_RETRY_SECONDS
+            return []
         if data is None:
             self._resync = None
             self.session.step(Local.RESYNC_SENT)
