@@ -59,7 +59,8 @@ def test_a_transfer_of_states_keeps_its_link_while_a_table_is_unreadable(transfe
         region.network.cut(node, behind)
     behind.crash()
     # The removal builds on a write that `behind` cannot get from its origin.
-    other.store.set(b"set").update({b"a", b"b"})
+    for member in b"a", b"b":
+        other.store.set(b"set").add(member)
     other.perform(other.replicator.local_write(other.enter()))
     region.wait(0.2)
     source.store.set(b"set").discard(b"a")
