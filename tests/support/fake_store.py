@@ -64,6 +64,8 @@ class FakeStore:
     System names are keys that begin with NUL.
     """
 
+    failed_with = None
+
     def __init__(self, store_id: int, clock: Callable[[], int], *, max_clock_drift_ms: int = 500) -> None:
         self.store_id = store_id
         self.incarnation = 1
