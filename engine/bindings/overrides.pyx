@@ -1,6 +1,6 @@
 """Overriding a former owner's late writes to a key, and replaying them elsewhere; see replica/fences.pyx."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport SIZE_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.bindings.groups cimport run_batch
 from everwrite.crdt.change cimport (
@@ -8,6 +8,7 @@ from everwrite.crdt.change cimport (
     is_part, part_next, put_expiry, put_register,
 )
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load
+from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.field_expiry cimport field_deadline as stored_field_deadline
 from everwrite.crdt.state cimport (
     SPACE_USER, Element, Head, Kind, Row, element_decode, element_encode, head_clear, head_context_dict, head_count,
@@ -22,7 +23,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_read_content
 from everwrite.replica.store cimport Store
-from everwrite.storage.walk cimport Walk, walk_free
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, reader_of, slice_of,
@@ -81,15 +82,21 @@ cdef object _override_page(Store store, bytes key, dict positions, cursor, size_
     cdef int kind = store._check(keys.begin(name))
     if kind not in _PAGED_KINDS:
         return _override_locked(store, key, positions, store)
-    # A late delete can defeat every origin but the one that rewrites the key, so another writer forces a new start.
+    # A late delete can defeat every origin but the one that rewrites the key, so another leader starts anew.
     writers = head_context_dict(&keys.head) | {keys.own_origin: 0} if stamps_writes(keys) else {}
-    after = cursor[0] if cursor is not None and cursor[1] == writers else None
+    resumes = cursor is not None and (not writers or cursor[1].get(keys.own_origin) == 0)
+    after, first_writers = cursor if resumes else (None, writers)
     content_init(&page)
     page.kind, page.expiry_ms = kind, head_deadline(&keys.head)
     try:
-        names, is_last = _read_elements(keys, after, page_bytes, &page)
+        names, is_last = _read_elements(keys, after, page_bytes, None, &page)
         if is_last and after is None:
             return _override_locked(store, key, positions, store)
+        if is_last and writers and writers != first_writers:
+            # Other origins have written behind the cursor, and could do so again after any step but the last.
+            wanted = _written_by_others(keys, kind).union(names, _written_by_others(keys, Kind.KIND_FIELD_TTL))
+            page.elements.size = page.field_expiries.size = 0
+            names, _ = _read_elements(keys, None, SIZE_MAX, wanted, &page)
         if writers:
             _row_in(&keys.head, keys.own_origin).basis = keys.clock.last
         store._check(delta_begin(keys) or put_expiry(&keys.delta, page.expiry_ms))
@@ -102,13 +109,39 @@ cdef object _override_page(Store store, bytes key, dict positions, cursor, size_
     finally:
         content_free(&page)
     if not is_last:
-        return names[len(names) - 1], writers
+        return names[len(names) - 1], first_writers
     # Every element has a new dot by now, so this removes only the late ones.
     _write_empty_state(keys, name, positions, newest if writers else Dot(0, 0))
 
 
-cdef tuple _read_elements(Keyspace keys, bytes after, size_t limit, Content* page):
-    """Read the loaded key's next elements. Returns their names, with expired fields, and whether they are the last."""
+cdef set _written_by_others(Keyspace keys, int kind):
+    """The names of the loaded key's elements that have a live write or increment of another origin."""
+    cdef Element* element = &keys.their_element
+    cdef Walk walk
+    cdef Slice name
+    cdef size_t i
+    names = set()
+    try:
+        check(keys.walk_elements(kind, &walk))
+        walk.now_ms = live_elements_view(kind)
+        while keys.errors.check(walk_next(&walk, keys.lsm, &name)):
+            check(walk_element(&walk, keys.lsm, element))
+            for i in range(element.size):
+                if element.dots[i].dot.origin != keys.own_origin:
+                    names.add(slice_bytes(name))
+            for i in range(element.row_count):
+                if element.rows[i].origin != keys.own_origin and element.rows[i].counter > element.rows[i].floor:
+                    names.add(slice_bytes(name))
+        return names
+    finally:
+        walk_free(&walk, keys.lsm)
+
+
+cdef tuple _read_elements(Keyspace keys, bytes after, size_t limit, set wanted, Content* page):
+    """Read the loaded key's next elements, or only the `wanted` ones among them.
+
+    Returns their names, with expired fields, and whether they are the last.
+    """
     cdef Walk walk
     cdef Slice name
     cdef size_t start, size = 0
@@ -122,6 +155,9 @@ cdef tuple _read_elements(Keyspace keys, bytes after, size_t limit, Content* pag
             start = page.elements.size
             if not keys.errors.check(put_next_written(keys, page.kind, &walk, &name, &page.elements)):
                 return names, True
+            if wanted is not None and slice_bytes(name) not in wanted:
+                page.elements.size = start
+                continue
             names.append(slice_bytes(name))
             size += page.elements.size - start + sizeof(Dot)
             if page.kind == Kind.KIND_MAP and keys.head.field_deadline and page.elements.size > start:

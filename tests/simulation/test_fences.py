@@ -13,6 +13,7 @@ import msgspec
 import pytest
 import trio
 
+from everwrite.bindings.access import field_expire_at
 from everwrite.bindings.contents import read_content
 from everwrite.bindings.late_writes import written_after
 from everwrite.crdt.clock import merge
@@ -339,6 +340,32 @@ def test_a_large_key_is_repaired_in_steps_while_clients_write_it(world, monkeypa
     world.settle()
     join_state(a.store, b.store, key)
     assert [dict(each.store.map(key)) for each in world.regions] == [expected] * 4
+
+
+@pytest.mark.parametrize("kind", ["set", "map", "sorted set", "sequence", "stream"])
+def test_an_override_ends_and_keeps_the_writes_of_another_origin_between_all_its_pages(world, monkeypatch, kind):
+    a, b, c, _ = world.regions
+    key, sample = PREFIX + kind.encode(), SAMPLES[kind]
+    for each in world.regions:
+        each.store.set_policies({PREFIX: "delete-wins"})
+    for number in range(100, 160):
+        sample.write(a.store, key, number)
+    world.settle()
+    world.fail_over(b, [c])
+    a.store.delete(key)
+    monkeypatch.setattr(overriding, "PAGE_BYTES", 300)
+    for step in range(1, 40):
+        sample.write(c.store, key, step)
+        if kind == "map":
+            assert field_expire_at(c.store, key, b"own %d" % (100 + step), c.store.wall_ms() + 10**6)
+        world.replicate()
+        expected = b.content()
+        world.advance_repairs(a)
+        world.replicate()
+        if not world.cursors:
+            break
+    assert (step > 2, a.fences.is_tainted(key)) == (True, False)
+    assert [each.content() for each in world.regions] == [expected] * 4
 
 
 @pytest.mark.soak
