@@ -68,8 +68,9 @@ def test_every_job_runs_once_through_partitions_and_planned_moves(tmp_path):
         work(5)
         for move in range(MOVES // 2):
             if move % 5 == 0:
-                network.block({*permutations(nodes, 2)})
+                network.block({*permutations((node.name for node in nodes), 2)})
                 work(12)
+                assert all(len(each.keys("login:*")) <= len(logins) - 2 for each in clients), "no partition"
                 network.heal(reset=bool(move))
                 assert [each.wait(2, 60_000) for each in clients] == [2] * 3
             owner, holder = nodes[move % 3], nodes[(move + 1) % 3]
