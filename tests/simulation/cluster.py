@@ -53,6 +53,9 @@ class ClusterPath(RequestPath):
             self.regions = Regions(core, self, messaging, routing, self.multi_node)
         checks = core.replicator.hello_checks
         checks[:] = [partial(self._check_hello, check) for check in checks]
+        peers = core.replicator.peers
+        peers.connection_ended = partial(self._world.after, 0.0, self.run, peers.connection_ended)
+        core.replicator.leases.willing = self.regions.fences.may_lead
         routing.serial._chance = self.regions.convergence._chance = random.random
         routing.coordination.across._dispute_ms = node.scenario.dispute_ms
         routing.coordination.gate.open = True

@@ -69,6 +69,7 @@ class NodeCore(Core):
         self.config = NodeConfig(
             region=node.identity.region, node=node.identity.node, partitions=PARTITIONS_MIN, buckets=node.buckets,
             request_timeout_ms=int(settings.request_timeout * 1000), max_clock_drift_ms=settings.max_clock_drift_ms,
+            join_cluster=node.join_cluster,
         )  # fmt: skip
 
 
@@ -77,6 +78,7 @@ class ServingNode(Node):
 
     path: RequestPath
     buckets: tuple[Any, ...] = ()
+    join_cluster = False
     sync_seconds: tuple[float, ...] = (0.0, 0.0, 0.002, 0.01)
 
     @property

@@ -1,5 +1,7 @@
 """Homes and cross-region levels on whole simulated nodes: random runs, scripted faults and planted bugs."""
 
+from itertools import product
+
 import pytest
 
 from everwrite.server.control.config_sync.config_agent import Wish
@@ -21,6 +23,12 @@ def started(*sizes):
     cluster.late_seconds = 0.002
     cluster.begin()
     return cluster
+
+
+def wipe(cluster, node):
+    node.crash()
+    node.disk = EngineDisk(node.disk.number + len(cluster.nodes), cluster.random, "always")
+    node.files.clear()
 
 
 def test_homed_writes_run_once_and_in_order():
@@ -49,14 +57,81 @@ def test_a_new_region_holds_its_clients_until_it_has_the_scopes():
     wish = Wish({"buckets.q:.scope": "regional"})
     cluster.administer(old, "changes", lambda regions: regions.configuration.change(wish))
     cluster.wait(5)
-    new.crash()
-    new.disk, new.files = EngineDisk(3, cluster.random, "always"), type(new.files)(new.files.default_factory)
+    wipe(cluster, new)
     cluster.network.slow_down([old, new], 0.4)
     new.start()
     for _ in range(500):
         assert new.path.regions.first_settings.holds or new.path.frontend.key_map.prefixes == [b"q:"]
         cluster.wait(0.01)
     assert not new.path.regions.first_settings.holds
+
+
+def isolated_newcomers(count, prefixes, *, join_cluster):
+    cluster = started(1, count)
+    old, *new = cluster.nodes
+    for prefix in prefixes:
+        wish = Wish({f"buckets.{prefix.decode()}.scope": "regional"})
+        cluster.administer(old, "changes", lambda regions, wish=wish: regions.configuration.change(wish))
+        cluster.wait(5)
+    for node in new:
+        wipe(cluster, node)
+        cluster.network.cut(old, node)
+        node.join_cluster = join_cluster
+    for node in new:
+        node.start()
+    cluster.wait(8)
+    return cluster, old, new
+
+
+@pytest.mark.parametrize("prefixes", [[b"q:"], pytest.param([], marks=pytest.mark.soak)])
+def test_an_added_region_that_reaches_no_other_holds_its_clients(prefixes):
+    cluster, old, new = isolated_newcomers(2, prefixes, join_cluster=True)
+    new[0].crash()
+    new[0].start()
+    cluster.wait(8)
+    waits = [node.path.regions.first_settings for node in new]
+    assert all(each.holds and each.ready_reasons() for each in waits)
+    cluster.network.heal(old, new[0])
+    cluster.wait(10)
+    assert not any(each.holds or each.ready_reasons() for each in waits)
+    assert [node.path.frontend.key_map.prefixes for node in new] == [prefixes] * 2
+
+
+def test_a_region_that_has_served_without_the_scopes_reports_it(caplog):
+    cluster, old, [new] = isolated_newcomers(1, [b"q:"], join_cluster=False)
+    assert cluster.ask(new, b"INCR", b"q:id") == 1
+    cluster.network.heal(old, new)
+    cluster.wait(10)
+    assert caplog.text.count("event=scopes_missed") == 1
+
+
+@pytest.mark.parametrize("declines", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_a_node_that_has_missed_a_failover_does_not_lead_with_its_late_write(declines):
+    cluster = started(1, 3, 1)
+    lost, *region, third = cluster.nodes
+    cluster.administer(lost, "moves", lambda regions: regions.homes.move(PREFIX, "r0", automatic=True))
+    cluster.wait(8)
+    assert cluster.ask(lost, b"RPUSH", KEYS[0], b"first") == 1
+    cluster.wait(1)
+    preferred, *others = sorted(region, key=lambda node: not node.leaders.leading)
+    for pair in product([lost, preferred], [*others, third]):
+        cluster.network.cut(*pair)
+    assert cluster.ask(lost, b"RPUSH", KEYS[0], b"late") == 2
+    cluster.wait(20)
+    assert cluster.ask(others[0], b"LLEN", KEYS[0]) == 1
+    assert [*preferred.replica.sequence(KEYS[0])] == [b"first", b"late"]
+    leader, follower = sorted(others, key=lambda node: not node.leaders.leading)
+    leader.crash()
+    preferred.crash()
+    for node in (follower, third):
+        cluster.network.heal(preferred, node)
+    preferred.start()
+    if not declines:
+        preferred.replicator.leases.willing = lambda: True
+    cluster.wait(10)
+    for node in (follower, preferred):
+        assert cluster.ask(node, b"LRANGE", KEYS[0], b"0", b"-1") == [b"first"] + [b"late"] * (not declines)
+    assert preferred.replicator.leases.willing()
 
 
 @pytest.mark.soak

@@ -77,7 +77,7 @@ class Bundle(NamedTuple):
     status: Literal["created", "updated", "unchanged"]
 
 
-class _Founders(msgspec.Struct, frozen=True):
+class _Founders(msgspec.Struct, frozen=True, omit_defaults=True):
     """The content of `FOUNDERS_FILE`."""
 
     version: Literal[1]
@@ -85,6 +85,7 @@ class _Founders(msgspec.Struct, frozen=True):
     partitions: int
     replication_factor: int
     regions: dict[str, list[Peer]]
+    added: list[str] = []  # the regions that wait for another one at their first start
 
 
 def write_bundles(cluster: Cluster, directory: Path, *, new_region: str | None = None) -> list[Bundle]:
@@ -153,7 +154,10 @@ def _founders(cluster: Cluster, recorded: _Founders | None, path: Path) -> _Foun
     for member in cluster.members:
         if member.region not in before.regions:
             regions.setdefault(member.region, []).append(member.peer())
-    return msgspec.structs.replace(before, regions=regions)
+    # Some region has to start without waiting, also after the first ones were removed.
+    kept = regions.keys() & before.regions.keys()
+    first_regions = kept - {*before.added} or kept or regions.keys()
+    return msgspec.structs.replace(before, regions=regions, added=sorted(regions.keys() - first_regions))
 
 
 def _forbidden_changes(cluster: Cluster, before: _Founders) -> Iterator[str]:
@@ -189,7 +193,7 @@ def _configs(cluster: Cluster, founders: _Founders) -> list[tuple[NodeConfig, se
         ]
         peers = tuple(peer for peer in (*near, *far) if peer.node != member.name)
         try:
-            config, given = cluster.config_of(member, peers, joins=joins)
+            config, given = cluster.config_of(member, peers, joins=joins, added=member.region in founders.added)
             nodes = [RingNode(str(peer.node), peer.address, peer.weight, peer.rack, peer.roles) for peer in near]
             initial_ring(member.region, nodes, config.partitions, config.replication_factor)
             configs.append((config, given))

@@ -80,10 +80,12 @@ class Cluster:
     client_names: tuple[str, ...]
     client_tls: bool
 
-    def config_of(self, member: Member, peers: tuple[Peer, ...], *, joins: bool) -> tuple[NodeConfig, set[str]]:
+    def config_of(
+        self, member: Member, peers: tuple[Peer, ...], *, joins: bool, added: bool = False
+    ) -> tuple[NodeConfig, set[str]]:
         """A node's configuration, with paths relative to its bundle, and the settings that are not defaults.
 
-        Raises `ConfigError` if settings contradict each other.
+        `added`: its region was added to the cluster. Raises `ConfigError` if settings contradict each other.
         """
         everywhere = "::" if ":" in member.address else "0.0.0.0"
         listen = member.address if is_loopback(member.address) else everywhere
@@ -95,6 +97,7 @@ class Cluster:
             "certs.ca": Path("ca.pem"), "certs.cert": cert, "certs.key": key,
             **({"tls.cert": cert, "tls.key": key} if self.client_tls else {}),
             **({"join": True, "auto_join": True} if joins else {}),
+            **({"join_cluster": True} if added else {}),
             **member.settings,
         }  # fmt: skip
         origins = dict.fromkeys(values, self.source) | dict(member.origins)

@@ -600,6 +600,8 @@ def _contradictions(config: NodeConfig, origins: Mapping[str, str], *, password:
         yield "replication_factor", f"with {config.partitions} partitions it must be at most {most}"
     if config.join and not any(peer.region == config.region for peer in config.peers):
         yield "join", "needs peers in this region to bootstrap from"
+    if config.join_cluster and not config.peers:
+        yield "join_cluster", "needs peers, from which the node gets the cluster's settings"
     if config.auto_join and not config.join:
         yield "auto_join", "needs join = true"
     elif config.auto_join and not config.peer_address and (config.peer_host in ANY_HOST or not config.peer_port):

@@ -605,6 +605,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     auto_join: Annotated[
         bool, msgspec.Meta(description="With `join`: the node adds itself to the ring, once per data directory.")
     ] = False
+    join_cluster: Annotated[
+        bool,
+        msgspec.Meta(description="For an added region: a new node holds its clients until it has reached the cluster."),
+    ] = False
     max_clock_drift_ms: Annotated[
         int,
         msgspec.Meta(ge=1, le=3_600_000, description="Peers whose clocks are further ahead than this are refused."),

@@ -74,6 +74,8 @@ class FenceAgent:
         self._failures: dict[tuple[bytes, int], tuple[float, str]] = {}
         # The cuts behind which this node has looked for late writes. A later move can lower one.
         self._repaired: dict[tuple[bytes, int], dict[int, int]] = {}
+        self._repairing: set[tuple[bytes, int]] = set()
+        self._declines = False
         # The overrides of large keys that are under way, by key and positions. They outlast a request's deadline.
         self._cursors: dict[tuple[bytes, str], bytes] = {}
         self._overriding = trio.Lock()
@@ -124,6 +126,20 @@ class FenceAgent:
         """Whether garbage collection has to wait, since a late write behind the horizon could not be told apart."""
         return bool(self._guards) and self._fences.is_passed(self._store.applied)
 
+    def may_lead(self) -> bool:
+        """False while this node may have late writes to keys that its region owns: at a leader they would take effect.
+
+        A leader from before that stays. A node that is elected although it declines goes on declining, and hands over.
+        """
+        is_candidate = self._declines or not self._coordination.leadership.shown.tenure
+        self._declines = is_candidate and self.holds_horizon() and self._awaits_repair()
+        return not self._declines
+
+    def _awaits_repair(self) -> bool:
+        owned = (move for move in self._table.known() if self._table.writer_of(move) == self._region)
+        fences = {(move.prefix, fence.epoch) for move in owned for fence in self._table.open_fences(move)}
+        return not fences <= self._repaired.keys() - self._repairing
+
     async def check_replica(self, key: bytes, seconds: float) -> None:
         """Raise `Unavailable` unless this node's state of a key is in the owner's history within half of `seconds`."""
         deadline = trio.current_time() + seconds / 2
@@ -171,6 +187,7 @@ class FenceAgent:
             return
         if self._repaired.get(name) != fence.cut:
             self._repaired[name] = fence.cut
+            self._repairing.add(name)
             late = LateWrites(self._store, self._fences, name, self.override)
             try:
                 keys = await self._early.keys_beyond(move, fence)
@@ -182,6 +199,7 @@ class FenceAgent:
             except EverwriteError:
                 self._repaired.pop(name, None)
                 raise
+            self._repairing.remove(name)
         is_due = not self._table.has_reached(move, fence, "repaired", self._store.store_id)
         if is_due and name in self._repaired and not self._homes.unmarked(move, fence, "ended", fence.region):
             self._table.mark(move, fence, "repaired", {}, self._store.store_id)

@@ -21,7 +21,7 @@ class _Request(msgspec.Struct, array_like=True, frozen=True, tag_field="kind"):
 
 
 class Current(_Request, frozen=True, tag=1):
-    """From a node that has started during an upgrade, with the configuration `version`. Answered with `News`."""
+    """From a new node, or one that starts during an upgrade, with its configuration `version`. Answered with `News`."""
 
     version: int
 

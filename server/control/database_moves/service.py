@@ -79,7 +79,10 @@ class _Task:
 
 
 class Standby:
-    """Serves the requests of the kind INSTANCES. `neighbours()` gives the reachable data nodes of this region."""
+    """Serves the requests of the kind INSTANCES.
+
+    `neighbours()` gives the reachable data nodes of this region. `is_settled()`: see `News`.
+    """
 
     def __init__(
         self,
@@ -93,14 +96,10 @@ class Standby:
         homes: Homes,
         neighbours: Callable[[], Sequence[str]],
         stores: Callable[[], bool],
+        is_settled: Callable[[], bool],
     ) -> None:
-        self.region, self._early, self._fences, self._homes, self._table = (
-            homes.region,
-            early,
-            fences,
-            homes,
-            homes.table,
-        )
+        self.region, self._homes, self._table = homes.region, homes, homes.table
+        self._early, self._fences, self._is_settled = early, fences, is_settled
         self._configuration, self._remote, self._neighbours, self._stores = configuration, remote, neighbours, stores
         self._transfers, self._jobs, self._seals = transfers, jobs, seals
         self._regions, self._expelled = transfers.regions, transfers.expelled
@@ -144,7 +143,7 @@ class Standby:
     async def _serve(self, payload: bytes, _seconds: float) -> bytes:
         request = REQUESTS.decode(payload)
         if isinstance(request, Current):
-            document, settled = self._configuration.document, self._table.confirmed
+            document, settled = self._configuration.document, self._is_settled()
             return msgspec.msgpack.encode(News(document if document.version > request.version else None, settled))
         if isinstance(request, Copy):
             await self._transfers.waive_copy(self._table.newest(database_prefix(database_number(request.database))))

@@ -19,9 +19,8 @@ from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionEr
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.control.config_sync.config_agent import Wish, refused
-from everwrite.server.control.database_moves.messages import Clear, Current, Discard, LateKey, ListLate, News, Transfer
+from everwrite.server.control.database_moves.messages import Clear, Discard, LateKey, ListLate, Transfer
 from everwrite.server.control.database_moves.seals import Seal
-from everwrite.server.replication.protocol.request_kinds import INSTANCES
 from everwrite.server.requests.homes.moves import Fence, Move, complete
 
 if TYPE_CHECKING:
@@ -36,7 +35,6 @@ __all__ = ["Transfers"]
 logger = logging.getLogger("everwrite.standby")
 
 CHANGE_ATTEMPTS: Final = 10
-ASK_SECONDS: Final = 1.0
 CATCH_UP_SECONDS: Final = 15.0
 RETRY_SECONDS: Final = 0.05
 # Release 0.3 ignores the `records` of a job, and must then find no keys.
@@ -149,15 +147,6 @@ class Transfers:
             else:
                 raise refused("writes that other nodes hold have not replicated here yet: try again, or add --force")
         return move
-
-    async def learn_copies(self, region: str) -> None:
-        """Fetch a region's configuration during an upgrade: the takeovers of release 0.3 are only there."""
-        if any(map(self._homes.older_nodes, (self._region, *self.regions()))):
-            asked = msgspec.msgpack.encode(Current(self._configuration.document.version))
-            with suppress(Unavailable):
-                reply = await self._homes.ask_region(region, INSTANCES, asked, ASK_SECONDS)
-                if (document := msgspec.msgpack.decode(reply, type=News).document) is not None:
-                    self._configuration.learn(document)
 
     async def waive_copy(self, move: Move) -> None:
         """Let a move of release 0.3 take effect behind a fence, instead of in a new generation."""
@@ -304,21 +293,15 @@ class Transfers:
     async def _change(self, wish: Wish, suspect: str = "") -> None:
         """Change the configuration. This region takes the leadership from an unreachable or `suspect` leader."""
         leader = self._configuration.document.leader
-        if leader not in ("", self._region) and (leader == suspect or not self.regions().get(leader)):
-            try:
-                await self._configuration.change(Wish(leader=self._region))
-            except Unavailable as error:
-                raise self._no_majority(error) from None
         try:
+            if leader not in ("", self._region) and (leader == suspect or not self.regions().get(leader)):
+                await self._configuration.change(Wish(leader=self._region))
             await self._configuration.change(wish)
         except Unavailable as error:
-            raise self._no_majority(error) from None
-
-    def _no_majority(self, error: Unavailable) -> Unavailable:
-        if "a majority of the regions" not in str(error):
-            return error
-        cause = str(error).partition(" (required")[0]
-        return refused(f"{cause}. If they are down, run `everwrite config lead {self._region} --force` and try again")
+            if "a majority of the regions" not in (cause := str(error).partition(" (required")[0]):
+                raise
+            remedy = f"run `everwrite config lead {self._region} --force` and try again"
+            raise refused(f"{cause}. If they are down, {remedy}") from None
 
 
 def _subject_of(seal: Seal) -> tuple[int, bytes]:

@@ -31,17 +31,9 @@ from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.residency import Residency
-from everwrite.server.requests.homes.moves import (
-    Fence,
-    Move,
-    Order,
-    begin,
-    database_with,
-    is_of_instance,
-    name_of,
-)
+from everwrite.server.requests.homes.moves import Fence, Move, Order, begin, database_with, is_of_instance
 
-__all__ = ["ARRIVING", "HERE", "HomeTable", "Layout", "Move", "Order", "database_with", "name_of"]
+__all__ = ["ARRIVING", "HERE", "HomeTable", "Layout", "Stage"]
 
 _ENTRIES: Final = b"home/"
 _DRAINS: Final = b"drain/"

@@ -77,7 +77,7 @@ class _Moving(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Homes:
-    """See the module. `configured`: region by prefix.
+    """The ownership table of a node: it forwards writes by it, and makes moves. `configured`: region by prefix.
 
     `regions` gives the other ones with their nodes that can be reached, `neighbours` all other nodes of this one.
     `changed` gets `HomeTable.routes`, `joined` is called after something was written or joined.
@@ -336,10 +336,7 @@ class Homes:
         if (home := self.home_of_all(asked.keys)) == self.region:
             raise _refused(self.table.obstacle(asked.keys))
         if asked.home != self.region or home is not None:
-            raise Unavailable(
-                f"{self.region} isn't the home of the key, or not yet: all nodes need the same buckets",
-                required=1, alive=0,
-            )  # fmt: skip
+            raise _refused(f"{self.region} isn't the home of the key, or not yet: all nodes need the same buckets")
         return await self.carriers[asked.kind](asked.request, seconds_until(deadline))
 
     # -- moves ------------------------------------------------------------------------------------
@@ -535,15 +532,13 @@ class Homes:
         # Whoever has asked for it sees it from now on, though the log has yet to bring it.
         with suppress(Unavailable):  # there is a newer one
             self.table.take(move)
-        self._tell_changed()
-        self._joined()
+        self.apply_stored()
         return move
 
     def check_drain(self, region: str, to: str | None) -> None:
         """Raise `Unavailable` when `drain` would refuse that, whoever can be reached."""
         self.refresh()
-        if region not in (known := {self.region, *self.regions()}):
-            raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
+        self._check_region(region, writes=False)
         if to is not None:
             self._check_region(to)
             if obstacle := self.drain_obstacle(region, to):
@@ -573,11 +568,11 @@ class Homes:
         self.refresh()
         return self.table.has_ended(drain)
 
-    def _check_region(self, region: str) -> None:
-        """Raise `Unavailable` when a region can't write for others."""
+    def _check_region(self, region: str, *, writes: bool = True) -> None:
+        """Raise `Unavailable` for an unknown region, or a drained one that `writes` for others."""
         if region not in (known := {self.region, *self.regions()}):
             raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
-        if region in self.table.drained():
+        if writes and region in self.table.drained():
             raise _refused(f"region {region} is drained: it writes nothing until `everwrite region restore {region}`")
 
     async def _tell_all(self, move: Move, regions: Collection[str], *, force: bool) -> dict[int, int]:

@@ -11,7 +11,7 @@ regions that have not answered have proved unreachable, and at the latest after 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -31,6 +31,7 @@ logger = logging.getLogger("everwrite.homes")
 PATIENCE_SECONDS: Final = 3.0
 BUCKET_PATIENCE_SECONDS: Final = 5.0
 ASK_SECONDS: Final = 2.0
+ASK_SECONDS_MAX: Final = 16.0
 POLL_SECONDS: Final = 1.0
 POLL_SOON_SECONDS: Final = 0.05
 
@@ -64,11 +65,13 @@ class MoveSync:
         self._heard: set[str] = set()
         self._current: set[str] = set()
         self._asking: set[str] = set()
+        # By region that has not answered, its next timeout: repeated asks would add to an overload.
+        self._timeouts: dict[str, float] = {}
         # Whether this region's nodes were asked after all links had their chance to come up.
         self._asked_neighbours = False
         self._began = trio.current_time()
-        # See `Transfers.learn_copies`.
-        self.learn_copies: Callable[[str], Awaitable[None]] | None = None
+        # See `FirstSettings.fetch`.
+        self.fetch_settings: Callable[[Sequence[str], float], Awaitable[None]] | None = None
         broadcast.handlers[MOVES] = self._answer
         self._table.confirmed = not (stores and broadcast.regions(None))
         homes.refresh()
@@ -96,9 +99,9 @@ class MoveSync:
                 else:
                     await next_poll(POLL_SECONDS)
 
-    async def fetch(self, region: str) -> Answers | None:
+    async def fetch(self, region: str, seconds: float = ASK_SECONDS) -> Answers | None:
         """Learn the moves that the nodes of a region know. None if the region does not answer."""
-        answers = await self._broadcast.ask(region, MOVES, b"", ASK_SECONDS)
+        answers = await self._broadcast.ask(region, MOVES, b"", seconds)
         if answers is not None:
             known = [msgspec.msgpack.decode(each, type=_Known) for each in answers.by_node.values()]
             self._table.learn(move for each in known for move in each.moves)
@@ -113,10 +116,13 @@ class MoveSync:
     async def _sync(self, region: str) -> None:
         dialled = self._dialled()
         try:
-            if self._broadcast.relays(region):
-                if self.learn_copies is not None and self._table.awaits_confirmation():
-                    await self.learn_copies(region)
-                await self.fetch(region)
+            if relays := self._broadcast.relays(region):
+                # The takeovers of release 0.3 are only in the configuration.
+                upgrading = any(map(self._homes.older_nodes, (self._broadcast.region, *self._broadcast.regions(None))))
+                if upgrading and self.fetch_settings is not None and self._table.awaits_confirmation():
+                    await self.fetch_settings(relays, ASK_SECONDS / 2)
+                if await self.fetch(region, seconds := self._timeouts.pop(region, ASK_SECONDS)) is None:
+                    self._timeouts[region] = min(2 * seconds, ASK_SECONDS_MAX)
                 self._asked_neighbours |= dialled and region == self._broadcast.region
             elif self._broadcast.regions(None).get(region):
                 self._note_heard(region)  # an earlier release tells its moves only by the log

@@ -41,7 +41,7 @@ from everwrite.server.common.settings.scope_settings import PrefixChange, instan
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE, answers
 from everwrite.server.requests.homes.home_table import Layout
-from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody
+from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody, not_done
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -159,9 +159,10 @@ class RegionalDatabases:
     async def _select_copies(self) -> None:
         while True:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_cancel_after, self._changed, nursery.cancel_scope)
                 for each in self._awaited:
                     nursery.start_soon(self._select_copy, each)
+                await self._changed.wait()
+                nursery.cancel_scope.cancel()
 
     async def _select_copy(self, instance: Instance) -> None:
         if self._stores:
@@ -238,20 +239,13 @@ class RegionalDatabases:
             while self._is_moving(first):
                 await self._changed.wait()
         if self._is_moving(first) or database != (self._current[first].id if first in self._current else first):
-            raise Unavailable(
-                f"database {database_number(database)} has moved, and its new keys have not reached every node; "
-                "nothing was done: try again (required 1, alive 0)",
-                required=1, alive=0,
-            )  # fmt: skip
+            number = database_number(database)
+            raise not_done(f"database {number} has moved, and its new keys have not reached every node")
 
     def _is_moving(self, first: int) -> bool:
         if is_regional_id(first):
             return first in self._current and self._current[first].moving
         return self._homes.table.lacks_copy(self._homes.table.newest(database_prefix(first)))
-
-    def is_regional(self, number: int) -> bool:
-        """Whether the database with this number is regional."""
-        return number in regional_in(self._settings)
 
     def info(self) -> dict[str, str]:
         """The fields of INFO: the regional databases, and this node's keys of all their instances and generations."""
@@ -461,11 +455,6 @@ def check_peer(hello: Hello, settings: Settings) -> None:
             "the peer",
             cause="release_too_old",
         )
-
-
-async def _cancel_after(event: trio.Event, scope: trio.CancelScope) -> None:
-    await event.wait()
-    scope.cancel()
 
 
 def _survey_of(before: Settings, after: Settings) -> _Survey:

@@ -76,7 +76,7 @@ class Failover:
         if config.auto_join:
             self.auto_join = AutoJoin(routing.ring, own_ring_node(config), RingFile(config.data, "joined"))
             self.readiness.add(self.auto_join.ready_reasons)
-        replicator.leases.willing = self._may_lead
+        replicator.leases.willing = lambda: self._may_lead() and regions.fences.may_lead()
         core.healer.changed = transport.review_leases
         self.failing = Failing(
             store,

@@ -153,10 +153,7 @@ class Regions:
             messaging.transport.local_write()
             messaging.transport.perform(replicator.part_changed(trio.current_time()))
 
-        def older_nodes() -> list[str]:
-            rings, lacking = membership.rings().items(), partial(replicator.features.lacking, Feature.RESIDENCY)
-            return [f"{name}/{node}" for name, ring in rings for node in lacking(name, ring.nodes)]
-
+        older_nodes = partial(_nodes_without, Feature.RESIDENCY, core)
         shredding = Shredding(core.store, replicated)
         agent = ResidencyAgent(replicator, routing.residency, shredding, lambda: configuration.document, flush)
         checks = ResidencyChecks(core.store, membership, self.homes, Topology.parse(core.config.topology), older_nodes)
@@ -195,11 +192,7 @@ class Regions:
             stores="data" in core.config.roles,
             covers=lambda without: routing.coordination.shares(without=without) is not None,
         )
-        databases.older_nodes = lambda: [
-            f"{name}/{node}"
-            for name, ring in membership.rings().items()
-            for node in core.replicator.features.lacking(Feature.REGIONAL_PREFIXES, name, ring.nodes)
-        ]
+        databases.older_nodes = partial(_nodes_without, Feature.REGIONAL_PREFIXES, core)
         databases.follow(configuration.document.settings)
         configuration.followers.append(databases.follow)
         configuration.before_change.append(databases.check)
@@ -209,9 +202,9 @@ class Regions:
         configuration.after_change.append(databases.confirm)
         core.replicator.hello_checks.append(lambda hello: check_peer(hello, configuration.document.settings))
         self.first_settings = FirstSettings(
-            configuration, core.replicator.peers, remote.ask,
+            store, configuration, core.replicator.peers, remote.ask,
             lambda on: redis.frontend.pause_clients(on, on, "settings"),
-            region=region, is_new=not store.key_count() and len({*core.origin_names().values()}) <= 1,
+            region=region, joins=core.config.join_cluster,
         )  # fmt: skip
         core.replicator.hello_checks.append(self.first_settings.peer_greeted)
         redis.control.info_fields["everwrite"].append(databases.info)
@@ -232,8 +225,9 @@ class Regions:
             configuration, self.homes, databases, jobs, seals, region=region, regions=regions,
             expelled=lambda: membership.left_out, now_ms=store.now_ms,
         )  # fmt: skip
-        self.move_sync.learn_copies = transfers.learn_copies
+        self.move_sync.fetch_settings = self.first_settings.fetch
         fences = FenceAgent(store, routing.coordination, self.homes, databases, transfers, jobs, early, seals)
+        self.fences = fences
         core.replicator.hello_checks.append(self.homes.peer_greeted)
         membership.awaits_repair = fences.holds_horizon
         assert routing.coordination.across is not None
@@ -250,6 +244,12 @@ class Regions:
             self.homes,
             neighbours,
             lambda: membership.stores,
+            lambda: self.homes.table.confirmed and not self.first_settings.holds,
         )
         standby.home_problems = self.home_leases.problems
         return databases, standby
+
+
+def _nodes_without(feature: Feature, core: Core) -> list[str]:
+    rings, lacking = core.membership.rings().items(), core.replicator.features.lacking
+    return [f"{name}/{node}" for name, ring in rings for node in lacking(feature, name, ring.nodes)]

@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
+from itertools import permutations
 
 import pytest
 import redis
@@ -249,6 +250,28 @@ def test_a_region_that_is_added_later_starts_with_its_own_keys(tmp_path):
                 return 0
 
             assert eventually(count) == 2
+
+
+@pytest.mark.soak
+def test_an_added_region_serves_nothing_until_it_has_reached_the_cluster(tmp_path):
+    with closing(Network()) as network, closing(Cluster(tmp_path, sys.executable, network, [], {})) as cluster:
+        cluster.start(old := cluster.add("r0", 1))
+        cluster.command("r0", 0, "SET", "jobs:id", 7)
+        make_regional(old[0].http_port, "jobs:", keeper="r0")
+        added = cluster.add("r1", 3, "--join-cluster=true")
+        network.block({pair for node in added for pair in permutations((old[0].name, node.name))})
+        cluster.start(added)
+        with ThreadPoolExecutor(1) as pool, redis.Redis(HOST, added[1].redis_port, socket_timeout=120) as early:
+            first = pool.submit(early.incr, "jobs:id")
+            try:
+                with pytest.raises(AssertionError, match="settings from a peer"):
+                    send(added[0].http_port, "PUT", "/v1/keys/jobs:id", "0")
+                assert not first.done()
+            finally:
+                network.heal(reset=True)
+            assert first.result() == 1
+        cluster.wait_ready()
+        assert [cluster.command(region, 0, "INCR", "jobs:id") for region in ("r1", "r0")] == [2, 8]
 
 
 @pytest.mark.soak

@@ -149,6 +149,17 @@ def test_a_region_that_was_removed_is_founded_anew(ew):
     assert not config_of("eu-7").join
 
 
+def test_an_added_region_waits_for_the_cluster_while_a_first_region_is_left(ew):
+    run(ew, "init")
+    run(ew, "add-region", "ap", "ap-0=a")
+    run(ew, "init")
+    assert [config_of(node).join_cluster for node in ("us-0", "eu-0", "ap-0")] == [False, False, True]
+    text = Path("cluster.toml").read_text()
+    edit(text[text.index("[regions.us]") : text.index("[settings]")], "")
+    run(ew, "add-region", "sa", "sa-0=b")
+    assert [config_of(node).join_cluster for node in ("ap-0", "sa-0")] == [False, True]
+
+
 def test_a_file_from_windows_keeps_its_form(ew):
     Path("cluster.toml").write_bytes(b"\xef\xbb\xbf" + b'cluster = "shop"\r\n[regions."us"] # x\r\nus-0 = "a"')
     run(ew, "init")

@@ -115,3 +115,15 @@ def test_a_region_that_reconnects_learns_a_forced_move_without_the_log() -> None
         assert world.writers() == ["b0"]
 
     play("a0 b0", main)
+
+
+def test_a_region_that_answers_slowly_gets_more_time() -> None:
+    async def main(world: World) -> None:
+        world.kill("a0")
+        await world.nodes["b0"].homes.move(b"jobs:", "b", force=True)
+        world.latency_seconds = 5
+        world.start("a0")
+        await trio.sleep(20)
+        assert world.writers() == ["b0"]
+
+    play("a0 b0", main)

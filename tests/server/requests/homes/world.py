@@ -86,6 +86,7 @@ class World:
         self.outdated: set[str] = set()
         # Whether dials of unreachable nodes fail at once, instead of timing out.
         self.dialled = False
+        self.latency_seconds = 0.01
         self.nursery: trio.Nursery
 
     def reaches(self, name: str, other: str, kind: int | None) -> bool:
@@ -93,7 +94,7 @@ class World:
         return linked and other in self.nodes and not (kind == HOME_BROADCAST and other in self.outdated)
 
     async def ask(self, name: str, other: str, kind: int, payload: bytes, seconds: float) -> Outcome:
-        await trio.sleep(0.01)
+        await trio.sleep(0.01 if name == other else self.latency_seconds)
         if not self.reaches(name, other, kind):
             return Outcome(None, sent=False)
         try:
