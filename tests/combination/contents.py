@@ -71,9 +71,11 @@ def read_keys(connection, keys):
     replies, values = iter(connection.pipeline(commands)), {}
     for key, (name, *parts) in readers.items():
         content, *extra = (None if (reply := next(replies)) is None else decode(reply) for _, decode in parts)
+        if (expires_at := next(replies)) == -2:  # it has expired since its type was read
+            continue
         if name == "siblings":
             name, content = ("string", content[0]) if content and len(content) == 1 else ("multi", content)
-        values[key] = Value(name, content, days_until(next(replies)), *extra)
+        values[key] = Value(name, content, days_until(expires_at), *extra)
     return values
 
 
