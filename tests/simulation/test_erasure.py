@@ -2,7 +2,7 @@
 
 import pytest
 
-from everwrite.server.control.erasure import service
+from everwrite.server.control.erasure import agent, service
 from tests.simulation.disks import EngineDisk
 from tests.simulation.residency import ResidencyNode
 from tests.simulation.test_residency import Three
@@ -106,6 +106,29 @@ def test_the_late_writes_of_a_former_home(three):
     assert three.files() == []
 
 
+@pytest.mark.parametrize("fenced", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_the_values_go_while_a_node_is_down(three, monkeypatch, fenced):
+    monkeypatch.setattr(agent, "STALLED_SECONDS", 2.0)
+    monkeypatch.setattr(agent, "READERS_SECONDS", 0)
+    if fenced:
+        three.do(lambda regions: regions.homes.move(b"b:", "r2", automatic=True))
+        three.ask(three.nodes[2], b"SET", b"b:", b"")
+    # A tombstone keeps the names of incremented elements.
+    writes = [each.replace(b"MARKER", b"SECRET") for each in (*WRITES, b"HSET %s MARKER MARKER") if b"INCR" not in each]
+    three.call(0, *(each % (KEY + b"%d" % number) for number, each in enumerate(writes)))
+    three.call(1, [b"SADD", KEY, *(b"SECRET%d" % number for number in range(300))])
+    three.wait(0.5)
+    three.nodes[2].crash()
+    three.wait(12.0 * fenced)
+    assert (bool(three.files(b"SECRET")), bool(three.nodes[0].path.regions.homes.table.guards)) == (True, fenced)
+    three.erase()
+    three.wait(8.0)
+    status = three.status()
+    assert (three.files(b"SECRET"), status.values_removed, status.complete) == ([], ["r0/1", "r1/2"], False)
+    three.finish()
+    assert three.files() + three.files(b"SECRET") == []
+
+
 def test_a_last_copy_in_an_excluded_region(three):
     three.configure("buckets.a:.regions=r1,r2")
     three.nodes[0].enter()
@@ -144,5 +167,6 @@ class Faulty(Erasing):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", seed_range(sized(6, 60)))
-def test_nothing_is_left_after_faults(seed):
+def test_nothing_is_left_after_faults(seed, monkeypatch):
+    monkeypatch.setattr(agent, "STALLED_SECONDS", (1.0, 60.0)[seed % 2])
     Faulty(seed, EngineDisk, operations=50).run()

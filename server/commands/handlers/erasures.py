@@ -70,11 +70,15 @@ class Order(msgspec.Struct, frozen=True):
 
 
 class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A node's entry for a stage. `keys`: those that it has deleted, or from PURGED on found to be written again."""
+    """A node's entry for a stage. `keys`: those that it has deleted, or from PURGED on found to be written again.
+
+    `values_removed`, in a note: it has rewritten its files ahead of the other nodes.
+    """
 
     node: str
     keys: int = 0
     text: str = ""
+    values_removed: bool = False
 
 
 _cached_matcher: Final = lru_cache(maxsize=4)(Order.matcher)

@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import accumulate, filterfalse
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -36,9 +37,15 @@ RETRY_SECONDS_MAX: Final = 30.0
 BACKLOG_SECONDS: Final = 60.0
 # Without progress for so long, an erasure waits for an operator, and polling slows down.
 BUSY_SECONDS: Final = 30.0
+# After so long, a node removes the values without waiting for the others. That costs a second rewrite of its files.
+STALLED_SECONDS: Final = 60.0
 READERS_SECONDS: Final = 5.0
 # Nodes that join later must not repeat every dry run.
 DRY_RUN_MS: Final = 3_600_000
+# The names that a node keeps in memory of each dry run, and the number of those runs.
+LISTED_KEYS: Final = 1000
+LISTED_BYTES: Final = 256 << 10
+LISTED_RUNS: Final = 4
 
 
 @dataclass(eq=False)
@@ -53,6 +60,17 @@ class _Job:
     horizon: dict[int, int] = field(default_factory=dict)  # what its tombstones wait for
     set_aside: list[str] | None = None  # once the files are rewritten
     retry_at: float = -math.inf
+    # Old values can arrive with each SWEPT mark: their number at the last scan, and whether that found nothing.
+    scanned: tuple[int, bool] | None = None
+    shredded_after: tuple[int, bool] | None = None  # `scanned` when the last rewrite began
+
+    @property
+    def values_removed(self) -> bool:
+        return self.scanned is not None and self.scanned[1] and self.shredded_after == self.scanned
+
+    def is_stalled(self) -> bool:
+        is_due = self.reached < Stage.SHREDDED and self.shredded_after != self.scanned
+        return is_due and trio.current_time() > self.changed_at + STALLED_SECONDS
 
     def postpone(self) -> None:
         now = trio.current_time()
@@ -60,7 +78,11 @@ class _Job:
 
 
 class ErasureAgent:
-    """`run_commands` is that of `KeyJobs`. `flush()` has the replicator send what the agent has logged."""
+    """`run_commands` is that of `KeyJobs`. `flush()` has the replicator send what the agent has logged.
+
+    Attributes:
+        listed: By id, the first stored keys that recent dry runs have found. The log would take them to all regions.
+    """
 
     def __init__(
         self,
@@ -73,6 +95,7 @@ class ErasureAgent:
         self._replicator, self._membership, self._homes = replicator, replicator.membership, homes
         self._store, self._shredding, self._run_commands, self._flush = shredding.store, shredding, run_commands, flush
         self._collection = replicator.expiry.collection
+        self.listed: dict[str, list[bytes]] = {}
         self._jobs: dict[str, _Job] = {}
         self._known: set[str] = set()
         self._posted: object = None
@@ -95,9 +118,11 @@ class ErasureAgent:
                     with self._retried([job]):
                         due += [job] * await self._advance(job)
                 # Apart, so that a long rewrite does not delay the deletes of the next erasure.
-                if (due := [job for job in due if job.set_aside is None]) and not self._is_shredding:
+                due = [job for job in due if job.set_aside is None]
+                stalled = [job for job in self._jobs.values() if job.is_stalled() and job not in due]
+                if (due or stalled) and not self._is_shredding:
                     self._is_shredding = True
-                    nursery.start_soon(self._shred, due)
+                    nursery.start_soon(self._shred, due, stalled)
 
     def _take_orders(self) -> None:
         if (posted := self._store.system_items(POSTED)) == self._posted:
@@ -129,6 +154,7 @@ class ErasureAgent:
         if is_counted or job.erasure.marks(Stage.COMPLETE):
             del self._jobs[job.order.id]
             if not job.order.dry_run:
+                self.listed = {name: [*filterfalse(job.matches, keys)] for name, keys in self.listed.items()}
                 audit.info("erasure %s is complete [event=erasure_complete]", job.order.id)
         elif not self._membership.stores:
             pass
@@ -139,7 +165,7 @@ class ErasureAgent:
         elif job.reached == Stage.SWEPT:
             await self._clean(job)
         elif not self._all_reached(job):
-            pass
+            job.scanned = job.scanned or (0, True)  # after a restart
         elif job.reached == Stage.CLEAN:
             await self._purge(job)
         elif job.reached == Stage.SHREDDED:
@@ -174,7 +200,11 @@ class ErasureAgent:
         swept_by = job.erasure.positions(Stage.SWEPT)
         if swept_by == job.swept_by and not is_last:
             self._note(job, "waiting for a former owner's late writes" if self._homes.guards else "")
-        elif obstacle := await self._sweep(job):
+            return
+        obstacle = await self._sweep(job)
+        if job.scanned != (scanned := (len(swept_by), not obstacle)):
+            job.scanned, job.changed_at = scanned, trio.current_time()
+        if obstacle:
             self._note(job, obstacle)
             job.postpone()
         elif is_last:
@@ -188,7 +218,7 @@ class ErasureAgent:
         while page := await self._shredding.offload(self._next_page, start, job.matches, job.erasure.deletes):
             keys, start = page
             if job.order.dry_run:
-                job.deleted += sum(not key.startswith(RECORD_MARK) and self._store.kind(key) != "none" for key in keys)
+                self._count(job, keys)
                 continue
             # No link brings a delete for a last copy that this region may not store.
             unsent = residency.plan.unsent(residency.region)
@@ -205,6 +235,14 @@ class ErasureAgent:
                 job.deleted += sum(not key.startswith(RECORD_MARK) for key in done)
                 note = note or "deleting the keys"
         return note
+
+    def _count(self, job: _Job, keys: list[bytes]) -> None:
+        live = [key for key in keys if not key.startswith(RECORD_MARK) and self._store.kind(key) != "none"]
+        job.deleted += len(live)
+        if live:
+            names = [*self.listed.get(job.order.id, ()), *live][:LISTED_KEYS]
+            self.listed[job.order.id] = names[: sum(size <= LISTED_BYTES for size in accumulate(map(len, names)))]
+            self.listed = dict([*self.listed.items()][-LISTED_RUNS:])
 
     def _next_page(self, start: bytes, *tests: Callable[[bytes], bool]) -> tuple[list[bytes], bytes] | None:
         """Those of the next stored keys that pass all tests, and the start of the following page."""
@@ -236,18 +274,27 @@ class ErasureAgent:
         self._note(job, "waiting for garbage collection")
         job.postpone()
 
-    async def _shred(self, jobs: list[_Job]) -> None:
+    async def _shred(self, due: list[_Job], stalled: list[_Job]) -> None:
+        """Rewrite the files. Of the `stalled` erasures, the tombstones stay."""
+        scans = {job: job.scanned for job in (*due, *stalled)}
+
         def matches(key: bytes) -> bool:
-            return any(job.matches(key) for job in jobs)
+            return any(job.matches(key) for job in scans)
 
         def tell(text: str) -> None:
-            for job in jobs:
+            for job in due:
                 self._note(job, text)
 
-        with self._retried(jobs):
+        for job in stalled:
+            job.changed_at = trio.current_time()  # paces the attempts after a failure
+        with self._retried([*scans]):
             await self._shredding.run(matches, tell, READERS_SECONDS)
-            for job in jobs:
-                job.set_aside = self._shredding.set_aside()
+            for job, scanned in scans.items():
+                job.shredded_after = scanned
+                if job in due:
+                    job.set_aside = self._shredding.set_aside()
+                else:
+                    self._note(job)
         self._is_shredding = False
 
     # -- marks
@@ -261,8 +308,10 @@ class ErasureAgent:
         if stage is Stage.SWEPT and not job.order.dry_run:
             audit.info("erasure %s has begun [event=erasure_begun]", job.order.id)
 
-    def _note(self, job: _Job, text: str) -> None:
-        mark = Mark(str(self._membership.identity))
-        if text != job.erasure.marks(Stage.NOTE).get(self._store.store_id, mark).text:
-            job.erasure.mark(Stage.NOTE, Mark(mark.node, text=text))
+    def _note(self, job: _Job, text: str | None = None) -> None:
+        """Log what the node is doing, by default the same as before, and whether its values are gone."""
+        before = job.erasure.marks(Stage.NOTE).get(self._store.store_id, Mark(str(self._membership.identity)))
+        removed = job.values_removed and not self._shredding.set_aside()
+        if (mark := Mark(before.node, text=before.text if text is None else text, values_removed=removed)) != before:
+            job.erasure.mark(Stage.NOTE, mark)
             self._flush()

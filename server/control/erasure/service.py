@@ -34,7 +34,8 @@ class ErasureStatus(msgspec.Struct):
 
     `keys`: how many each node has deleted, or holds in a dry run. `rewritten`: how many of a node's matching keys
     were written again, and stay. `pending`: what each unfinished node is doing; empty while it waits for others.
-    `outside`: the copies that an erasure cannot reach.
+    `outside`: the copies that an erasure cannot reach. `values_removed`: the pending nodes whose files have only the
+    tombstones left.
     """
 
     id: str
@@ -45,6 +46,7 @@ class ErasureStatus(msgspec.Struct):
     rewritten: dict[str, int]
     pending: dict[str, str]
     outside: list[str]
+    values_removed: list[str]
 
 
 class Erasures:
@@ -95,17 +97,18 @@ class Erasures:
         marks, members = {stage: erasure.marks(stage) for stage in Stage}, self._members()
         reached = {node: max(each * (store in marks[each]) for each in Stage) for node, store in members.items()}
         slowest, last = min(reached.values(), default=0), Stage.SWEPT if order.dry_run else Stage.SHREDDED
-        pending, keys = {}, dict[str, int]()
+        pending, keys, removed = {}, dict[str, int](), []
         for node, stage in () if marks[Stage.COMPLETE] else reached.items():
             if stage < last:
                 note = marks[Stage.NOTE].get(members[node])
                 pending[node] = (note and note.text) or (self._activity(node, stage) if stage == slowest else "")
+                removed += [node] if note and note.values_removed else []
         for mark in (*marks[Stage.SWEPT].values(), *marks[Stage.CLEAN].values()):
             keys[mark.node] = keys.get(mark.node, 0) + mark.keys
         rewritten = {mark.node: mark.keys for mark in marks[Stage.PURGED].values() if mark.keys}
         complete = bool(keys and not pending if order.dry_run else marks[Stage.COMPLETE])
         outside = self._outside({*marks[Stage.SHREDDED], *members.values()})
-        return ErasureStatus(name, order.at_ms, order.dry_run, complete, keys, rewritten, pending, outside)
+        return ErasureStatus(name, order.at_ms, order.dry_run, complete, keys, rewritten, pending, outside, removed)
 
     def problems(self) -> list[str]:
         """One line for each unfinished erasure."""

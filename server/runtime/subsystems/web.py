@@ -35,6 +35,7 @@ from everwrite.server.services.inspection.multi_key_traffic import MultiKeyTraff
 from everwrite.server.services.inspection.workload import Workload
 from everwrite.server.services.web.adapter import HttpServer
 from everwrite.server.services.web.app import make_app
+from everwrite.server.services.web.erasure_routes import share_dry_runs
 from everwrite.server.services.web.fast_path import DataFastPath
 from everwrite.server.services.web.guard import Guard
 from everwrite.server.services.web.lab_routes import LabHost
@@ -95,6 +96,7 @@ class Web:
         )
         self.lost_writes = LostWrites(self.journal, (config.cluster, config.region, config.node), self._alert)
         self.inspector: Inspector = Inspector(self)
+        share_dry_runs(self)
         self.monitor: Monitor = Monitor(
             config,
             store,

@@ -68,7 +68,7 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
     ("POST", "/v1/cluster/big-keys"): ADMIN,
     ("POST", "/v1/backup/completed"): ADMIN,
     ("POST", "/v1/erasures"): ADMIN,  # its handler also requires an unrestricted user
-    **{("GET", f"/v1/erasures{path}"): ADMIN for path in ("", "/progress")},
+    **{("GET", f"/v1/erasures{path}"): ADMIN for path in ("", "/progress", "/keys")},
     ("POST", "/v1/lab"): ADMIN,
     **{("GET", f"/v1/backup{path}"): ADMIN for path in ("", "/position", "/table", "/log")},
     **{(method, "/v1/backup/snapshot"): ADMIN for method in ("POST", "DELETE")},

@@ -34,7 +34,7 @@ _wait_option = click.option(
     "--database", "databases", type=click.IntRange(0, 15), multiple=True,
     help="Only in this Redis database; can be repeated.  [default: all]",
 )  # fmt: skip
-@click.option("--dry-run", is_flag=True, help="Only count the matching keys on each node.")
+@click.option("--dry-run", is_flag=True, help="Only list the matching keys, and count them on each node.")
 @_wait_option
 @node_option
 @output_option
@@ -109,6 +109,8 @@ def _follow(address: str, name: str, seconds: int, output: str) -> None:
             time.sleep(POLL_SECONDS)
     finally:
         line.clear()
+    if status["dry_run"]:
+        status |= call_node(address, "GET", f"/v1/erasures/keys?id={status['id']}")
     for text in [json.dumps(status)] if output == "json" else _report(status):
         echo_line(text)
     if not status["complete"]:
@@ -120,12 +122,17 @@ def _follow(address: str, name: str, seconds: int, output: str) -> None:
 
 def _report(status: Any) -> list[str]:
     verb = "would erase" if status["dry_run"] else "deleted"
-    lines = [f"{node}: {verb} {plural(count, 'key')}" for node, count in sorted(status["keys"].items()) if count]
+    lines = [f"database {number}: {name}" for number, names in status.get("names", {}).items() for name in names]
+    lines += [f"{node}: {verb} {plural(count, 'key')}" for node, count in sorted(status["keys"].items()) if count]
     if status["complete"] and not lines:
         lines.append("no live key was counted; the remains of deleted keys are erased too")
     lines += [f"pending: {node} is {text or 'waiting for the others'}" for node, text in status["pending"].items()]
     for node, count in sorted(status["rewritten"].items()):
         lines.append(f"{node} keeps {plural(count, 'key')} that clients have written again")
+    if nodes := ", ".join(status["values_removed"]):
+        lines.append(f"the values are gone from the files of {nodes}; the names go when every node has finished")
+    if unlisted := ", ".join(f"{count:,} of {node}" for node, count in sorted(status.get("unlisted", {}).items())):
+        lines.append(f"names not listed: {unlisted}; a node lists only its first keys, and only to their own regions")
     if status["dry_run"]:
         lines.append("dry run: no key was changed")
     elif status["complete"]:

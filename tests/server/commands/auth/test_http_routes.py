@@ -49,6 +49,7 @@ def test_a_refused_backup_is_audited(secured):
 def test_the_admin_right_alone_erases_nothing(secured):
     secured.set_user("operator", "reset on >operator-secret +ew.admin")
     assert secured.http("POST", "/v1/erasures", "operator", body='{"keys": ["k"]}')[0] == 403
+    assert secured.http("GET", "/v1/erasures/keys?id=1", "operator")[0] == 403
     assert json.loads(secured.http("GET", "/v1/erasures", "operator")[1]) == []
 
 

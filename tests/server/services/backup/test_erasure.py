@@ -71,10 +71,15 @@ def test_no_file_keeps_a_name_or_a_value_and_a_restore_skips_them(ew, own, caplo
 
 
 @pytest.mark.slow
-def test_only_the_named_keys_go_and_old_files_keep_a_node_pending(ew, own):
+def test_only_the_named_keys_go_and_old_files_keep_a_node_pending(ew, own, monkeypatch):
     names = [b"", b"\xff%41", b"k*"]
     own.redis.mset(dict.fromkeys([*names, b"k*1", b"\xffA"], ""))
     own.redis.copy("k*", "k*", destination_db=1)
+    listed = ew.json("erase", own.option, *map(os.fsdecode, names), "--dry-run")
+    assert (listed["names"], listed["unlisted"]) == ({"0": ["", "k%2A", "%FF%2541"], "1": ["k%2A"]}, {})
+    monkeypatch.setattr(agent, "LISTED_KEYS", 1)
+    out = ew.output("erase", own.option, "--prefix=k", "--database=0", "--dry-run")
+    assert (out.splitlines()[0], "names not listed: 1 of" in out) == ("database 0: k%2A", True)
     (own.data / "damaged").mkdir()
     status, out, err = ew.run("erase", own.option, *map(os.fsdecode, names), "--database=0", "--wait=0")
     name = err.split()[1]
