@@ -3,8 +3,9 @@
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.keys.expired_tally cimport TALLY_STEP, tally_advance
-from everwrite.keys.expiry cimport ReapBound, op_reap_created
+from everwrite.keys.expiry cimport ReapBound, op_reap_some
 from everwrite.keys.keyspace cimport ExpiredTotals
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Buffer, buffer_free, buffer_init, put_bytes
@@ -33,6 +34,15 @@ def reap_created(Store store not None, int limit, bound, uint64_t created_after,
     `bound` is the `ExpiryBound` of the replicas that may have them. Looks at up to `limit` keys from `cursor`, which is
     empty at first, and returns their number and the next cursor. The caller commits. Raises StorageError.
     """
+    return _reap_some(store, limit, bound, None, created_after, cursor)
+
+
+def reap_chosen(Store store not None, int limit, bound, KeyFilter chosen not None, bytes cursor not None):
+    """As `reap_created`, for the `chosen` keys of any type and their fields. It skips recent TTLs of other stores."""
+    return _reap_some(store, limit, bound, chosen, 0, cursor)
+
+
+cdef tuple _reap_some(Store store, int limit, bound, KeyFilter chosen, uint64_t created_after, bytes cursor):
     cdef Vector seen
     cdef ReapBound native = ReapBound(bound.before_ms, &seen)
     cdef Buffer position
@@ -41,11 +51,14 @@ def reap_created(Store store not None, int limit, bound, uint64_t created_after,
     vector_init(&seen)
     buffer_init(&position)
     try:
-        vector_load(&seen, bound.seen)
+        if bound.seen is None:
+            native.seen = NULL
+        else:
+            vector_load(&seen, bound.seen)
         store._check(put_bytes(&position, <const uint8_t*>cursor, len(cursor)))
         with nogil:
             store.lock()
-            status = op_reap_created(store.keyspace, limit, &native, created_after, &position)
+            status = op_reap_some(store.keyspace, limit, &native, chosen, created_after, &position)
             store.unlock()
         store._check(status)
         return status, position.data[: position.size]

@@ -3,6 +3,7 @@
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Buffer, Slice
 
@@ -17,10 +18,11 @@ cdef struct ReapBound:
 # With `defer_foreign`, a key whose TTL another store set is left to that store for a minute.
 # Returns the work done; less than `limit` means that nothing else can be removed now.
 cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign) noexcept nogil
-# As `op_reap`, for the strings that this store created with their TTL after the timestamp `created_after`. It goes on
-# at the index entry `cursor`, which is empty at first, and returns the number of entries that it passed.
-cdef int op_reap_created(
-    Keyspace keys, int limit, const ReapBound* bound, uint64_t created_after, Buffer* cursor
+# As `op_reap`, with a bound that holds only for some keys: the `chosen` ones or, with None, the strings that this store
+# created with their TTL after the timestamp `created_after`. It goes on at the index entry `cursor`, which is empty at
+# first, and returns the number of entries that it passed.
+cdef int op_reap_some(
+    Keyspace keys, int limit, const ReapBound* bound, KeyFilter chosen, uint64_t created_after, Buffer* cursor
 ) noexcept nogil
 # The expiry time of an entry of the expiry index, or 0 for any other entry; and its key.
 cdef int64_t indexed_expiry(Slice stored) noexcept nogil

@@ -4,6 +4,7 @@ from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, vector_covers, vector_get
 from everwrite.crdt.field_expiry cimport next_indexed, walk_field_index
+from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_key
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
 from everwrite.keys.field_ttls cimport put_field_end
@@ -106,6 +107,13 @@ cdef int _remove(Keyspace keys, bint stable) noexcept nogil:
     return status if status < 0 else delta_end(keys)
 
 
+cdef int _remove_any_size(Keyspace keys, Slice key, bint stable) noexcept nogil:
+    cdef int status = _remove(keys, stable)
+    if status == Status.ERR_TOO_LARGE and not keys.log.grouping:
+        status = reset_increments(keys, key) or _remove(keys, stable)
+    return status
+
+
 cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign) noexcept nogil:
     cdef LsmIterator* it
     cdef Buffer due
@@ -170,9 +178,7 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
             removed += 1
             for i in range(keys.head.collection_count):
                 removed += <int>min(keys.head.collections[i].count, 1 << 20)
-            status = _remove(keys, bound != NULL)
-            if status == Status.ERR_TOO_LARGE and not keys.log.grouping:
-                status = reset_increments(keys, indexed_key(buffer_slice(&due))) or _remove(keys, bound != NULL)
+            status = _remove_any_size(keys, indexed_key(buffer_slice(&due)), bound != NULL)
         if status >= 0:
             status = keys.lsm.next(it)
     keys.lsm.iterator_free(it)
@@ -185,12 +191,12 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     return max(looked, removed) if bound == NULL else removed
 
 
-cdef int op_reap_created(
-    Keyspace keys, int limit, const ReapBound* bound, uint64_t created_after, Buffer* cursor
+cdef int op_reap_some(
+    Keyspace keys, int limit, const ReapBound* bound, KeyFilter chosen, uint64_t created_after, Buffer* cursor
 ) noexcept nogil:
     cdef LsmIterator* it
     cdef Slice stored
-    cdef int64_t deadline, before = min(keys.clock.now_ms(), bound.before_ms)
+    cdef int64_t deadline, retry_ms = INT64_MAX, before = min(keys.clock.now_ms(), bound.before_ms)
     cdef int status, passed = 0
     if keys.errors.failed:
         return Status.ERR_FAILED
@@ -211,7 +217,20 @@ cdef int op_reap_created(
         if status < 0 or passed >= limit:
             break
         stored = keys.lsm.value(it)
-        if stored.size == 8 and load_u64(stored.data) > created_after:
+        if chosen is not None and chosen.has(indexed_key(buffer_slice(cursor))):
+            status = keys.begin(indexed_key(buffer_slice(cursor)))
+            if status >= 0 and head_deadline(&keys.head) == deadline:
+                if not _is_deferred(keys, keys.head.expiry_dot, keys.clock.now_ms() - deadline):
+                    if not keys.expired or not _is_stable(keys, bound, keys.head.expiry_dot):
+                        break
+                    status = _remove_any_size(keys, indexed_key(buffer_slice(cursor)), True)
+            elif status >= 0 and keys.head.field_deadline == deadline:
+                status = _remove_fields(keys, before, limit, bound, True, &retry_ms)
+                if status > 0:
+                    passed = limit      # the key has a new index entry, which this iterator may miss
+                if status or retry_ms <= before:
+                    break
+        elif chosen is None and stored.size == 8 and load_u64(stored.data) > created_after:
             status = keys.begin(indexed_key(buffer_slice(cursor)))
             # Another store's concurrent increments or elements would need the TTL that the removal ends.
             if status >= 0 and head_deadline(&keys.head) == deadline and not takes_updates(keys):

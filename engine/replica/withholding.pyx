@@ -12,7 +12,6 @@ from everwrite.crdt.batch cimport (
 from everwrite.crdt.change cimport Change, change_parse, put_change
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.key_filter cimport KeyFilter
-from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER, head_context_dict
 from everwrite.keys.change_log cimport FRAME_UNHELD
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
@@ -26,7 +25,7 @@ from everwrite.util.status cimport Status, check
 from everwrite.crdt.batch import encode_batch
 from everwrite.crdt.key_filter import NO_KEYS
 
-__all__ = ["mark_unheld", "placeholder_positions", "unheld_keys", "withhold"]
+__all__ = ["mark_unheld", "unheld_keys", "withhold"]
 
 cdef Slice PLACEHOLDER_KEY = slice_of(b"\x01withheld", 9)
 
@@ -97,8 +96,8 @@ cdef int _withhold_changes(KeyFilter withheld, Reader groups, Screening* out) no
         while reader_left(&changes):
             if change_parse(get_slice(&changes), &change) < 0:
                 return Status.ERR_DECODE
-            # Another origin may depend on the run. A system entry would not make the receiver report its position.
-            if out.group.size == 0 and (change.dot.origin != out.pending.origin or change.key.data[0] != SPACE_USER):
+            # Another origin may depend on the run.
+            if out.group.size == 0 and change.dot.origin != out.pending.origin:
                 failed |= _put_placeholder(out)
             if withheld.has_entry(change.key):
                 out.changed, out.pending = True, change.dot
@@ -124,18 +123,6 @@ cdef int _put_placeholder(Screening* out) noexcept nogil:
     out.group.size = out.pending.timestamp = 0
     out.count += 1
     return failed
-
-
-def placeholder_positions(Store store not None):
-    """The timestamp of each origin's newest placeholder in the store."""
-    with nogil:
-        store.lock()
-    try:
-        store.errors.check_usable()
-        check(store.keyspace.load(SPACE_SYSTEM, slice_of(PLACEHOLDER_KEY.data + 1, PLACEHOLDER_KEY.size - 1)))
-        return head_context_dict(&store.keyspace.head)
-    finally:
-        store.unlock()
 
 
 def unheld_keys(Store store not None):

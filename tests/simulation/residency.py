@@ -13,6 +13,7 @@ from everwrite.crdt.clock import covers
 from everwrite.errors import ConfigError, WriteTimeout
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.residency import Phase
+from everwrite.server.common.util.cadence import IDLE_SECONDS
 from everwrite.server.control.config_sync.config_agent import Wish
 from tests.simulation.cluster import ClusterNode, ClusterScenario
 from tests.simulation.disks import DATA
@@ -37,6 +38,13 @@ class ResidencyNode(ClusterNode):
         self.path.regions.homes.table._clock = lambda: self.steady
         followers = self.residency.followers
         followers[followers.index(self.agent.wake)] = partial(self.world.after, 0.0, self.path.run, self.agent.wake)
+        self.world.after(IDLE_SECONDS, self._expire, self.life)
+
+    def _expire(self, life):
+        if self._lives(life):
+            self.world.after(IDLE_SECONDS, self._expire, life)
+            if self.awake:
+                self.perform(self.replicator.expire(self.enter(), 1000)[1])
 
     @property
     def residency(self):
@@ -157,9 +165,6 @@ class ResidencyScenario(ClusterScenario):
         self.present[KEYS[0]].add(b"last")
         self.wait(1.0)
         written, end = max((each.store.kept_context(KEYS[0]) for each in self.nodes), key=len), self.world.now + 60
-        # A sharded node reports only after a write to one of its partitions.
-        for number in range(16 * node.replicator.membership.anywhere_sharded):
-            self.ask(node, b"SET", b"a:%d" % number, b"")
         while not all(covers(each.store.horizon, written) for each in self.nodes):
             assert self.world.now < end, "garbage collection is stuck"
             self.wait(0.5)

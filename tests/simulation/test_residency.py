@@ -55,11 +55,17 @@ class Three(ResidencyScenario):
         return str(replies[-1]) if isinstance(replies[-1], Exception) else replies[-1]
 
 
-@pytest.fixture
-def three(monkeypatch):
+def started(monkeypatch, *sizes):
     monkeypatch.setattr(ResidencyNode, "expects", lambda *_: True)
+    monkeypatch.setattr(Three, "sizes", (sizes,))
     scenario = Three(1, EngineDisk)
     scenario.begin()
+    return scenario
+
+
+@pytest.fixture
+def three(monkeypatch):
+    scenario = started(monkeypatch, 1, 1, 1)
     scenario.configure("buckets.a:.regions=r0,r1", "databases.3.regions=r0")
     return scenario
 
@@ -97,7 +103,8 @@ def test_forwarded_requests_are_not_stored(three, monkeypatch):
     assert three.call(2, b"SET %s %s" % (KEY, KEY), b"GET %s" % KEY) == KEY
     assert three.call(2, b"MULTI", b"INCR a:n", b"INCR a:n", b"EXEC") == [1, 2]
     assert three.call(2, b"MGET a:n one").startswith("CROSSSLOT")
-    assert three.call(2, b"BLPOP a:list 0").startswith("RESIDENCY")
+    for command in (b"BLPOP a:list 0", b"WATCH a:n", b"SORT a:list BY w*"):
+        assert three.call(2, command).startswith("RESIDENCY this data is stored only in r0, r1, and forwarding excl")
     three.wait(1.0)
     assert [bool(node.files_with(KEY)) for node in three.nodes] == [True, True, False]
 
@@ -193,3 +200,54 @@ def test_an_automatic_home_fails_over_to_an_allowed_region(three):
     three.wait(15.0)
     assert [node.store.get(MARKERS[1]) for node in three.nodes] == [b"2", None, b"2"]
     assert not any(node.path.regions.homes.table.guards for node in three.nodes)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("allowed", "voters"), [("r2,r3,r4", (2, 3, 4)), ("r3,r4", (0, 3, 4))])
+def test_a_home_fails_over_without_the_excluded_regions(monkeypatch, allowed, voters):
+    five = started(monkeypatch, 1, 1, 1, 1, 1)
+    five.do(lambda regions: regions.homes.move(b"a:", "r4", automatic=True))
+    five.configure(f"buckets.a:.regions={allowed}", "buckets.b:.regions=r0")
+    with pytest.raises(ConfigError, match="no second region may store"):
+        five.do(lambda regions: regions.homes.move(b"b:", "r0", automatic=True))
+    assert five.ask(five.nodes[3], b"INCR", KEY) == 1
+    five.wait(10.0)
+    assert five.nodes[3].path.regions.homes.table.newest(b"a:").voters == tuple(f"r{each}" for each in voters)
+    for at in {*range(5)} - {*voters[:2]}:
+        five.nodes[at].crash()
+    five.wait(12.0)
+    assert five.ask(five.nodes[3], b"INCR", KEY) == 2
+
+
+def test_a_removed_region_hands_over_its_counter_rights(monkeypatch):
+    two = started(monkeypatch, 1, 1)
+    two.call(1, b"EW.BCOUNTER %s MIN 0 ADD 100" % KEY, b"EW.BCOUNTER global MIN 0 ADD 7")
+    two.configure("buckets.a:.regions=r0")
+    assert two.call(0, b"DECRBY %s 100" % KEY) == 0
+    assert two.nodes[1].store.bounded_counter(b"global").rights == 7
+
+
+def test_a_sharded_horizon_passes_the_last_write_and_the_logs_then_rest(monkeypatch):
+    sharded = started(monkeypatch, 4)
+    sharded._check_collection()
+    sharded.wait(4.0)
+    before = sharded.nodes[0].store.applied_dict()
+    sharded.wait(4.0)
+    assert sharded.nodes[0].store.applied_dict() == before
+
+
+@pytest.mark.parametrize("lost", [2, pytest.param(1, marks=pytest.mark.soak)])
+def test_expired_keys_wait_only_for_their_own_regions(three, lost):
+    three.nodes[lost].crash()
+    three.call(0, b"SET global GLOBAL PX 200", b"SET alone ALONE PX 300", b"MOVE alone 3")
+    three.call(0, b"SADD a:set SECRET", b"PEXPIRE a:set 400", b"SET a:later SECRET PX 6500")
+    three.call(0, b"HSET a:hash f SECRET g SECRET h stays", b"HPEXPIRE a:hash 500 FIELDS 2 f g")
+    three.wait(10.0)
+    node = three.nodes[0]
+    node.enter()
+    node.store.compact(keep_log=False)
+    kept = [any("tables" in path for path in node.files_with(each)) for each in (b"GLOBAL", b"ALONE", b"SECRET")]
+    assert kept == [True, False, lost == 1]
+    three.settle()
+    three.wait(3.0)
+    assert three.ask(three.nodes[1], b"HGETALL", b"a:hash") == [b"h", b"stays"]

@@ -28,6 +28,7 @@ __all__ = [
     "left_out",
     "name_keys",
     "recovery_lag",
+    "restricted_keys",
     "stored_nowhere",
     "unshared",
 ]
@@ -102,6 +103,17 @@ def _writable(regions: Iterable[str]) -> KeyFilter:
 def stored_nowhere(rules: Rules, regions: Collection[str]) -> KeyFilter:
     """The keys that none of these regions may store."""
     return reduce(and_, (excluded(rules, region) for region in regions))
+
+
+@lru_cache(maxsize=64)
+def restricted_keys(rules: Rules, region: str, regions: frozenset[str]) -> Mapping[frozenset[str], KeyFilter]:
+    """The keys that `region` stores and some of the `regions` do not, by the set of those that do."""
+    groups = {regions: _writable(regions) - excluded(rules, region)}
+    for other in sorted(regions - {region}):
+        lacking = excluded(rules, other)
+        halves = (((held, keys - lacking), (held - {other}, keys & lacking)) for held, keys in groups.items())
+        groups = {held: keys for pair in halves for held, keys in pair if keys}
+    return {held: keys for held, keys in groups.items() if held != regions}
 
 
 @lru_cache(maxsize=1024)

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Shredding"]
 
-POLL_SECONDS: Final = 0.1
+# Any thread may close a snapshot, and tells nobody.
+SNAPSHOT_SECONDS: Final = 1.0
 # For peers to read the old log. One that is slower gets a resync.
 PEERS_SECONDS: Final = 30.0
 
@@ -26,10 +27,12 @@ class Shredding:
     """`replicated(vector)`: whether the peers have applied it. `offload` runs a blocking function.
 
     `forget_conflicts(chosen)` is `Journal.shred`, and `forget_missed` is `MissedAgent.forget`.
+    `next_progress` is that of `Arrivals`.
     """
 
     store: Database
     replicated: Callable[[Mapping[int, int]], bool]
+    next_progress: Callable[[], trio.Event]
     forget_conflicts: Callable[[Callable[[bytes], bool]], object] = lambda _chosen: None
     forget_missed: Callable[[Callable[[bytes], bool]], Awaitable[None]] | None = None
     offload: Callable[..., Awaitable[Any]] = trio.to_thread.run_sync
@@ -46,8 +49,10 @@ class Shredding:
             await trio.lowlevel.checkpoint()
         tell("rewriting its files")
         shredder = await self.offload(Shredder, self.store)
-        while not await self.offload(shredder.flush):  # noqa: ASYNC110 - commits have no event
-            await trio.sleep(POLL_SECONDS)
+        progress = self.next_progress()  # before the attempt, during which the commit may come
+        while not await self.offload(shredder.flush):
+            await progress.wait()
+            progress = self.next_progress()
         if chosen is not None:
             await self.offload(shredder.rewrite_tables)
             await self.offload(self.forget_conflicts, chosen)
@@ -55,11 +60,11 @@ class Shredding:
                 await self.forget_missed(chosen)
         await trio.sleep(grace_seconds)
         with trio.move_on_after(PEERS_SECONDS):
-            while not self.replicated(shredder.applied):  # noqa: ASYNC110
-                await trio.sleep(POLL_SECONDS)
+            while not self.replicated(shredder.applied):
+                await self.next_progress().wait()
         while await self.offload(shredder.delete_files):
             tell("waiting for a backup or another reader to release old files")
-            await trio.sleep(10 * POLL_SECONDS)
+            await trio.sleep(SNAPSHOT_SECONDS)
 
     def set_aside(self) -> list[str]:
         """What repairs and crashes have left in the data directory. Only an operator deletes it."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,8 +15,7 @@ from msgspec.structs import replace
 from everwrite.crdt.clock import covers
 from everwrite.errors import StorageError
 from everwrite.replica.shredding import purge_keys
-from everwrite.replica.withholding import placeholder_positions
-from everwrite.server.common.placement.residency import Phase, stored_nowhere
+from everwrite.server.common.placement.residency import Phase, excluded, stored_nowhere
 from everwrite.server.common.settings.global_config import IMPOSED_EPOCHS
 from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.util.cadence import beat_after
@@ -42,7 +41,10 @@ RETRY_SECONDS: Final = 5.0
 
 
 class ResidencyAgent:
-    """`document()` is the configuration. `flush()` has the replicator act on what the agent has changed."""
+    """`document()` is the configuration. `flush()` has the replicator act on what the agent has changed.
+
+    `release_rights` is `Rights.release`.
+    """
 
     def __init__(
         self,
@@ -51,15 +53,16 @@ class ResidencyAgent:
         shredding: Shredding,
         document: Callable[[], Document],
         flush: Callable[[], object],
+        release_rights: Callable[[], Awaitable[bool]],
     ) -> None:
         self.shredding, self._store = shredding, shredding.store
         self._replicator, self._membership, self._filling = replicator, replicator.membership, replicator.filling
         self._residency, self._gate = self._membership.residency, gate
         self._document, self._flush, self._peers = document, flush, replicator.peers
         self._pause = trio.CancelScope()
-        self._surveyed_epoch = 0
+        self._release_rights = release_rights
+        self._surveyed_epoch = self._released_epoch = 0
         self._noted_at = -math.inf
-        self._placeholders: object = None
         # The plan whose phase has begun here, and the reconciliations and quorum rounds from before it.
         self._begun: tuple[object, set[int], float] = None, set(), 0.0
         self._audited = self._residency.plan
@@ -110,7 +113,8 @@ class ResidencyAgent:
             if residency.plan.phase is Phase.DONE:
                 residency.backfilled()  # its neighbours are complete, should it get data later
             return
-        self._report_positions()
+        if residency.own.done < residency.plan.phase == Phase.SWITCH:
+            await self._release()
         purges = residency.own.dirty and residency.plan.phase >= Phase.PURGE and not residency.missing
         if purges and self._has_drained():
             await self._purge()
@@ -129,14 +133,6 @@ class ResidencyAgent:
             after.at_ms > self._residency.own.at_ms and rules_in(before.settings) == plan.new
             for before, after in pairwise(document.history)
         )
-
-    def _report_positions(self) -> None:
-        """Garbage collection elsewhere needs this node's report, even if it receives only placeholders."""
-        resyncs = [peer.receiver and (peer.receiver.resyncs, peer.receiver.session.state) for peer in self._peers]
-        if (seen := (placeholder_positions(self._store), resyncs)) != self._placeholders:
-            self._placeholders = seen
-            self._replicator.report_soon()
-            self._flush()
 
     # -- phases
 
@@ -176,6 +172,8 @@ class ResidencyAgent:
             return "waiting for a resync or repair to end"
         if phase is Phase.SWITCH and trio.current_time() < quorums_end_at:
             return "waiting for requests at GLOBAL_QUORUM and SERIAL to end"
+        if phase is Phase.SWITCH and self._released_epoch != residency.plan.epoch:
+            return "waiting for all nodes to switch, to hand over the rights of bounded counters"
         if phase in (Phase.DRAIN, Phase.PURGE) and not self._has_drained():
             return "waiting for earlier writes to replicate"
         return "purging" if phase is Phase.PURGE and residency.own.dirty else ""
@@ -199,6 +197,18 @@ class ResidencyAgent:
         known, rings = self._residency.progress(), self._membership.rings()
         names = (f"{region}/{node}" for region, ring in sorted(rings.items()) for node in ring.data_nodes())
         return {name: known.get(name) for name in names}
+
+    async def _release(self) -> None:
+        """Hand over the rights of the bounded counters that this region loses, ahead of its vector for DRAIN."""
+        plan, region = self._residency.plan, self._residency.region
+        if self._released_epoch == plan.epoch:
+            return
+        if excluded(plan.new, region) - excluded(plan.old, region):
+            # Until a node has switched, it may still give rights to this one.
+            switched = all(each and each.plan.order[:2] >= plan.order[:2] for each in self._members().values())
+            if not switched or self._is_resyncing() or not await self._release_rights():
+                return
+        self._released_epoch = plan.epoch
 
     def _backfill(self) -> None:
         residency = self._residency

@@ -31,13 +31,22 @@ class Arrivals:
         self._store = store
         # An event may be that of several waits: then it comes with the first of them.
         self._waits: PositionWaits[tuple[trio.Event, int]] = PositionWaits()
+        self._progress: trio.Event | None = None
         self.watches_log = False
 
     def log_grew(self) -> None:
         """The store may have applied more than before."""
         for event, _ in self._waits.reached(self._store.applied):
             event.set()
-        self.watches_log = bool(self._waits)
+        if self._progress is not None:
+            self._progress.set()
+        self._progress, self.watches_log = None, bool(self._waits)
+
+    def next_progress(self) -> trio.Event:
+        """An event for the next `log_grew`, which also follows commits and the peers' heartbeats."""
+        if self._progress is None:
+            self._progress, self.watches_log = trio.Event(), True
+        return self._progress
 
     async def reach_transactions(self, positions: Mapping[int, int], seconds: float) -> None:
         """Wait until states with these `Store.transaction_positions` may be joined. Raises `ReadTimeout`."""

@@ -2,7 +2,7 @@
 
 Removal waits until every member has reported a clock past the key's expiry time (`everwrite.crdt.expiry_bound`).
 Busy nodes report anyway; an idle one does when another node's report asks for it. Keys that an absent member
-cannot have do not wait for it (absence.py).
+cannot have do not wait for it (absence.py), nor do those that a residency rule keeps out of its region.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ import math
 import msgspec
 
 from everwrite.api.database import Database
-from everwrite.bindings.expired_keys import count_expired, reap_created
+from everwrite.bindings.expired_keys import count_expired, reap_chosen, reap_created
 from everwrite.bindings.idle_bitmaps import fold_idle_bitmaps
 from everwrite.crdt.expiry_bound import ExpiryBound, expiry_bound
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.stability import report_name
 from everwrite.replica.store import clock_of
 from everwrite.server.replication.protocol.reports import Reporter
@@ -54,6 +55,7 @@ class Expiry:
         self.collection, self._absence = collection, absence
         self._unseen: Unseen | None = None
         self._unseen_cursor = b""
+        self._restricted: dict[bytes, tuple[KeyFilter, ExpiryBound, bytes]] = {}  # with cursors, by encoded filter
         reporter.absent = self._absent_to_report
         self._interval = interval
         self._next_at = -math.inf
@@ -91,6 +93,7 @@ class Expiry:
             self._next_at = now + self._interval
             self._read_reports(database, due=due)
             self._follow_absence(database)
+            self._follow_rules(database)
         bound, commit = self._bound if due else None, database.durability != "always"
         if bound is not None and until_ms < bound.before_ms:
             bound = bound._replace(before_ms=int(until_ms))
@@ -99,6 +102,7 @@ class Expiry:
         self._exchange_reports(database, waiting=removed < limit and database.reap_due)
         if self._unseen is not None:
             removed += self._reap_unseen(database, self._unseen, limit, until_ms)
+        removed += self._reap_restricted(database, limit, until_ms)
         # Ahead of DBSIZE, which counts only a few keys itself.
         uncounted = self._delay_ms >= _OVERDUE_MS and count_expired(database, limit)[2]
         folded = fold_idle_bitmaps(database) > 0
@@ -110,6 +114,28 @@ class Expiry:
         done, self._unseen_cursor = reap_created(database, limit, bound, unseen.created_after, self._unseen_cursor)
         self.uncommitted |= done > 0
         return done
+
+    def _reap_restricted(self, database: Database, limit: int, until_ms: float) -> int:
+        total = 0
+        for name, (keys, bound, cursor) in self._restricted.items():
+            if total < limit:
+                capped = bound._replace(before_ms=int(min(bound.before_ms, until_ms)))
+                done, following = reap_chosen(database, limit, capped, keys, cursor)
+                self._restricted[name], total = (keys, bound, following), total + done
+        self.uncommitted |= total > 0
+        return total
+
+    def _follow_rules(self, database: Database) -> None:
+        """While removal is overdue, bound the restricted keys by the reports of their own regions."""
+        before, self._restricted = self._restricted, {}
+        for keys, stores in self.collection.restricted_members() if self._delay_ms >= _OVERDUE_MS else ():
+            written, now_ms = {store: database.system_write(report_name(store)) for store in stores}, database.wall_ms()
+            if (bound := expiry_bound(database.origin, database.applied_dict(), now_ms, written)) is not None:
+                name = keys.encode()
+                self._restricted[name] = keys, bound, before[name][2] if name in before else b""
+                answered = bound.before_ms >= self._reporter.wanted_ms
+                if answered and (database.next_expiry_ms(bound.before_ms) or math.inf) <= now_ms:
+                    self._reporter.report_clock(wanted_ms=now_ms)
 
     def _clocks(self, database: Database) -> dict[str, int]:
         clocks = {}
@@ -162,12 +188,19 @@ class Expiry:
         reported_ms = reporter.clock_ms if reporter.clock_ms <= now_ms else 0
         if any(reported_ms < report.wanted_ms <= now_ms for report in self._reports):
             reporter.report_clock()
+        if self.collection.wants_reports and self._ask_for_reports(now_ms):
+            self.collection.wants_reports = False
         oldest_ms = database.next_expiry_ms(0) if waiting else None
         if oldest_ms is None or oldest_ms > now_ms:
             self._delay_ms = 0
             return
         self._delay_ms = now_ms - oldest_ms
+        self._ask_for_reports(now_ms)
+
+    def _ask_for_reports(self, now_ms: int) -> bool:
+        reporter = self._reporter
         # One request at a time, so that a member that is away does not cause a report every second.
         answered = all(report.clock_ms >= reporter.wanted_ms for report in self._reports)
-        if self._reports and (answered or reporter.wanted_ms > now_ms):
+        if asks := bool(self._reports) and (answered or reporter.wanted_ms > now_ms):
             reporter.report_clock(wanted_ms=now_ms)
+        return asks

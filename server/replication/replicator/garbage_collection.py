@@ -12,14 +12,16 @@ such nodes have applied every log as far as the reports that it was stable by.
 from __future__ import annotations
 
 from collections.abc import Collection as Members
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 import msgspec
 
 from everwrite.api.database import Database
 from everwrite.crdt.clock import covers
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.stability import Stability, announcement_name, encode_announcement, report_name
+from everwrite.server.common.placement.residency import Phase, restricted_keys
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import PeerTable
@@ -57,6 +59,9 @@ class Collection:
         self._candidate: _Candidate | None = None
         # A raised horizon is in the log. Senders pass it after a commit, and report it as lag until then.
         self.uncommitted = False
+        # A member reports by itself only after a change to its own keys. `Expiry` asks for the other reports.
+        self.wants_reports = False
+        self._last_write: tuple[int, Mapping[int, int]] = -1, {}  # `user_changes`, and a vector that covers them
         self._raised = 0
         self._lacking = 0
         self._behind_ms = 0
@@ -99,6 +104,18 @@ class Collection:
             for place, store in self._members().items()
             if store != self._store.store_id
         }
+
+    def restricted_members(self) -> Iterator[tuple[KeyFilter, list[int]]]:
+        """The keys of residency rules, with the `other_members` in their regions if all of these have reported."""
+        residency = self._membership.residency
+        # No other region serves them before this node has taken part in the next change.
+        if not (residency.active and residency.plan.phase is Phase.DONE and self.epochs()):
+            return
+        reporters, regions = self.reporters(), frozenset(self._membership.rings())
+        for allowed, keys in restricted_keys(residency.plan.new, residency.region, regions).items():
+            stores = [store for node, store in reporters.items() if node.partition("/")[0] in allowed]
+            if None not in stores:
+                yield keys, [store for store in stores if store is not None]
 
     def look_soon(self) -> None:
         """Make the next `tick` collect, whatever the interval."""
@@ -154,6 +171,10 @@ class Collection:
         stability = self._collect(database, counted, epochs)
         if stability.horizon:
             self._announcement = encode_announcement({*counted, self._store.store_id}, stability.horizon)
+        if self._last_write[0] != self._store.user_changes:
+            self._last_write = self._store.user_changes, seen[0]
+        is_partial = self._membership.anywhere_sharded or self._membership.residency.plan.epoch > 0
+        self.wants_reports = is_partial and not covers(stability.horizon, self._last_write[1])
         self._lacking = len(stability.silent)
         self._behind_ms = max(stability.behind_ms.values(), default=0)
         if database.horizon != before:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import Unavailable
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from everwrite.server.requests.reactor.frontend import Frontend
 
 __all__ = ["ResidencyGate"]
+
+_NOT_FORWARDED: Final = ", and forwarding excludes scripts, SORT, blocking commands, WATCH, tracking and listings"
 
 
 class ResidencyGate:
@@ -66,7 +68,8 @@ class ResidencyGate:
         if may_forward and key in self._forwarded:
             return ""
         if regions := sorted(residency.regions_of([key], self._membership.rings())):
-            return f"RESIDENCY this data is stored only in {', '.join(regions)}; nothing was done: connect there"
+            limit = _NOT_FORWARDED if key in self._forwarded else ""
+            return f"RESIDENCY this data is stored only in {', '.join(regions)}{limit}; nothing was done: connect there"
         return "RESIDENCY the rules of this key allow no known region; nothing was done: see `everwrite ownership`"
 
     def admit_quorum(self, keys: Sequence[bytes], deadline: float) -> None:

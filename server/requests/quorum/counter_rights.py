@@ -159,10 +159,23 @@ class Rights:
         `note` is called for each counter that had some. It goes on for as long as it takes, beside requests, and ends
         early once it isn't `wanted` any more.
         """
-        applied, heirs = self._store.applied, dict[str, int]()
-        for origin, (where, node) in self._names().items():
-            if where == region and applied.get(origin, 0) >= applied.get(heirs.get(node, 0), 0):
-                heirs[node] = origin
+        return await self._give_away(lambda where, _key: where == region, note, wanted)
+
+    async def release(self) -> bool:
+        """Give the rights for keys that this region no longer serves to nodes that do. False: try again later."""
+        own = self._place[0]
+        return self._recovered() and await self._give_away(
+            lambda _where, key: not self.allows(own, key), lambda: None, lambda: True
+        )
+
+    async def _give_away(
+        self, inherits: Callable[[str, bytes], bool], note: Callable[[], object], wanted: Callable[[], bool]
+    ) -> bool:
+        """Give each counter's rights to its first holder for which `inherits(region, key)`."""
+        applied, heirs = self._store.applied, dict[tuple[str, str], int]()
+        for origin, place in self._names().items():
+            if applied.get(origin, 0) >= applied.get(heirs.get(place, 0), 0):
+                heirs[place] = origin
         keys = self._bounded_keys()
 
         def portion() -> bool:
@@ -172,7 +185,7 @@ class Rights:
             for key in keys:
                 if key is not None:
                     # Only who holds the key can make use of them.
-                    able = [heirs[node] for where, node in self._holders(key) if where == region and node in heirs]
+                    able = [heirs[place] for place in self._holders(key) if place in heirs and inherits(place[0], key)]
                     if able and self._give_all(key, able[0]):
                         note()
                 if trio.current_time() >= pause_at:
@@ -221,6 +234,10 @@ class Rights:
     async def _serve(self, payload: bytes, _seconds: float) -> bytes:
         """Hand rights over; how many."""
         asked = msgspec.msgpack.decode(payload, type=_Asked)
+        # A region that has stopped serving the key may have released its rights already.
+        places = self._place, self._names().get(asked.origin, self._place)
+        if not all(self.allows(region, asked.key) for region, _ in places):
+            return msgspec.msgpack.encode(0)
         if asked.limit:
             open_quota(self._store, asked.key, asked.limit, asked.until_ms)
         counter = self._store.bounded_counter(asked.key)

@@ -154,8 +154,10 @@ class Regions:
             messaging.transport.perform(replicator.part_changed(trio.current_time()))
 
         older_nodes = partial(_nodes_without, Feature.RESIDENCY, core)
-        shredding = Shredding(core.store, replicated)
-        agent = ResidencyAgent(replicator, routing.residency, shredding, lambda: configuration.document, flush)
+        shredding = Shredding(core.store, replicated, messaging.arrivals.next_progress)
+        agent = ResidencyAgent(
+            replicator, routing.residency, shredding, lambda: configuration.document, flush, self.rights.release
+        )
         checks = ResidencyChecks(core.store, membership, self.homes, Topology.parse(core.config.topology), older_nodes)
         routing.residency.follow(configuration.document.settings)
         configuration.followers += [routing.residency.follow, agent.wake]

@@ -46,6 +46,10 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
         outside.eval("return redis.call('SET', ARGV[1], 1)", 0, KEY)
     assert ", ".join(sorted([FIRST, SECOND])) in tool(lab, OUTSIDE, "ownership")
 
+    assert f"database 0: {KEY.decode()}" in tool(lab, SECOND, "erase", "--prefix=eu:", "--dry-run")
+    said = tool(lab, OUTSIDE, "erase", "--prefix=eu:", "--dry-run")
+    assert ("names not listed: 1 of" in said, MARKER.decode() in said) == (True, False)
+
     warning = f"database 3, bucket eu: out of {OUTSIDE}"
     exported = everwrite("export", "dump.rdb", f"--from=redis://{HOST}:{lab.port(OUTSIDE)}", cwd=lab.folder)
     assert warning in exported.stdout + exported.stderr
@@ -60,6 +64,8 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
     configure(lab, "buckets.eu:.elsewhere=forward")
     assert outside.pipeline(transaction=False).append(KEY, "!").get("global").execute() == [len(MARKER) + 1, b"1"]
     assert outside.pipeline().get(KEY).exists(KEY).execute() == [MARKER + b"!", 1]
+    with pytest.raises(redis.ResponseError, match="forwarding excludes scripts"):
+        outside.eval("return redis.call('GET', KEYS[1])", 1, KEY)
     eventually(lambda: first.get(KEY) == second.get(KEY) == MARKER + b"!")
     assert marked_files(lab, OUTSIDE) == []
 
