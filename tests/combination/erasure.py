@@ -5,7 +5,7 @@ import shutil
 
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.findings import until
-from tests.combination.residency import BUCKET, DATABASE, Markers
+from tests.combination.residency import BUCKET, DATABASE, Markers, check_audit
 from tests.support.markers import files_with
 
 
@@ -24,6 +24,7 @@ def erase_and_search(run, rng, fault):
                     shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
         return all(each["complete"] for each in found)
 
+    run.load.pause()  # until the erasure begins
     for markers in (erased, control):
         markers.allowed = cluster.regions
         markers.write("erasure")
@@ -34,11 +35,14 @@ def erase_and_search(run, rng, fault):
         cluster.command(FIRST_REGION, DATABASE, "DEL", key)
     until(lambda: files(erased) and files(control), "the control: without an erasure, the search finds the markers")
     cluster.command(FIRST_REGION, DATABASE, "SET", kept := min(control.keys), control.marker)
+    last = max(erased.keys).decode()
+    until(lambda: last in cluster.must("erase", prefix, "--dry-run", at=erased.outside), "a dry run lists the keys")
     name = re.search(r"erasure (\w+) has begun", cluster.tool("erase", prefix, "--wait=0", at=erased.outside)[1])[1]
     with fault:
         run.load.advance()
     cluster.wait_ready()
     until(is_complete, "the erasure is complete")
+    run.load.pause()
     left = files(erased)
     cluster.must("restore", backup, prefix, f"--database={DATABASE}", at=FIRST_REGION)
     cluster.must("repair", "--thorough", at=FIRST_REGION)
@@ -46,3 +50,4 @@ def erase_and_search(run, rng, fault):
         run.report("erased keys are in no file", FIRST_REGION, path)
     until(lambda: files(control), "the control: the search finds another key in the rewritten files")
     cluster.command(FIRST_REGION, DATABASE, "DEL", kept)
+    check_audit(run, everywhere=[f"erasure {name} has begun"], somewhere=f"ERASE {name}: a prefix")

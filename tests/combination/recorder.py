@@ -1,4 +1,4 @@
-"""Decrypts the peer traffic of a run with the certificates that the run has issued, and keeps what each region gets."""
+"""Decrypts the traffic between regions with the certificates that the run has issued, and keeps what each one gets."""
 
 import ssl
 import threading
@@ -32,6 +32,8 @@ class Recorder:
 
     def attach(self, near, far, dialler, target):
         """Shake hands with both nodes. Returns, for each sender, a function that records and re-encrypts its bytes."""
+        if dialler.region == target.region:
+            return None  # nothing enters a region this way, and decrypting would slow every commit
         ends = {
             dialler: _End(near, certs.server_context(target.certs), server_side=True),
             target: _End(far, certs.client_context(dialler.certs), server_side=False),

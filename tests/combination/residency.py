@@ -1,9 +1,12 @@
 """Restricts marker keys to some regions, and searches the files and the traffic of the other one."""
 
+from contextlib import suppress
+
+from tests.combination import users
 from tests.combination.cluster import FIRST_REGION
-from tests.combination.connection import Connection
+from tests.combination.connection import Connection, Rejected
 from tests.combination.contents import differences, read_database
-from tests.combination.findings import until
+from tests.combination.findings import Stuck, until
 from tests.support.markers import contains, files_with
 
 DATABASE, BUCKET = 12, "restricted:"
@@ -26,6 +29,7 @@ class Markers:
         return key
 
     def write(self, stage):
+        self.cluster.note(f"markers: {stage}")
         levels = ["LOCAL_QUORUM", *["GLOBAL_QUORUM", "SERIAL"] * (self.run.plan.transport != "kafka")]
         for region in self.allowed:
             for level in levels:
@@ -35,6 +39,7 @@ class Markers:
             for words in (
                 ("SADD", self._key(f"{stage}{region}"), *members),
                 ("SET", self._key("large"), large, "EX", 86400),
+                ("HSET", self._key(stage + "k" * 60_000), region, self.marker),
                 ("EW.ONCE", self.rng.randbytes(16), "GETSET", self._key("recorded"), self.marker),
                 ("SADD", gone, *members),
                 ("DEL", gone),
@@ -47,12 +52,17 @@ class Markers:
             return connection.call("SET", key, self.marker)
 
     def in_files(self):
+        self.cluster.note(f"search the files of {self.outside}")
         return [name for node in self.cluster.up(self.outside) for name in files_with(node.folder, self.marker)]
 
     def in_traffic(self):
-        """The starts of the messages with the marker since the last call."""
+        """The starts of the messages with the marker since the last call, newest first."""
         messages = self.cluster.network.recorder.received.pop(self.outside, [])
-        return [message[:40] for message in messages if contains(message, self.marker)]
+        return (message[:40] for message in reversed(messages) if contains(message, self.marker))
+
+    def in_sink(self, region):
+        said, records = self.run.sink.snapshot(self.cluster.first_up(region), DATABASE)
+        return [f"the topic of a sink: {said}"] * (self.marker in records)
 
     def restrict(self, regions):
         self.cluster.must("config", "set", f"{self.setting}={','.join(regions)}", at=FIRST_REGION)
@@ -72,16 +82,54 @@ class Markers:
         until(lambda: not problems(), f"{regions} have all restricted keys")
 
 
+def check_audit(run, *, everywhere, somewhere):
+    """Every member's log has the lines `everywhere`, and some log has `somewhere`."""
+
+    def lacking():
+        logs = run.cluster.logs()
+        found = [
+            f"{node.name}: {line}" for node in run.cluster.nodes for line in everywhere if line not in logs[node.name]
+        ]
+        return found + [somewhere] * (not any(somewhere in log for log in logs.values()))
+
+    with suppress(Stuck):
+        until(lambda: not lacking(), "the audit lines", seconds=10)
+    for line in lacking():
+        run.report("the audit log is complete", "", line)
+
+
+def refuse_before_upgrade(run, rng, fault):
+    """Rules, erasures and limited users need every node to enforce them, so an older node prevents them."""
+    cluster = run.cluster
+    with fault:
+        run.load.advance()
+    cluster.wait_ready()
+    rule = "config", "set", f"databases.{DATABASE}.regions={FIRST_REGION}"
+    for node in [each for each in cluster.nodes if each.python == cluster.python]:
+        for words in (rule, ("erase", f"--prefix={BUCKET}", "--wait=0")):
+            status, said = cluster.tool(*words, at=node)
+            if not (status and "upgrade" in said):
+                run.report("an older node prevents new features", node.name, f"{words}: {said}")
+        with Connection(node) as connection, suppress(Rejected):
+            connection.call("ACL", "SETUSER", users.USER, *users.RULES)
+            run.report("an older node prevents new features", node.name, "a user was limited to a database")
+        if cluster.get(node, "/v1/cluster")["residency"] or cluster.get(node, "/v1/erasures"):
+            run.report("an older node prevents new features", node.name, "a refused change has begun")
+
+
 def restrict_and_release(run, rng, fault):
     cluster, markers = run.cluster, Markers(run, rng)
+    # The clients run during the changes and faults. In between they would only slow the searches and the tools.
+    run.load.pause()
     faults = rng.sample([fault, run.no_fault, run.no_fault], 3)
     topology = cluster.get(cluster.first_up(), "/v1/config")["settings"]["replication"]["topology"]
     if topology != "mesh":
         cluster.must("config", "set", f"replication.topology=hub: {markers.allowed[0]}", at=FIRST_REGION)
     markers.write("before")
     until(markers.in_files, "the control: without a rule, the search finds the marker in files")
-    if run.plan.transport != "kafka":  # whose records bypass the proxy
-        until(markers.in_traffic, "the control: without a rule, the search finds the marker in traffic")
+    if run.plan.transport != "kafka":  # whose TLS records bypass the proxy
+        until(lambda: any(markers.in_traffic()), "the control: without a rule, the search finds the marker in traffic")
+    run.load.resume()
     with faults[0]:
         markers.restrict(markers.allowed)
     markers.wait(restricted=True)
@@ -92,16 +140,25 @@ def restrict_and_release(run, rng, fault):
     with faults[1]:
         markers.write("after")
         run.load.advance()
+    run.load.pause()
     cluster.wait_ready()
     for region in (markers.outside, markers.allowed[0]):
         cluster.must("repair", "--thorough", at=region)
     cluster.must("backup", backup, at=markers.outside)
+    if run.sink:
+        until(lambda: markers.in_sink(markers.allowed[0]), "the control: an allowed region's sink has the marker")
+        leaks += markers.in_sink(markers.outside)
     for path in DIAGNOSTICS:
         until(lambda path=path: [cluster.get(cluster.first_up(markers.outside), f"/v1/{path}")], f"{path} answers")
     for leak in (*leaks, *markers.in_files(), *markers.in_traffic(), *files_with(backup, markers.marker)):
         run.report("restricted keys stay in their regions", markers.outside, repr(leak))
     markers.check_complete(markers.allowed)
+    run.load.resume()
     with faults[2]:
         markers.restrict([])
     markers.wait(restricted=False)
+    run.load.pause()
     markers.check_complete(cluster.regions)
+    rule = f"only in {', '.join(markers.allowed)}"
+    lines = [f"{rules}] [event=residency_{stage}]" for rules in (f'{rule}"', "[") for stage in ("begun", "ended")]
+    check_audit(run, everywhere=lines, somewhere=f"RESIDENCY {markers.setting}=")

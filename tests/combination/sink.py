@@ -2,10 +2,11 @@
 
 import base64
 import json
+from contextlib import closing
 
 from everwrite.feed.events import Change
 from tests.cluster.processes import HOST, Background
-from tests.combination.findings import Stuck
+from tests.combination.findings import Stuck, until
 from tests.combination.observers import Replay
 from tests.combination.tables.data import Place
 
@@ -38,6 +39,7 @@ class Sink:
         from confluent_kafka.admin import AdminClient, NewTopic
 
         cluster, settings = run.cluster, {"bootstrap.servers": broker.address}
+        self._cluster, self._settings = cluster, settings
         admin = AdminClient(settings)
         admin.create_topics([NewTopic(TOPIC, 1)])[TOPIC].result()
         self._replay = Replay(run, self.place, "sink")
@@ -46,6 +48,23 @@ class Sink:
         nodes = ",".join(f"{HOST}:{node.redis_port}" for node in cluster.nodes)
         options = [f"--brokers={broker.address}", f"--from=redis://{nodes}", "--snapshot=when_needed"]
         self._sink = Background(["kafka-sink", TOPIC, *options], cluster.folder, "sink", python=cluster.python)
+
+    def snapshot(self, node, database):
+        """The output of another sink, which publishes a node's database once, and the bytes of its records."""
+        import confluent_kafka
+        from confluent_kafka.admin import AdminClient, NewTopic
+
+        topic, admin = self._cluster.new_path("snapshot").name, AdminClient(self._settings)
+        admin.create_topics([NewTopic(topic, 1)])[topic].result()
+        brokers, source = self._settings["bootstrap.servers"], f"redis://{HOST}:{node.redis_port}/{database}"
+        _, said = self._cluster.tool("kafka-sink", topic, f"--brokers={brokers}", f"--from={source}", "--no-follow")
+        settings = self._settings | {"group.id": topic, "enable.partition.eof": True}
+        with closing(confluent_kafka.Consumer(settings)) as consumer:
+            consumer.assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
+            records = b""
+            while not (message := until(lambda: consumer.consume(1, 1), "the topic ends")[0]).error():
+                records += (message.key() or b"") + (message.value() or b"")
+        return said, records
 
     def close(self):
         self._sink.end()

@@ -23,6 +23,8 @@ SCHEDULES = Path(__file__).parent / "schedules"
         pytest.param(7001, [], marks=pytest.mark.soak),  # regional prefixes through a takeover, a flush and a drain
         pytest.param(634, [], marks=pytest.mark.soak),  # strong reads at a deposed home
         pytest.param(2551, [], marks=pytest.mark.soak),  # a homed and a global key together; a replaced region's vote
+        pytest.param(7101, [], marks=pytest.mark.soak),  # residency, erasure and a limited user amid leader kills
+        pytest.param(7102, [], marks=pytest.mark.soak),  # the same in a sharded region
     ],
 )
 def test_the_guarantees_hold(seed, final, tmp_path):

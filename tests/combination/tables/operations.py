@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tests.combination import checks, copies, erasure, residency
+from tests.combination import checks, copies, erasure, residency, users
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
@@ -259,6 +259,8 @@ def take_over(run, rng, fault, disturbed):
 
 operation("residency", needs=lambda shape: shape.regions > 1 and not shape.mixed)(residency.restrict_and_release)
 operation("erase", needs=lambda shape: not shape.mixed)(erasure.erase_and_search)
+operation("limited user", needs=lambda shape: not shape.mixed)(users.limit_user)
+operation("early residency", needs=lambda shape: shape.mixed)(residency.refuse_before_upgrade)
 
 
 # Data

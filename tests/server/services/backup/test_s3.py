@@ -83,6 +83,29 @@ def test_backup_retention_verification_and_restore(ew, server):
     assert ew.run("backups", "verify", url)[0] == 5
 
 
+@pytest.mark.parametrize("encrypted", [True, False])
+def test_encrypted_tables_and_logs_need_their_key(ew, server, encrypted):
+    url, node = f"s3://backups/encrypted-{encrypted}", f"--node={server.address}"
+    for name in ("key", "other"):
+        (ew.folder / name).write_text(os.urandom(32).hex())
+    # Random bytes stay as they are under compression.
+    values, options = {"table": os.urandom(20_000), "log": os.urandom(20_000)}, ["--key-file=key"] * encrypted
+    server.redis.set("table", values["table"])
+    server.node.store.compact()
+    server.redis.set("log", values["log"])
+    assert ew.json("backup", node, url, "--verify", *options)["verified_keys"] == 2
+    bucket = open_destination(url)
+    objects = {name: bytes(bucket.get(name)) for name in bucket.sizes("")}
+    assert [each[:64] in b"".join(objects.values()) for each in values.values()] == [not encrypted] * 2
+    server.redis.flushall()
+    for wrong, message in [([], "give its key"), (["--key-file=other"], "another key")] * encrypted:
+        for command in ("backup", "restore"):
+            assert message in ew.refusal(1, command, node, url, *wrong)
+    assert (bucket.sizes("").keys(), server.redis.dbsize()) == (objects.keys(), 0)
+    ew.json("restore", url, node, *options)
+    assert server.redis.mget(values) == [*values.values()]
+
+
 def test_errors_name_the_cause_and_no_secret(monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     with pytest.raises(BackupError, match=r"s3://backups/a/REPOSITORY: SignatureDoesNotMatch$"):
