@@ -2,6 +2,7 @@
 
 import sys
 from contextlib import ExitStack, closing
+from functools import partial
 from itertools import permutations
 from types import SimpleNamespace
 
@@ -44,12 +45,14 @@ def test_every_job_runs_once_through_partitions_and_planned_moves(tmp_path):
         cluster.must("config", "set", *(f"buckets.{each}.scope=regional" for each in PREFIXES + RECORDS), at=nodes[0])
         clients = [stack.enter_context(node.client()) for node in nodes]
         producers, workers, logins = [], [], set()
-        for url in urls_of(nodes):
+        for url, client in zip(urls_of(nodes), clients, strict=True):
             for queue, library in QUEUES.items():
                 producer, (worker, _) = programs[library]
                 variables = {"QUEUE": queue, "JOB_SECONDS": "0.4", "CLUSTER": "yes" * queue.startswith("{")}
                 for started, command in ((workers, worker), (producers, producer)):
                     started.append(stack.enter_context(running(command, url, log=log, variables=variables)))
+                # Starting all programs at once starves them, and ioredis gives its first slot lookup one second.
+                eventually(partial(client.exists, f"runs{queue}"), seconds=HANG_SECONDS)
 
         def counts():
             assert all(each.poll() is None for each in (*producers, *workers)), "a program has exited"

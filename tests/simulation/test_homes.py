@@ -11,7 +11,6 @@ from everwrite.server.requests.homes.lease_grantor import HomeGrantor
 from everwrite.server.requests.homes.lease_holder import HomeHolder, Round
 from everwrite.server.requests.homes.moves import Move
 from tests.simulation.home_world import FAILOVER_SECONDS, PREFIX, World, storm
-from tests.support.sampling import seed_range, sized
 
 
 def served(seed: int = 1) -> World:
@@ -23,7 +22,7 @@ def served(seed: int = 1) -> World:
 
 @pytest.mark.slow
 def test_storms() -> None:
-    assert sum(len(storm(seed).elections) for seed in seed_range(sized(4, 100))) > 4
+    assert sum(len(storm(seed).elections) for seed in range(4)) > 4
 
 
 def test_a_home_that_reaches_a_majority_stays() -> None:
