@@ -568,6 +568,11 @@ class ConfigAgent:
             roll = self._roll()
             kept = {*document.voters} - {*self._former_voters()}
             wanted = {*roll.everybody, *(name for name in kept if name.rpartition("/")[2] not in roll.expelled)}
+            regions, reached = {*map(region_of, wanted)}, self._reached()
+            if 2 * len(regions & reached) <= len(regions):
+                # Adding the unreachable regions would lose the majority, such as the one that a forced lead has made.
+                allowed = reached.union(map(region_of, document.voters))
+                wanted = {name for name in wanted if region_of(name) in allowed}
             if wanted != {*document.voters} and wanted == seen:
                 with suppress(EverwriteError):
                     async with self._turn:

@@ -361,6 +361,7 @@ def test_without_most_voters_a_region_leads_by_force_alone() -> None:
         with pytest.raises(ConfigError, match="that can be reached are eu"):
             await agent.change(Wish(leader="us", forced=True))
         assert (await agent.change(Wish(leader="eu", forced=True))).leader == "eu"
+        await trio.sleep(30)  # the lost regions must not become voters again
         assert (await agent.change(weight(0.25))).version == 2
         # Whatever the others do alone meanwhile, it doesn't count once they are back.
         world.away.clear()
