@@ -113,6 +113,13 @@ def test_clients_of_the_redis_port_follow_the_leaders_of_a_growing_region(tmp_pa
             # Lettuce leaves an isolated sentinel only on the sentinel port.
             fleet.wait_for_rounds([name for name in NAMES if name != "lettuce-sentinel"])
             links.heal()
+        # It has come back to the former leader, which forwards its commands for as long as it stays connected.
+        successor = region.wait_leader(region.nodes)
+        with region.client(leader) as client:
+            for each in client.client_list():
+                if each["name"] == "lettuce-sentinel":
+                    client.client_kill_filter(_id=each["id"])
+        fleet.wait_for_writes_at(successor)
         kill_leader(region, fleet)
 
         failures = fleet.lines("FAILED")
