@@ -5,6 +5,7 @@ from itertools import product
 import pytest
 
 from everwrite.server.control.config_sync.config_agent import Wish
+from everwrite.server.control.database_moves.messages import Transfer
 from everwrite.server.requests.deferred import home_writes
 from everwrite.server.requests.deferred.messages import Answer
 from everwrite.server.requests.homes.homes import Homes
@@ -132,6 +133,41 @@ def test_a_node_that_has_missed_a_failover_does_not_lead_with_its_late_write(dec
     for node in (follower, preferred):
         assert cluster.ask(node, b"LRANGE", KEYS[0], b"0", b"-1") == [b"first"] + [b"late"] * (not declines)
     assert preferred.replicator.leases.willing()
+
+
+@pytest.mark.parametrize(
+    "move", ["takeover", *(pytest.param(each, marks=pytest.mark.soak) for each in ("election", "force"))]
+)
+def test_a_sharded_region_succeeds_an_owner_whose_log_has_reached_only_one_of_its_nodes(move):
+    cluster = started(1, 4, 1)
+    lost, *behind, ahead, third = cluster.nodes
+    if move == "takeover":
+        wish = Wish({"buckets.q:.scope": "regional"})
+        cluster.administer(lost, "changes", lambda regions: regions.configuration.change(wish))
+    else:
+        cluster.administer(
+            lost, "moves", lambda regions: regions.homes.move(PREFIX, "r0", automatic=move == "election")
+        )
+    cluster.wait(8 if move == "election" else 3)
+    prefix = lost.path.frontend.key_map.stored(0, b"q:" if move == "takeover" else PREFIX)
+    cluster.network.cut(lost, third)
+    for node in behind:
+        node.crash()
+    keys = [prefix + b"n%d" % number for number in range(12)]
+    assert [cluster.ask(lost, b"INCR", key) for key in keys] == [1] * 12
+    cluster.wait(4)
+    lost.crash()
+    expected = [1 + (key in ahead.replica) for key in keys]
+    assert {*expected} == {1, 2}
+    for node in behind:
+        node.start()
+    cluster.wait(4)
+    if move == "takeover":
+        cluster.administer(ahead, "moves", lambda regions: regions.standby.order(Transfer(0, "r0", "r1", 9)))
+    elif move == "force":
+        cluster.administer(ahead, "moves", lambda regions: regions.homes.move(PREFIX, "r1", force=True, seal=True))
+    cluster.wait(10 if move == "election" else 4)
+    assert [cluster.ask(behind[0], b"INCR", key, seconds=2) for key in keys] == expected
 
 
 @pytest.mark.soak

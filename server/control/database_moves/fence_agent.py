@@ -175,6 +175,7 @@ class FenceAgent:
         elif owner == self._region:
             leader = self._coordination.leadership.leader_of(self._coordination.partition_of(key))
             must = leader == self._coordination.node or origin >> 16 in self._table.stores_of(owner)
+            self._declines |= must and leader != self._coordination.node  # also if it leads other partitions
         else:
             must = any(fence.region == self._region for fence in move.fences)
         if must:

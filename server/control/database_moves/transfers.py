@@ -120,12 +120,12 @@ class Transfers:
         former = self._table.newest(paused.move_prefix).region or paused.writer
         # Other regions can have more of the instance's writes only if a writer does not answer.
         writers = {self._region, former, paused.writer, *self._drained().values()}
-        if (stopped := await self._databases.survey(only=writers)).silent or former in self.expelled():
+        if (stopped := await self._databases.survey_cut(writers)).silent or former in self.expelled():
             # A region that has only a part of the former owner's log cannot pass that on.
             relays = {
                 each for each in self.regions() if not self._table.residency.plan.holes(former, each, self._region)
             }
-            stopped = await self._databases.survey(only=writers | relays)
+            stopped = await self._databases.survey_cut(writers | relays)
         fenced = self._unheard(former, stopped)
 
         def cut_at(applied: Mapping[int, int], *, fenced: bool) -> Move:
@@ -139,11 +139,11 @@ class Transfers:
 
         move = cut_at(stopped.applied, fenced=fenced)
         deadline = trio.current_time() + CATCH_UP_SECONDS
-        while not (found := await self._databases.survey_logs([self._region], move.cut or {})).holding:
+        while not (await self._databases.survey_logs([self._region], move.cut or {})).holding:
             if trio.current_time() < deadline:
                 await trio.sleep(RETRY_SECONDS)
             elif order.force:
-                return cut_at(found.applied, fenced=True)
+                return cut_at((await self._databases.survey_cut([self._region])).applied, fenced=True)
             else:
                 raise refused("writes that other nodes hold have not replicated here yet: try again, or add --force")
         return move

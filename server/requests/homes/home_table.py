@@ -16,6 +16,7 @@ from typing import Final, Literal, NamedTuple, TypeVar
 import msgspec
 
 from everwrite.crdt.buckets import Buckets
+from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import (
     DATABASES,
     database_number,
@@ -66,6 +67,7 @@ class HomeTable:
     ) -> None:
         # Which regions store the keys of each row. A node replaces it with that of its links.
         self.residency = Residency.without_rules(region)
+        self.is_sharded: Callable[[str], bool] = lambda _region: False
         self._clock = clock
         self._store = store
         self._region = region
@@ -173,6 +175,19 @@ class HomeTable:
             # A region that was drained by force may be writing beside its stand-in. Fences are named by their epochs.
             return msgspec.structs.replace(move, fences=(*move.fences, Fence(before.region, move.epoch + 1)))
         return move
+
+    def cut_from(self, region: str, applied: Mapping[str, Mapping[int, int]], owner: str) -> dict[int, int]:
+        """The positions that every node of `owner` can reach, of those that a region's data nodes have `applied`.
+
+        A node of a sharded region can pass on only its own log. Behind a fence, the owner adopts the rest as states.
+        """
+        newest = merge({}, *applied.values())
+        if not self.is_sharded(region):
+            return newest
+        nodes = self.stores_of(region)
+        written = {origin: at for origin, at in newest.items() if nodes.get(origin >> 16) in applied}
+        common = {origin: min(each.get(origin, 0) for each in applied.values()) for origin in newest}
+        return {origin: at for origin, at in common.items() if at and region == owner} | written
 
     def stores_of(self, region: str) -> dict[int, str]:
         """The node of each store id of a region."""

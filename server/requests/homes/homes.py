@@ -612,6 +612,13 @@ class Homes:
         self._store.commit()
         self._joined()
 
+    def cut_for(self, owner: str | None, applied: Mapping[str, Mapping[int, int]]) -> dict[int, int]:
+        """This region's part of a cut, from the vectors of its nodes. Without a reachable `owner`, their merge."""
+        if not (owner and self.table.is_sharded(self.region) and owner in self.reachable()):
+            return merge({}, *applied.values())
+        stored = {node: applied[node] for node in self.data_nodes(self.region) if node in applied}
+        return self.table.cut_from(self.region, stored, owner)
+
     async def _serve_move(self, payload: bytes, seconds: float) -> bytes:
         """Go by a move, with all nodes of the region; how far they have come. Raises `Unavailable`."""
         asked = msgspec.msgpack.decode(payload, type=_Moving)
@@ -624,7 +631,8 @@ class Homes:
             node = min(replies.failures)
             why = replies.failures[node].refused or "can't be reached"
             raise _refused(f"{node} {why}")
-        return msgspec.msgpack.encode(merge(applied, *replies.answers.values()))
+        owner = asked.move.region if asked.force and not asked.passed_on else None
+        return msgspec.msgpack.encode(self.cut_for(owner, replies.answers | {self._coordination.node: applied}))
 
 
 def not_shown(received: int, required: int) -> WriteTimeout:

@@ -120,16 +120,23 @@ class HomeHolder:
         if newer := [move for vote in votes.values() for move in vote.newer]:
             self._table.learn(newer)
             self._changed()
-        obtainable = (self._table.residency.obtainable(region, vote.applied) for vote in votes.values() if vote.applied)
-        sent.applied = merge(sent.applied, *obtainable)
+        applied = {node: vote.applied for node, vote in votes.items() if vote.applied and node in vote.members}
+        if applied:
+            cut = self._table.cut_from(region, applied, self._region)
+            sent.applied = merge(sent.applied, self._table.residency.obtainable(region, cut))
         for move in (*sent.request.wanted, *sent.request.polled):
             if not _region_agrees(votes, move.prefix):
                 continue
             agreed = sent.agreed[move.prefix]
-            won_before = _is_majority(agreed, move.voters)
+            won_before = self._suffice(agreed, move)
             agreed.add(region)
-            if not won_before and _is_majority(agreed, move.voters) and self._table.newest(move.prefix) == move:
+            if not won_before and self._suffice(agreed, move) and self._table.newest(move.prefix) == move:
                 self._won(now, sent, move)
+
+    def _suffice(self, agreed: Collection[str], move: Move) -> bool:
+        # Other sharded regions add nothing of the former home's log to the cut, so this region has to.
+        needs_own = move.cut is None and any(map(self._table.is_sharded, agreed))
+        return _is_majority(agreed, move.voters) and (self._region in agreed or not needs_own)
 
     def _won(self, now: float, sent: Round, move: Move) -> None:
         if move in sent.request.polled:

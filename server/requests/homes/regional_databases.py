@@ -68,7 +68,7 @@ class _Survey(msgspec.Struct, array_like=True, frozen=True):
 
     The `changed` databases are to get their scope in `regional`; with `refused`, they keep the old one after all.
     `watched`: the database ids whose use the nodes report. `positions`: what data nodes wait to have applied.
-    `prefixes` are to change their scope too.
+    `prefixes` are to change their scope too. With an `owner`, `Findings.applied` is a cut that this region can reach.
     """
 
     changed: list[int] = []
@@ -79,6 +79,7 @@ class _Survey(msgspec.Struct, array_like=True, frozen=True):
     passed_on: bool = False
     positions: dict[int, int] = {}
     prefixes: list[PrefixChange] = []
+    owner: str = ""
 
     @property
     def paths(self) -> str:
@@ -372,9 +373,13 @@ class RegionalDatabases:
 
     # -- surveys ----------------------------------------------------------------------------------
 
-    async def survey(self, *watched: int, only: Collection[str] | None = None) -> Findings:
-        """Ask the nodes of all or `only` some regions how they use these ids, once they have this configuration."""
-        return await self._ask_all(_Survey(version=self._version(), watched=[*watched]), only)
+    async def survey(self, *watched: int) -> Findings:
+        """Ask the nodes of all regions how they use these ids, once they have this configuration."""
+        return await self._ask_all(_Survey(version=self._version(), watched=[*watched]))
+
+    async def survey_cut(self, regions: Collection[str]) -> Findings:
+        """Ask the nodes of some regions for the cut of a move to this one, once they have this configuration."""
+        return await self._ask_all(_Survey(version=self._version(), owner=self._region), regions)
 
     async def survey_logs(self, regions: Collection[str], positions: Mapping[int, int]) -> Findings:
         """Ask the nodes of some regions how far they have applied the logs. They wait briefly for `positions`."""
@@ -408,7 +413,11 @@ class RegionalDatabases:
             if self._stores:
                 await self._arrivals.reach(survey.positions)
         silent = Findings(silent=[f"{self._region}/{node}" for node in sorted(replies.failures)])
-        found = _combined([self._findings(survey), silent, *replies.answers.values()])
+        by_node = {self._node: self._findings(survey)} | replies.answers
+        found = _combined([*by_node.values(), silent])
+        if survey.owner and not survey.passed_on:
+            applied = {node: each.applied for node, each in by_node.items() if each.applied}
+            found = replace(found, applied=self._homes.cut_for(survey.owner, applied))
         if not survey.passed_on and self._covers({name.partition("/")[2] for name in (*found.silent, *found.behind)}):
             found = replace(found, holding=[self._region])
         return msgspec.msgpack.encode(found)

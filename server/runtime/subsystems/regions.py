@@ -221,6 +221,7 @@ class Regions:
             return () if ring is None else ring.data_nodes()
 
         self.homes.data_nodes = data_nodes
+        self.homes.table.is_sharded = lambda name: (ring := membership.ring_of(name)) is not None and ring.sharded
         self.homes.older_nodes = lambda name: core.replicator.features.lacking(Feature.FENCES, name, data_nodes(name))
         early = EarlyStates(store, routing.coordination, self.homes, remote.ask)
         transfers = Transfers(
