@@ -7,6 +7,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from everwrite.server.requests.routing.batches import set_batch_number
+
 START_MS = 1_700_000_000_000
 
 
@@ -17,6 +19,7 @@ class World:
     """
 
     def __init__(self, seed: int, *, tell: Callable[[str], None] | None = None) -> None:
+        set_batch_number(0)
         self.seed = seed
         self.random = Random(seed)
         self.now = 0.0

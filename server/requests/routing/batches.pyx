@@ -19,6 +19,12 @@ cdef uint64_t next_batch_number() noexcept nogil:
     return newest_number
 
 
+def set_batch_number(uint64_t newest):
+    """For a simulator: count on from this number, so that a run's frames do not depend on earlier runs."""
+    global newest_number
+    newest_number = newest
+
+
 cdef inline int64_t _tolerance_ns(const Batch* batch) noexcept nogil:
     """How much of its timeout a command may lose by joining a batch."""
     return min(<int64_t>SAME_DEADLINE_NS, max(batch.deadline_ns - batch.opened_ns, 0) // 4)
