@@ -197,6 +197,8 @@ class Node:
                 continue
             # The peer may not have heard yet that this is another store than before.
             acked = dict(known.acked) if known.origin is not None and known.origin >> 16 == self.disk.number else {}
+            # A hello also names the node's own unsynced updates, so that they are not sent back to it.
+            acked.pop(known.origin, None)
             for origin, timestamp in acked.items():
                 self.durable[origin] = max(self.durable.get(origin, 0), timestamp)
 
