@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -78,8 +78,8 @@ class Scrubber:
                 interval = self._config.scrub_interval_seconds
                 await trio.sleep(min(FIRST_PASS_SECONDS, interval) if self._unrepaired else interval)
 
-    async def scrub(self, bytes_per_second: float) -> None:
-        """Make one pass, and repair what it finds. Raises `StorageError` for other causes than damage."""
+    async def scrub(self, bytes_per_second: float, sleep: Callable[[float], Awaitable[None]] = trio.sleep) -> None:
+        """Make one pass, paced by `sleep`, and repair the damage. Raises `StorageError` for other failures."""
         restored, unrepaired = await trio.to_thread.run_sync(heal_state_files, self._config.data, self._store.files)
         self.record.repaired_files += restored
         steps = self._steps()
@@ -87,7 +87,7 @@ class Scrubber:
             unrepaired += [step for step in some if isinstance(step, Finding) and not await self._repair(step)]
             size = sum(step for step in some if isinstance(step, int))
             self.record.scrubbed_bytes += size
-            await trio.sleep(size / bytes_per_second)
+            await sleep(size / bytes_per_second)
         self._unrepaired, self.record.scrubbed_at_ms = unrepaired, self._store.wall_ms()
 
     async def _repair(self, finding: Finding) -> bool:
