@@ -208,9 +208,9 @@ class TableRepair:
         self._scratch.apply_batch(batch)
         self._scratch.commit_log()
 
-    def accepts(self, copy: Copy) -> bool:
-        """Whether a replica with these vectors can replace lost keys."""
-        if "partitions" in self._checkpoint:
+    def accepts(self, copy: Copy, *, user_keys: bool = True) -> bool:
+        """Whether a replica with these vectors can replace lost keys, or system entries, which are never deleted."""
+        if user_keys and "partitions" in self._checkpoint:
             # Otherwise a log may yet bring a write whose tombstone was lost here and collected there.
             applied = self._store.applied_dict() if self._store is not None else self._tail.applied
             if not covers(merge(applied, self._checkpoint["horizon"]), copy.horizon):

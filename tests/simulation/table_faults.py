@@ -1,10 +1,11 @@
 """Tables are damaged at any node, one node at a time. All checks of `leases.py` and `transactions.py` hold.
 
-No store with keys is replaced. A repair takes no virtual time, and a node stays down until it works.
+A repair takes no virtual time. A node stays down until it works, or until `ClosedStoreRepair` would replace its store.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any
@@ -12,7 +13,8 @@ from typing import Any
 from everwrite.crdt.clock import covers
 from everwrite.errors import CorruptionError
 from everwrite.integrity.table_repair import TableRepair
-from everwrite.server.replication.replicator.refetch import held_leaves, refetch
+from everwrite.server.control.healing.closed_store import REBUILD_AFTER_SECONDS
+from everwrite.server.replication.replicator.refetch import ask_to_rebuild, held_leaves, refetch
 from tests.simulation.disks import DATA, Disk, EngineDisk
 from tests.simulation.leases import LeaseNode, LeaseScenario
 from tests.simulation.node import Node
@@ -28,6 +30,7 @@ class HealingNode(LeaseNode):
 
     disk: EngineDisk
     damaged = False
+    _rebuild_at = math.inf
 
     def damage_table(self, fault: str) -> None:
         if paths := table_paths(self.disk.files, DATA):
@@ -35,7 +38,7 @@ class HealingNode(LeaseNode):
             self.world.tell(f"{self}: {fault} in {path}")
             self.world.count(f"table: {fault}")
             damage(self.disk.files, path, fault, self.world.random)
-            self.damaged = True
+            self.damaged, self._rebuild_at = True, math.inf
 
     def start(self) -> None:
         if not self.damaged or self.repair():
@@ -60,7 +63,8 @@ class HealingNode(LeaseNode):
                 except CorruptionError as error:
                     self.world.tell(f"{self} cannot repair its tables: {error}")
                     self.world.count("stalled repairs")
-                    if not (self.up or repair.holds_keys):
+                    if not self.up and (not repair.holds_keys or self._gives_up(repair)):
+                        self.world.count("replaced stores with keys", repair.holds_keys)
                         self.disk = EngineDisk(self.disk.number + STORE_ID_STEP, self.world.random, "always")
                         self.damaged, self.durable = False, {}
                     return False
@@ -68,6 +72,12 @@ class HealingNode(LeaseNode):
                 self.world.count(f"{'open' if self.up else 'closed'} stores repaired from {source}")
         self.damaged = False
         return True
+
+    def _gives_up(self, repair: TableRepair) -> bool:
+        peers = (peer for peer in self.peers if peer.awake and not self.network.is_cut(self, peer))
+        agreed = repair.missing() and not all(converse(self, peer, ask_to_rebuild()) for peer in peers)
+        self._rebuild_at = min(self._rebuild_at, self.world.now + REBUILD_AFTER_SECONDS) if agreed else math.inf
+        return self.world.now >= self._rebuild_at
 
 
 class TableScenario(LeaseScenario):

@@ -29,6 +29,7 @@ def test_histories_are_correct_with_damaged_tables_in_many_runs(mode):
         *map("table: {}".format, FAULTS),
     ):
         assert counts[what], f"no run had any {what}"
+    assert counts["replaced stores with keys"] <= counts["closed stores repaired from peers"] / 10
 
 
 @pytest.mark.soak

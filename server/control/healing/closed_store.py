@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from typing import Final
 
@@ -21,11 +22,13 @@ from everwrite.server.replication.protocol.features import Feature, was_active
 from everwrite.server.replication.protocol.peer import PeerAddress
 from everwrite.server.replication.replicator.refetch import DAMAGED_TOO, ask_to_rebuild, held_leaves
 
-__all__ = ["ClosedStoreRepair"]
+__all__ = ["REBUILD_AFTER_SECONDS", "ClosedStoreRepair"]
 
 logger = logging.getLogger("everwrite.healing")
 
 ASK_AGAIN_SECONDS: Final = 1.0
+# Complete replicas that still have no good copy by then lack something that only this node's log could have brought.
+REBUILD_AFTER_SECONDS: Final = 30.0
 NEXT_STEP: Final = "restart on the result of `everwrite doctor DIRECTORY --salvage NEW`, or on an empty directory"
 ALONE: Final = (
     "no other node of its region has a copy. Move the data directory aside and start the node again: it bootstraps "
@@ -46,8 +49,8 @@ class ClosedStoreRepair:
         """Whether `error` comes from damage, and the node should start again. Its store must be closed.
 
         `opened`: the error came after the store had opened. Without a good copy of a table the node starts once more,
-        to serve its other keys. If that fails too, this waits for a copy. Raises `CorruptionError` if there is no peer
-        to wait for.
+        to serve its other keys. If that fails too, this waits for a copy, or until the region can do without the
+        store. Raises `CorruptionError` if there is no peer to wait for.
         """
         again, self._failed_to_open = self._failed_to_open, not opened and needs_new_store(self._config.data, error)
         if self._failed_to_open:
@@ -59,6 +62,7 @@ class ClosedStoreRepair:
         held = held_leaves(self._rings().get(config.region), config.node)
 
         attempts: deque[TableRepair] = deque(maxlen=1)
+        rebuild_at = math.inf
 
         def begin() -> TableRepair:
             drift_ms = config.max_clock_drift_ms
@@ -66,10 +70,16 @@ class ClosedStoreRepair:
             return attempts[-1]
 
         async def stalled(problem: str, seconds: float) -> bool:
+            nonlocal rebuild_at
             if self._unrepaired_at != self.record.repaired_files:
                 self._unrepaired_at = self.record.repaired_files
                 return False
-            if not (sources and attempts[-1].holds_keys):
+            if attempts[-1].missing() and await self._is_dispensable():
+                rebuild_at = min(rebuild_at, trio.current_time() + REBUILD_AFTER_SECONDS)
+            else:
+                rebuild_at = math.inf
+            # No peer follows the log of a node without partitions, so none may ever have a good copy.
+            if not (sources and attempts[-1].holds_keys) or trio.current_time() >= rebuild_at:
                 raise _NoCopy(problem)
             await trio.sleep(seconds)
             return True
@@ -77,7 +87,6 @@ class ClosedStoreRepair:
         try:
             repaired = await RepairRun(config, begin, lambda: sources, stalled).run()
         except _NoCopy as problem:
-            # No peer follows the log of a node without partitions, so none may ever have a good copy.
             if sources and await self._replace_store(error, again=True):
                 return True
             raise CorruptionError(str(problem), path=str(config.data / "tables")) from None
@@ -88,7 +97,7 @@ class ClosedStoreRepair:
     async def _replace_store(self, error: Exception, *, again: bool) -> bool:
         """Set the store aside once a neighbour confirms that the region has its acknowledged writes."""
         config, quarantine, logged = self._config, Quarantine(self._config.data), ""
-        neighbours = [peer for peer in self._sources() if peer.region == config.region]
+        neighbours = self._neighbours()
         if not neighbours and self._sources():
             # Only an operator can decide to go on without the region's last acknowledged writes.
             logger.error("the store is not rebuilt, because %s [event=rebuild_refused]", ALONE)
@@ -111,6 +120,14 @@ class ClosedStoreRepair:
         logger.error("%s. The store is now in %s [event=store_set_aside]", error, quarantine.path)
         self.record.repaired_files += 1
         return True
+
+    async def _is_dispensable(self) -> bool:
+        """Whether `_replace_store` would succeed now."""
+        neighbours = self._neighbours()
+        return bool(neighbours) and not (Quarantine(self._config.data).obstacle() or await self._refusals(neighbours))
+
+    def _neighbours(self) -> list[PeerAddress]:
+        return [peer for peer in self._sources() if peer.region == self._config.region]
 
     async def _refusals(self, neighbours: list[PeerAddress]) -> str:
         """Why the neighbours object to a rebuild. Empty if one agrees, and none has damaged tables."""

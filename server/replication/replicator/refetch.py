@@ -59,7 +59,7 @@ def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
             if answer.more and not answer.batch:
                 continue
             copy = Copy(int.from_bytes(answer.leaves, "little") & leaves, answer.applied, answer.horizon)
-            if not repair.accepts(copy):
+            if not repair.accepts(copy, user_keys=keys[1] > _FIRST_USER_KEY):
                 return "this node's log does not bridge the difference between the two replicas"
             repair.add_states(answer.batch, copy)
             if not answer.more:

@@ -301,6 +301,27 @@ def test_a_store_stays_while_a_neighbour_is_damaged_and_opens_once_its_file_is_b
 
 
 @pytest.mark.soak
+def test_a_store_is_rebuilt_if_its_truncated_log_keeps_every_copy_from_fitting(region):
+    leader = leader_of(region, "key:0300")
+    node = next(each for each in region.nodes if each is not leader)
+    others = [each for each in region.nodes if each is not node]
+    only_table(node)
+    for other in others:
+        other.end()
+    with node.client() as client:
+        client.execute_command("EW.CONSISTENCY", "ONE")
+        client.set("unreplicated", "value")
+    table = only_table(node)
+    node.end()
+    table.unlink()
+    for each in (*others, node):
+        each.launch()
+    eventually(lambda: "event=store_set_aside" in node.background.output(), seconds=120)
+    assert "does not bridge" in node.background.output()
+    assert_whole(node.wait_started().wait_ready())
+
+
+@pytest.mark.soak
 def test_a_node_serves_no_client_until_it_is_rebuilt(region):
     node, *others = region.nodes
     region.end()
