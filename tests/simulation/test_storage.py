@@ -348,3 +348,11 @@ def test_a_seal_purges_void_writes_that_an_interrupted_bootstrap_has_brought_as_
     assert not second.tenures.void_writes.admit_states(uncommitted)
     region.scenario.settle()
     assert [node.store.get_many([KEY]) for node in region.scenario.holders(KEY)] == [[b"1"]] * 3
+
+
+def test_the_positions_that_a_fill_is_told_survive_a_power_cut():
+    _, source, *_ = started()
+    source.enter()
+    source.store.system_set(b"unsynced", b"", wait=False)
+    told = source.replicator.filling.reconciliations.known()
+    assert told == source.store.applied == source.store.durable_applied

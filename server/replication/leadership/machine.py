@@ -223,8 +223,18 @@ class Leases:
         return bool(self._features.own) and not alone and self.positions.note_joined(context)
 
     def known(self) -> dict[int, int]:
-        """A bound on all that this node holds for a quorum. A node that fills from it passes that to `note_joined`."""
+        """A bound on all that this node holds for a quorum."""
         return self.positions.known() if self._features.own else {}
+
+    def durably_known(self) -> dict[int, int]:
+        """`known`, for a node that fills from this one and passes it to `note_joined`. Raises StorageError.
+
+        As a leader, that node would wait for ever for a position that a power cut has taken back.
+        """
+        known = self.known()
+        if known and self._membership.database is not None:
+            self._membership.database.durable_vector_now()
+        return known
 
     def statistics(self) -> dict[str, int]:
         """Counters and gauges by name."""

@@ -195,7 +195,7 @@ class Replicator:
             alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: path.committed,
             tenures=self.tenures,
         )  # fmt: skip
-        reconciliations.known, reconciliations.note_joined = self.leases.known, self.leases.note_joined
+        reconciliations.known, reconciliations.note_joined = self.leases.durably_known, self.leases.note_joined
         reconciliations.positions = self.leases.positions
         parts = (
             self._gateways, self._relays, self.leases, self.filling, self.membership, self.watching, self.features,
