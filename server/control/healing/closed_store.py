@@ -108,8 +108,9 @@ class ClosedStoreRepair:
         while refusals := await self._refusals(neighbours):
             if refusals != logged:
                 logger.error(
-                    "%s. It may be the last copy of some writes (%s): start the other replicas, or %s "
-                    "[event=repair_stalled]", error, logged := refusals, NEXT_STEP,
+                    "%s. It may be the last copy of some writes (%s): start the other replicas, or %s. A replica "
+                    "that is gone for good must then start too, empty and under its old name and address, before it "
+                    "can be replaced [event=repair_stalled]", error, logged := refusals, NEXT_STEP,
                 )  # fmt: skip
             await trio.sleep(ASK_AGAIN_SECONDS)
         if logged or not again:

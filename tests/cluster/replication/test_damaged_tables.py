@@ -410,3 +410,27 @@ def test_the_only_node_of_a_region_names_steps_that_recover_its_data(tmp_path, p
     everwrite("doctor", "aside", "--salvage", "salvaged", cwd=tmp_path, check=False)
     with open_store(tmp_path / "salvaged") as salvaged:
         assert salvaged[b"unreplicated"] == b"value"
+
+
+@pytest.mark.soak
+def test_a_region_recovers_from_its_last_copy_by_the_steps_that_the_log_names(region):
+    node, intact, gone = region.nodes
+    gone.end()
+    region.leave(gone)
+    node.end()
+    flip(min(node.folder.glob("data/wal/*.log")), b"origin/")
+    node.launch()
+    eventually(lambda: "under its old name" in node.background.output())
+    node.end()
+    for each in node, gone:
+        (each.folder / "data").rename(each.folder / "aside")
+    node.start()
+    new = region.join("new")
+    command(intact, "ring", "apply", f"--replace={gone.name}=new={HOST}:{new.peer_port}")
+    gone.start()
+    eventually(lambda: all(len(ring["nodes"]) == 3 and not ring["change"] for ring in region.leadership()), seconds=60)
+    gone.end()
+    for each in region.nodes:
+        assert_whole(each.wait_ready())
+        with each.client() as client:
+            assert client.set("later", "value")
