@@ -124,9 +124,30 @@ def test_the_values_go_while_a_node_is_down(three, monkeypatch, fenced):
     three.erase()
     three.wait(8.0)
     status = three.status()
-    assert (three.files(b"SECRET"), status.values_removed, status.complete) == ([], ["r0/1", "r1/2"], False)
+    assert (three.files(b"SECRET"), status.values_removed, status.complete) == (
+        [],
+        ["r0/1", "r1/2"] * (not fenced),
+        False,
+    )
     three.finish()
     assert three.files() + three.files(b"SECRET") == []
+
+
+@pytest.mark.soak
+def test_values_that_arrive_without_their_nodes_mark_go_too(three, monkeypatch):
+    monkeypatch.setattr(agent, "STALLED_SECONDS", 2.0)
+    monkeypatch.setattr(agent, "READERS_SECONDS", 0)
+    monkeypatch.setattr(three.nodes[2].path.regions.erasures.agent, "_take_orders", lambda: None)
+    three.call(0, b"SET %s 1" % KEY)
+    three.erase()
+    three.wait(10.0)
+    assert three.status().values_removed == ["r0/1", "r1/2"]
+    three.call(2, b"SET %s SECRET" % KEY)
+    three.wait(1.0)
+    three.nodes[2].crash()
+    assert (bool(three.files(b"SECRET")), three.status().values_removed) == (True, [])
+    three.wait(10.0)
+    assert (three.files(b"SECRET"), three.status().values_removed) == ([], ["r0/1", "r1/2"])
 
 
 def test_a_last_copy_in_an_excluded_region(three):

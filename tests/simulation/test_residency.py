@@ -210,6 +210,8 @@ def test_a_home_fails_over_without_the_excluded_regions(monkeypatch, allowed, vo
     five.configure(f"buckets.a:.regions={allowed}", "buckets.b:.regions=r0")
     with pytest.raises(ConfigError, match="no second region may store"):
         five.do(lambda regions: regions.homes.move(b"b:", "r0", automatic=True))
+    with pytest.raises(ConfigError, match="no region to fail over to"):
+        five.configure("buckets.a:.regions=r4")
     assert five.ask(five.nodes[3], b"INCR", KEY) == 1
     five.wait(10.0)
     assert five.nodes[3].path.regions.homes.table.newest(b"a:").voters == tuple(f"r{each}" for each in voters)
@@ -217,6 +219,23 @@ def test_a_home_fails_over_without_the_excluded_regions(monkeypatch, allowed, vo
         five.nodes[at].crash()
     five.wait(12.0)
     assert five.ask(five.nodes[3], b"INCR", KEY) == 2
+
+
+@pytest.mark.soak
+def test_an_elected_home_waits_for_the_quorum_of_a_rule_within_its_prefix(monkeypatch):
+    five = started(monkeypatch, 1, 1, 1, 1, 1)
+    five.configure("buckets.a:.regions=r0,r3,r4")
+    five.do(lambda regions: regions.homes.move(b"a", "r4", automatic=True))
+    assert five.ask(five.nodes[4], b"INCR", KEY) == 1
+    five.wait(1.0)
+    # A write at GLOBAL_QUORUM may be only in these two.
+    for node in five.nodes[3:]:
+        node.crash()
+    five.wait(15.0)
+    assert five.nodes[0].path.regions.homes.table.newest(b"a").region == "r0"
+    assert five.call(0, b"INCR %s" % KEY).startswith("UNAVAILABLE")
+    five.nodes[3].start()
+    assert five.ask(five.nodes[0], b"INCR", KEY) == 2
 
 
 def test_a_removed_region_hands_over_its_counter_rights(monkeypatch):
@@ -251,3 +270,15 @@ def test_expired_keys_wait_only_for_their_own_regions(three, lost):
     three.settle()
     three.wait(3.0)
     assert three.ask(three.nodes[1], b"HGETALL", b"a:hash") == [b"h", b"stays"]
+
+
+@pytest.mark.soak
+def test_a_ttl_of_a_removed_region_is_reaped_while_that_is_down(monkeypatch):
+    two = started(monkeypatch, 1, 1)
+    two.call(1, b"SET a:key value EX 20")
+    two.configure("buckets.a:.regions=r0")
+    two.nodes[1].crash()
+    two.wait(30.0)
+    assert two.nodes[0].store.next_expiry_ms(0)
+    two.wait(115.0)
+    assert two.nodes[0].store.next_expiry_ms(0) is None

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import accumulate, filterfalse
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
@@ -19,6 +19,7 @@ from everwrite.replica.erasing import purge_tombstones, stored_names
 from everwrite.replica.shredding import drop_keys
 from everwrite.server.commands.handlers.erasures import POSTED, Erasure, Mark, Order, Stage, orders_in
 from everwrite.server.common.util.cadence import next_beat, poll_interval
+from everwrite.server.replication.protocol.reports import origin_names
 
 if TYPE_CHECKING:
     from everwrite.server.commands.handlers.loading import Words
@@ -48,6 +49,13 @@ LISTED_BYTES: Final = 256 << 10
 LISTED_RUNS: Final = 4
 
 
+class _Sources(NamedTuple):
+    """What can bring further old values to a node."""
+
+    unswept: tuple[tuple[int, int], ...] = ()  # its positions in the logs of data nodes without a SWEPT mark
+    is_fenced: bool = False  # late records can appear at any time
+
+
 @dataclass(eq=False)
 class _Job:
     order: Order
@@ -60,17 +68,24 @@ class _Job:
     horizon: dict[int, int] = field(default_factory=dict)  # what its tombstones wait for
     set_aside: list[str] | None = None  # once the files are rewritten
     retry_at: float = -math.inf
-    # Old values can arrive with each SWEPT mark: their number at the last scan, and whether that found nothing.
-    scanned: tuple[int, bool] | None = None
-    shredded_after: tuple[int, bool] | None = None  # `scanned` when the last rewrite began
+    sources: _Sources = field(default_factory=_Sources)
+    scanned: tuple[_Sources, bool] | None = None  # `sources` at the last scan, and whether that found nothing
+    shredded_after: tuple[_Sources, bool] | None = None  # `scanned` when the last rewrite began
 
     @property
     def values_removed(self) -> bool:
-        return self.scanned is not None and self.scanned[1] and self.shredded_after == self.scanned
+        return self.shredded_after == self.scanned == (self.sources, True) and not self.sources.is_fenced
+
+    @property
+    def is_scanned(self) -> bool:
+        return self.scanned is not None and self.scanned[0] == self.sources
 
     def is_stalled(self) -> bool:
-        is_due = self.reached < Stage.SHREDDED and self.shredded_after != self.scanned
-        return is_due and trio.current_time() > self.changed_at + STALLED_SECONDS
+        return trio.current_time() > self.changed_at + STALLED_SECONDS
+
+    def shreds_early(self) -> bool:
+        is_due = self.reached < Stage.SHREDDED and self.is_scanned and self.shredded_after != self.scanned
+        return is_due and self.is_stalled()
 
     def postpone(self) -> None:
         now = trio.current_time()
@@ -119,7 +134,7 @@ class ErasureAgent:
                         due += [job] * await self._advance(job)
                 # Apart, so that a long rewrite does not delay the deletes of the next erasure.
                 due = [job for job in due if job.set_aside is None]
-                stalled = [job for job in self._jobs.values() if job.is_stalled() and job not in due]
+                stalled = [job for job in self._jobs.values() if job.shreds_early() and job not in due]
                 if (due or stalled) and not self._is_shredding:
                     self._is_shredding = True
                     nursery.start_soon(self._shred, due, stalled)
@@ -165,7 +180,7 @@ class ErasureAgent:
         elif job.reached == Stage.SWEPT:
             await self._clean(job)
         elif not self._all_reached(job):
-            job.scanned = job.scanned or (0, True)  # after a restart
+            job.scanned = job.scanned or (job.sources, True)  # after a restart
         elif job.reached == Stage.CLEAN:
             await self._purge(job)
         elif job.reached == Stage.SHREDDED:
@@ -198,19 +213,29 @@ class ErasureAgent:
         # Until a fence is closed, old writes may still turn up in late records.
         is_last = self._all_reached(job) and not self._homes.guards
         swept_by = job.erasure.positions(Stage.SWEPT)
-        if swept_by == job.swept_by and not is_last:
+        if job.sources != (sources := self._sources(swept_by)):
+            job.sources, job.changed_at = sources, trio.current_time()
+        if swept_by == job.swept_by and not is_last and (job.is_scanned or not job.is_stalled()):
             self._note(job, "waiting for a former owner's late writes" if self._homes.guards else "")
             return
         obstacle = await self._sweep(job)
-        if job.scanned != (scanned := (len(swept_by), not obstacle)):
-            job.scanned, job.changed_at = scanned, trio.current_time()
+        if obstacle and job.scanned != (sources, False):
+            job.changed_at = trio.current_time()
+        job.scanned = sources, not obstacle
         if obstacle:
+            job.swept_by = None
             self._note(job, obstacle)
             job.postpone()
         elif is_last:
             self._reach(job, Stage.CLEAN, job.deleted)
         else:
             job.swept_by = swept_by
+
+    def _sources(self, swept_by: dict[int, int]) -> _Sources:
+        members = {(region, node) for region, ring in self._membership.rings().items() for node in ring.data_nodes()}
+        swept, applied = {origin >> 16 for origin in swept_by}, self._store.applied
+        origins = (o for o, place in origin_names(self._store).items() if place in members and o >> 16 not in swept)
+        return _Sources(tuple((origin, applied.get(origin, 0)) for origin in origins), bool(self._homes.guards))
 
     async def _sweep(self, job: _Job) -> str:
         """Have the leaders delete the keys with old writes. Returns a note, or an empty one if there were none."""

@@ -66,6 +66,8 @@ class ResidencyChecks:
         for move, _ in self.homes.table.moves():
             if move.region and move.prefix in excluded(rules, move.region):
                 yield f"{move.region} is the home of {name_of(move.prefix)}: move that first with `everwrite home move`"
+            if move.voters and sum(move.prefix not in excluded(rules, each) for each in self.membership.rings()) < 2:
+                yield f"{name_of(move.prefix)} would have no region to fail over to: choose manual failover first"
         for each in instances_in(settings):
             prefixes = key_map_of(settings, each.region).stored_prefixes(each.id) if each.holder else []
             if any(prefix in excluded(rules, each.holder) for prefix in prefixes):

@@ -27,6 +27,8 @@ __all__ = ["Expiry"]
 _REPAIR_REQUEST_MS = 1000
 # With all members present, removal takes less.
 _OVERDUE_MS = 5000
+# Cursors pass over the TTLs that are left to other stores for this long.
+_REWIND_SECONDS = 60.0
 
 
 class _Clocks(msgspec.Struct):
@@ -58,7 +60,7 @@ class Expiry:
         self._restricted: dict[bytes, tuple[KeyFilter, ExpiryBound, bytes]] = {}  # with cursors, by encoded filter
         reporter.absent = self._absent_to_report
         self._interval = interval
-        self._next_at = -math.inf
+        self._next_at = self._rewind_at = -math.inf
         self._read_for: dict[int, int] = {}
         self._reports: list[_Clocks] = []
         self._bound: ExpiryBound | None = None
@@ -93,7 +95,7 @@ class Expiry:
             self._next_at = now + self._interval
             self._read_reports(database, due=due)
             self._follow_absence(database)
-            self._follow_rules(database)
+            self._follow_rules(now, database)
         bound, commit = self._bound if due else None, database.durability != "always"
         if bound is not None and until_ms < bound.before_ms:
             bound = bound._replace(before_ms=int(until_ms))
@@ -125,9 +127,11 @@ class Expiry:
         self.uncommitted |= total > 0
         return total
 
-    def _follow_rules(self, database: Database) -> None:
+    def _follow_rules(self, now: float, database: Database) -> None:
         """While removal is overdue, bound the restricted keys by the reports of their own regions."""
         before, self._restricted = self._restricted, {}
+        if now >= self._rewind_at:
+            before, self._rewind_at = {}, now + _REWIND_SECONDS
         for keys, stores in self.collection.restricted_members() if self._delay_ms >= _OVERDUE_MS else ():
             written, now_ms = {store: database.system_write(report_name(store)) for store in stores}, database.wall_ms()
             if (bound := expiry_bound(database.origin, database.applied_dict(), now_ms, written)) is not None:
