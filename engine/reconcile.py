@@ -24,7 +24,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import numpy as np
@@ -44,6 +43,7 @@ from everwrite.api.reconcile_messages import (
     encode_message,
     join_items,
 )
+from everwrite.api.reconciled import EXAMPLES_MAX, Reconciled
 from everwrite.crdt.batch import STATES, decode_batch, encode_batch
 from everwrite.crdt.clock import compare, covers, merge
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
@@ -59,7 +59,7 @@ from everwrite.replica.withholding import unheld_keys
 if TYPE_CHECKING:
     from everwrite.api.database import Database
 
-__all__ = ["Initiator", "Reconciled", "Responder", "sync"]
+__all__ = ["EXAMPLES_MAX", "Initiator", "Reconciled", "Responder", "sync"]
 
 Numbers: TypeAlias = NDArray[np.uint64]
 _M = TypeVar("_M", Root, Digests, States)
@@ -80,30 +80,6 @@ WINDOW_LEAVES: Final = 1024
 STATES_BYTES: Final = 1 << 20
 """States go in messages of about this size; a single larger one goes alone."""
 _LISTED_BITS: Final = 58
-EXAMPLES_MAX: Final = 20
-"""Keys that the result names."""
-
-
-@dataclass(frozen=True)
-class Reconciled:
-    """What a reconciliation came to: keys that differed, states joined here and there, messages and bytes.
-
-    Of the keys that differed so many counted `only_here` or `only_there`; `examples` are some of all of them.
-    """
-
-    keys: int = 0
-    only_here: int = 0
-    only_there: int = 0
-    joined: int = 0
-    sent: int = 0
-    messages: int = 0
-    bytes_sent: int = 0
-    bytes_received: int = 0
-    examples: tuple[bytes, ...] = ()
-
-    def plus(self, other: Reconciled) -> Reconciled:
-        """Both together."""
-        return Reconciled(*(getattr(self, each.name) + getattr(other, each.name) for each in fields(self)))
 
 
 def sums_of(items: NDArray[Any], first: Numbers, bits: int) -> NDArray[np.uint64]:

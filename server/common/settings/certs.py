@@ -18,18 +18,27 @@ import ssl
 import tempfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Protocol
-
-from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from typing import TYPE_CHECKING, Any, Protocol
 
 from everwrite.errors import ConfigError, PeerError
 from everwrite.server.common.settings.config import Certs, NodeConfig
 from everwrite.server.common.settings.token_keys import KEYS_MAX, key_lines
 from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN
+from everwrite.server.common.util.lazy_module import LazyModule
+
+if TYPE_CHECKING:
+    from cryptography import exceptions, x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.x509 import oid
+else:
+    # A node without certificates does not load the library.
+    exceptions = LazyModule("cryptography.exceptions")
+    x509 = LazyModule("cryptography.x509")
+    hashes = LazyModule("cryptography.hazmat.primitives.hashes")
+    serialization = LazyModule("cryptography.hazmat.primitives.serialization")
+    ec = LazyModule("cryptography.hazmat.primitives.asymmetric.ec")
+    oid = LazyModule("cryptography.x509.oid")
 
 __all__ = [
     "Identity",
@@ -77,7 +86,7 @@ def init_authority(folder: Path, *, cluster: str = "everwrite", force: bool = Fa
     """
     _check_names(cluster, "region", "node")
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster), _common_name(f"{cluster} authority")])
+    name = x509.Name([x509.NameAttribute(oid.NameOID.ORGANIZATION_NAME, cluster), _common_name(f"{cluster} authority")])
     public = key.public_key()
     certificate = (
         _builder(name, name, public, AUTHORITY_DAYS)
@@ -126,7 +135,8 @@ def make_node(
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(sign_certificates=False), critical=True)
         .add_extension(
-            x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False
+            x509.ExtendedKeyUsage([oid.ExtendedKeyUsageOID.SERVER_AUTH, oid.ExtendedKeyUsageOID.CLIENT_AUTH]),
+            critical=False,
         )
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
@@ -183,7 +193,7 @@ def _builder(
 
 
 def _common_name(text: str) -> x509.NameAttribute[str]:
-    return x509.NameAttribute(NameOID.COMMON_NAME, text[:64])  # 64 is the limit of X.520
+    return x509.NameAttribute(oid.NameOID.COMMON_NAME, text[:64])  # 64 is the limit of X.520
 
 
 def _key_usage(*, sign_certificates: bool) -> x509.KeyUsage:
@@ -294,7 +304,7 @@ def _load_authorities(path: Path) -> list[x509.Certificate]:
 def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(_read(path), password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+    except (ValueError, TypeError, exceptions.UnsupportedAlgorithm) as error:
         raise ConfigError(f"{path}: is not an unencrypted PEM private key: {error}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError(f"{path}: must be an elliptic curve key, as `everwrite certs init` makes it")
@@ -302,7 +312,7 @@ def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def _organization(authority: x509.Certificate, path: Path) -> str:
-    names = authority.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
+    names = authority.subject.get_attributes_for_oid(oid.NameOID.ORGANIZATION_NAME)
     if len(names) != 1:
         raise ConfigError(f"{path}: names no cluster: must be made by `everwrite certs init`")
     return str(names[0].value)
@@ -345,7 +355,7 @@ def check_certs(config: NodeConfig) -> datetime.datetime | None:
 def _issuer(certificate: x509.Certificate, authorities: Iterable[x509.Certificate], certs: Certs) -> x509.Certificate:
     """The authority that has signed a certificate. Raises `ConfigError` when none has."""
     for authority in authorities:
-        with contextlib.suppress(ValueError, TypeError, InvalidSignature):
+        with contextlib.suppress(ValueError, TypeError, exceptions.InvalidSignature):
             certificate.verify_directly_issued_by(authority)
             return authority
     raise ConfigError(f"{certs.cert}: isn't signed by the authority {certs.ca}: issue it from that authority")

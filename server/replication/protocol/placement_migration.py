@@ -25,7 +25,6 @@ from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica import exchange
 from everwrite.replica.identity import PlacementState
-from everwrite.replica.leaf_scan import keys_from
 from everwrite.server.common.placement.exchange_file import ExchangeFile, Header
 from everwrite.server.common.placement.file import RingFile, decode_rings
 from everwrite.server.common.placement.ring import PARTITIONS, bitmap_of, partitions_in
@@ -228,6 +227,8 @@ class Migration:
 
     def _moving_states(self, rule: PlacementRule) -> Iterator[bytes]:
         """Batches of states. Those of one batch belong to one partition, so that importers can filter by batch."""
+        from everwrite.replica.leaf_scan import keys_from  # loads numpy
+
         store, bits = self._store, self._bits
         start: bytes | None = b""
         while start is not None:

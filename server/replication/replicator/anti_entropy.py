@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Collection, Iterable
 
-from everwrite.reconcile import Reconciled
+from everwrite.api.reconciled import Reconciled
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import Peer, called

@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from everwrite.reconcile import Reconciled
+from everwrite.api.reconciled import Reconciled
 from everwrite.server.common.placement.ring import Assignment, Ring, quorum_of
 from everwrite.server.replication.protocol.expulsions import nodes_out
 from everwrite.server.replication.protocol.membership import Membership, NodeState

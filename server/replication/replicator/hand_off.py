@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import Final
 
-from everwrite.reconcile import Reconciled
+from everwrite.api.reconciled import Reconciled
 from everwrite.server.common.placement.ring import bitmap_of, quorum_of
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore

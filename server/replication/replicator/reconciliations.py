@@ -22,13 +22,13 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from everwrite.api.reconcile_messages import Push, Root, States, decode_message
+from everwrite.api.reconciled import Reconciled
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError, ReadOnlyError, StorageError
-from everwrite.reconcile import Initiator, Reconciled, Responder
 from everwrite.replica.store import Store
+from everwrite.server.common.util.lazy_module import LazyModule
 from everwrite.server.replication.leadership.commit_gate import HOLD_SECONDS, Awaited, CommitGate
 from everwrite.server.replication.leadership.positions import Positions, as_prefixes
 from everwrite.server.replication.leadership.replica_sets import encode_mask
@@ -41,6 +41,14 @@ from everwrite.server.replication.protocol.sender import REPAIRS_SHARE, Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.repair_pace import RepairPace
 from everwrite.storage.checked_table import is_damage
+
+if TYPE_CHECKING:
+    from everwrite import reconcile
+    from everwrite.api import reconcile_messages
+else:
+    # A node without peers does not load numpy.
+    reconcile = LazyModule("everwrite.reconcile")
+    reconcile_messages = LazyModule("everwrite.api.reconcile_messages")
 
 __all__ = ["Reconciliations"]
 
@@ -59,7 +67,7 @@ Done = Callable[[float, Reconciled | None], None]
 class _Asking:
     number: int
     link: Receiver
-    initiator: Initiator
+    initiator: reconcile.Initiator
     done: Done
     deadline: float
     thorough: bool
@@ -71,7 +79,7 @@ class _Asking:
 class _Answering:
     number: int
     partitions: bytes
-    responder: Responder
+    responder: reconcile.Responder
 
 
 @dataclass(slots=True)
@@ -178,7 +186,7 @@ class Reconciliations:
         now: float,
         name: str,
         link: Receiver,
-        initiator: Initiator,
+        initiator: reconcile.Initiator,
         after: Mapping[int, int],
         done: Done,
         *,
@@ -187,8 +195,8 @@ class Reconciliations:
         """Run an initiator against the peer of a link, which answers once it has applied `after`."""
         assert name not in self._asking, "one at a time"
         number, self._next_number = self._next_number, self._next_number + 1
-        root = decode_message(question := initiator.start())
-        assert isinstance(root, Root)
+        root = reconcile_messages.decode_message(question := initiator.start())
+        assert isinstance(root, reconcile_messages.Root)
         self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS, thorough, root.partitions)
         self._queue(now, link, Reconcile(number, question, dict(after)))
 
@@ -319,15 +327,15 @@ class Reconciliations:
         known: dict[int, int] = {}
         prefixes = None
         if answering is None or answering.number != question.number:
-            first = decode_message(question.payload)
-            if not isinstance(first, Root) or not self.holds(first.partitions):
+            first = reconcile_messages.decode_message(question.payload)
+            if not isinstance(first, reconcile_messages.Root) or not self.holds(first.partitions):
                 self.refused += 1
                 self._queue(now, link, Reconciling(question.number, b""))
                 return
             known = self.known()
             prefixes = self.positions.prefixes() if self.positions is not None else None
             assert link.session.identity is not None
-            responder = Responder(self._store, self.withheld(link.session.identity.region))
+            responder = reconcile.Responder(self._store, self.withheld(link.session.identity.region))
             answering = _Answering(question.number, first.partitions, responder)
             self._answering[connection] = answering
         # Whoever asks anew before it has its answer doesn't want that any more.
@@ -359,8 +367,9 @@ class Reconciliations:
         """What the peer must apply before it takes a message; see state_gate.py."""
         if not payload or self._store is None or not (positions := self._store.transaction_positions()):
             return {}
-        message = decode_message(payload)
-        return positions if isinstance(message, (Push, States)) and message.batch else {}
+        message = reconcile_messages.decode_message(payload)
+        has_states = isinstance(message, (reconcile_messages.Push, reconcile_messages.States)) and message.batch
+        return positions if has_states else {}
 
     def _pause(self, now: float) -> None:
         self._work_at = now + PORTION_INTERVAL * self.pace.slowdown(now)

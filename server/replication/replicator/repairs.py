@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from everwrite.reconcile import EXAMPLES_MAX, Reconciled
+from everwrite.api.reconciled import EXAMPLES_MAX, Reconciled
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.replicator.scheduler import Job, Queue, connected_peers, holdings_by_node
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Protocol
 
-from everwrite.reconcile import Initiator, Reconciled
+from everwrite.api.reconciled import Reconciled
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import Peer, called
@@ -145,6 +145,8 @@ class Scheduler:
         for name, peer in connected_peers(self._membership).items():
             if name in self._retry_at or self._reconciliations.asks(name) or (found := self._next(now, name)) is None:
                 continue
+            from everwrite.reconcile import Initiator  # a node without peers does not load numpy
+
             partitions, job = found
             self.busy |= partitions
             initiator = Initiator(

@@ -11,6 +11,7 @@ Whatever takes long to import is imported by the command that needs it.
 from __future__ import annotations
 
 import gc
+import importlib
 import io
 import json
 import os
@@ -291,6 +292,9 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
     from everwrite.server.tools.cmdline.logs import log_to_stderr
     from everwrite.server.tools.labs.node_link import LabLink
 
+    if config.certs is not None:
+        # Otherwise the first comparison with a peer would stall the event loop to load numpy.
+        importlib.import_module("everwrite.reconcile")
     log_to_stderr()
     gc.freeze()  # a full collection would otherwise stall the event loop to traverse every module
     try:

@@ -94,6 +94,12 @@ def test_help_imports_nothing_slow() -> None:
         subprocess.run([sys.executable, "-c", program], check=True, stdout=subprocess.DEVNULL)
 
 
+@pytest.mark.slow
+def test_a_node_imports_the_libraries_for_peers_only_on_demand() -> None:
+    program = "import sys, everwrite.server.runtime.node; assert not {'cryptography', 'numpy'} & set(sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
 def test_serve_lists_every_setting(ew: Command) -> None:
     text = ew.output("serve", "--help")
     assert [setting.flag for setting in SETTINGS if setting.flag + " " not in text] == []

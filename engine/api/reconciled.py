@@ -1,0 +1,33 @@
+"""The result of a reconciliation. Unlike `everwrite.reconcile`, this module does not load numpy."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from typing import Final
+
+__all__ = ["EXAMPLES_MAX", "Reconciled"]
+
+EXAMPLES_MAX: Final = 20
+"""Keys that the result names."""
+
+
+@dataclass(frozen=True)
+class Reconciled:
+    """What a reconciliation came to: keys that differed, states joined here and there, messages and bytes.
+
+    Of the keys that differed so many counted `only_here` or `only_there`; `examples` are some of all of them.
+    """
+
+    keys: int = 0
+    only_here: int = 0
+    only_there: int = 0
+    joined: int = 0
+    sent: int = 0
+    messages: int = 0
+    bytes_sent: int = 0
+    bytes_received: int = 0
+    examples: tuple[bytes, ...] = ()
+
+    def plus(self, other: Reconciled) -> Reconciled:
+        """Both together."""
+        return Reconciled(*(getattr(self, each.name) + getattr(other, each.name) for each in fields(self)))
