@@ -39,6 +39,7 @@ cdef enum:
 
 # How the segment above a renumbered item begins.
 RENUMBERED_MARK = b"\x80" + bytes(GROUP_SIZE) + b"\x04"
+_RENUMBERED_LEFT_MARK = b"\x40" + b"\xff" * GROUP_SIZE + b"\xfb"
 
 
 # ---- the bytes ----
@@ -448,6 +449,19 @@ def identity_of(bytes name not None):
     return name[own.start :]
 
 
+def inserted_by(bytes name not None):
+    """The origin and timestamp of the update that inserted the item at a position. Raises ValueError."""
+    cdef Segment own
+    if _last_segment(slice_of(<const uint8_t*>name, len(name)), &own) < 0:
+        raise ValueError(f"{name!r} is not a position")
+    return own.origin, own.timestamp
+
+
+def is_renumbered(bytes name not None):
+    """Whether a position has the form that a renumbering gives. Raises ValueError."""
+    return name[: max(len(name) - len(identity_of(name)) - 4, 0)].endswith((RENUMBERED_MARK, _RENUMBERED_LEFT_MARK))
+
+
 def late_moves(dict moves not None, names):
     """Extend a renumbering to those of the positions `names` that were inserted among its items concurrently."""
     prefix, mark, _ = next(iter(moves.values())).rpartition(RENUMBERED_MARK)
@@ -460,7 +474,7 @@ def late_moves(dict moves not None, names):
         if name.startswith(prefix) and name not in moves:
             # Below the item before it, or else on the left of the first.
             at = bisect(sources, name)
-            segment = RENUMBERED_MARK if at else b"\x40" + b"\xff" * GROUP_SIZE + b"\xfb"
+            segment = RENUMBERED_MARK if at else _RENUMBERED_LEFT_MARK
             index = (0x01000000 + rank).to_bytes(4, "big")
             late[name] = moves[sources[max(at - 1, 0)]][:-1] + segment + index + identity_of(name)
     return late

@@ -47,7 +47,7 @@ cdef class ExpiryConflicts:
     cdef int _unwatch_stable(self) except -1
     cdef int _forget_removed(self, const Change* change) noexcept with gil
     cdef int _queue_lost_ttl(self, int64_t deadline) noexcept with gil
-    cdef int _merge_renumbering(self, const Change* change) noexcept with gil
+    cdef int _queue_renumbering(self, const Change* change) noexcept with gil
     cdef int _queue_leftovers(self, Dot ended) noexcept with gil
     cdef bint _caught_up(self, origin, int64_t since_ms) except -1
 

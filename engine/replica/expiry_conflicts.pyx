@@ -63,7 +63,9 @@ cdef class ExpiryConflicts:
         if is_defeated(&self.keys.head, &change):
             return merge_change(self.keys, &change)
         if self.enabled and may_renumber(&change):
-            return self._merge_renumbering(&change)
+            status = self._queue_renumbering(&change)
+            if status < 0 or not change.flags & CHANGE_FULL_STATE:
+                return status or merge_change(self.keys, &change)
         if self.keys.head.field_deadline and self.enabled and not is_own(self.keys, change.dot.origin):
             deadline = max(self.keys.clock.now_ms(), <int64_t>(change.dot.timestamp >> 16))
             if fields_due(&self.keys.head, deadline) and _only_ends_fields(&change):
@@ -238,12 +240,12 @@ cdef class ExpiryConflicts:
             self.keys.errors.stop_writing(error)
             return Status.ERR_FAILED
 
-    cdef int _merge_renumbering(self, const Change* change) noexcept with gil:
+    cdef int _queue_renumbering(self, const Change* change) noexcept with gil:
         try:
             if (repair := renumbering_repair(self.keys, change)) is not None:
                 self.urgent.append(repair)
                 self.has_urgent = True
-            return merge_change(self.keys, change)
+            return Status.OK
         except BaseException as error:
             # As above.
             self.keys.errors.stop_writing(error)

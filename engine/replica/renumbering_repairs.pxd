@@ -3,6 +3,7 @@
 A renumbering removes items and writes them again, so the join alone would undo a concurrent removal, and keep a
 second copy after a concurrent write or renumbering. Every replica that has such an update when the renumbering arrives
 repairs that at once. It needs only the change and its own state, and the repairs of several replicas agree.
+The change may be a full state that includes the renumbering; renumbered_states.py plans that repair.
 
 Thread safety: needs the lock.
 """

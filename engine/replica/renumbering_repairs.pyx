@@ -3,9 +3,15 @@
 A *path* is an element's name as a tuple of JSON steps; that of a list's item has one step.
 """
 
-from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Change, Part, dot_at, floor_at, part_next
-from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport KIND_JSON, KIND_SEQUENCE, Row, element_add_dot, element_decode, element_live, row_live
+from everwrite.crdt.change cimport (
+    CHANGE_FULL_STATE, ELEMENT_WRITE, PART_ELEMENT, PART_ELEMENT_STATE, Change, Part, dot_at, floor_at, part_next,
+)
+from everwrite.crdt.clock cimport Dot, vector_dict
+from everwrite.crdt.json_format cimport json_is_trace
+from everwrite.crdt.state cimport (
+    KIND_JSON, KIND_SEQUENCE, Head, Row, element_add_dot, element_decode, element_live, head_context_dict, head_decode,
+    row_live,
+)
 from everwrite.keys.claims cimport CLAIM_UPDATE
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
@@ -13,9 +19,11 @@ from everwrite.keys.json_view cimport json_sliced, json_steps_of
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.expiry_repairs cimport Repair, checked, copied, entries_of, is_own
 from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Reader, buffer_slice, empty_slice, get_slice, reader_of
+from everwrite.util.coding cimport Reader, buffer_slice, empty_slice, get_slice, reader_left, reader_of
 
-from everwrite.crdt.positions import RENUMBERED_MARK, identity_of, late_moves
+from everwrite.crdt.clock import merge
+from everwrite.crdt.positions import RENUMBERED_MARK, identity_of, inserted_by, late_moves
+from everwrite.replica.renumbered_states import LiveElement, Side, StatePlan
 
 cdef enum:
     MOVED_NAME_BYTES_MIN = 256
@@ -28,9 +36,14 @@ cdef class MovedItems(Repair):
     cdef int kind
     cdef list removals          # names
     cdef dict writes            # values by name
+    cdef dict sources           # of the writes that depend on the survival of their old copy, its name
     cdef set causes             # dots: a replica must not remove one copy before it has the other
 
     cdef int run(self, Keyspace keys) except -1:
+        for name, source in self.sources.items():
+            checked(keys, keys.load_element(self.kind, bytes_slice(source)))
+            if not element_live(&keys.element):
+                self.writes.pop(name, None)     # the state has also brought a winning delete or a replacement
         checked(keys, delta_begin(keys))
         for name in [*self.removals, *self.writes]:
             checked(keys, keys.load_element(self.kind, bytes_slice(name)))
@@ -42,10 +55,22 @@ cdef class MovedItems(Repair):
         return 1 + checked(keys, delta_end(keys))
 
 
+cdef inline bint _may_be_moved(const Part* part) noexcept nogil:
+    return (
+        part.tag == PART_ELEMENT_STATE and part.kind in (KIND_SEQUENCE, KIND_JSON)
+        and part.name.size >= MOVED_NAME_BYTES_MIN
+    )
+
+
 cdef bint may_renumber(const Change* change) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
     cdef bint removes = False, writes = False
     cdef Part part
+    if change.flags & CHANGE_FULL_STATE:
+        while reader_left(&r) > MOVED_NAME_BYTES_MIN and part_next(&r, &part) == 1:
+            if _may_be_moved(&part):
+                return True
+        return False
     if change.parts.size < LONGEST_MOVED_BYTES_MIN or change.parts.data[0] != PART_ELEMENT:
         return False
     while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT and part.kind in (KIND_SEQUENCE, KIND_JSON):
@@ -67,6 +92,33 @@ cdef bytes _name_of_path(int kind, tuple path):
 
 cdef tuple _path_identity(tuple path):
     return tuple([identity_of(step[1:]) if step.startswith(b"[") else step for step in path])
+
+
+cdef dict _live_elements(Keyspace keys, int kind, list entries):
+    """By path, the live ones with long names among pairs of name and encoded element."""
+    cdef Reader r
+    cdef size_t i
+    found = {}
+    for name, stored in entries:
+        if len(name) < MOVED_NAME_BYTES_MIN:
+            continue
+        checked(keys, element_decode(&keys.element, bytes_slice(stored)))
+        if not element_live(&keys.element):
+            continue
+        dots, writes = set(), set()
+        for i in range(keys.element.size):
+            dots.add(dot := (keys.element.dots[i].dot.origin, keys.element.dots[i].dot.timestamp))
+            if kind != KIND_JSON or not json_is_trace(keys.element.dots[i].value):
+                writes.add(dot)
+        for i in range(keys.element.row_count):
+            if row_live(&keys.element.rows[i]):
+                dots.add((keys.element.rows[i].origin, keys.element.rows[i].counter))
+        keys.encoded.size = 0
+        checked(keys, put_written(kind, empty_slice(), &keys.element, &keys.encoded))
+        r = reader_of(buffer_slice(&keys.encoded))
+        get_slice(&r)
+        found[_path_of(kind, name)] = LiveElement(copied(get_slice(&r)), dots, writes)
+    return found
 
 
 cdef class Renumbering:
@@ -107,27 +159,10 @@ cdef class Renumbering:
 
     cdef dict held(self, Keyspace keys):
         """By path, the value of each live element in the array, and its updates that the change has not seen."""
-        cdef Reader r
-        cdef size_t i
         found, depth = {}, len(self.array)
-        for name, stored in entries_of(keys, self.kind):
-            path = _path_of(self.kind, name) if len(name) >= MOVED_NAME_BYTES_MIN else ()
-            if len(path) <= depth or path[:depth] != self.array or not path[depth].startswith(b"["):
-                continue
-            checked(keys, element_decode(&keys.element, bytes_slice(stored)))
-            if not element_live(&keys.element):
-                continue
-            dots = set()
-            for i in range(keys.element.size):
-                dots.add((keys.element.dots[i].dot.origin, keys.element.dots[i].dot.timestamp))
-            for i in range(keys.element.row_count):
-                if row_live(&keys.element.rows[i]):
-                    dots.add((keys.element.rows[i].origin, keys.element.rows[i].counter))
-            keys.encoded.size = 0
-            checked(keys, put_written(self.kind, empty_slice(), &keys.element, &keys.encoded))
-            r = reader_of(buffer_slice(&keys.encoded))
-            get_slice(&r)
-            found[path] = copied(get_slice(&r)), dots.difference(self.removed.get(path, ()))
+        for path, element in _live_elements(keys, self.kind, entries_of(keys, self.kind)).items():
+            if len(path) > depth and path[:depth] == self.array and path[depth].startswith(b"["):
+                found[path] = element.value, element.dots.difference(self.removed.get(path, ()))
         return found
 
     cdef bint plan(self, Keyspace keys, MovedItems repair) except -1:
@@ -140,7 +175,7 @@ cdef class Renumbering:
         moves = self.moves | {each: min(each, targets[identity_of(each)]) for each in twins}
         for old, new in late_moves(self.moves, positions).items() if not (twins or self.is_repair) else ():
             # Replicas could choose different positions, so only the store that has inserted the item moves it.
-            if is_own(keys, int.from_bytes(identity_of(old)[9:17], "big")):
+            if is_own(keys, inserted_by(old)[0]):
                 moves[old] = new
         kept, inexact = set(), False
         for path, (value, unseen) in held.items():
@@ -163,18 +198,58 @@ cdef class Renumbering:
         return inexact or bool(twins and repair.removals)
 
 
+cdef inline bint _is_unseen(Keyspace keys, Dot dot) noexcept:
+    return keys.key_context(dot.origin) < dot.timestamp
+
+
+cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repair):
+    """Fill in the repair. If its result may fit no serial order, returns an origin that has caused that."""
+    cdef Reader r = reader_of(change.parts)
+    cdef const Head* head = &keys.theirs
+    cdef Part part
+    part_next(&r, &part)
+    checked(keys, head_decode(&keys.theirs, part.value))
+    entries = []
+    while part_next(&r, &part) == 1:
+        if _may_be_moved(&part) and part.kind == (repair.kind or part.kind):
+            repair.kind = part.kind
+            entries.append((copied(part.name), copied(part.value)))
+    if not any([RENUMBERED_MARK in name for name, _ in entries]):
+        return None
+    context = merge(head_context_dict(&keys.head), vector_dict(keys.background()))
+    mine = Side(_live_elements(keys, repair.kind, entries_of(keys, repair.kind)), context)
+    theirs = Side(_live_elements(keys, repair.kind, entries), head_context_dict(head))
+    deletes = []
+    # An override and the repair of an expiry also write old positions again, and both set the TTL.
+    if keys.head.has_register and not (head.has_expiry and _is_unseen(keys, head.expiry_dot)):
+        deletes.append((keys.head.dot.origin, keys.head.dot.timestamp))
+    plan = StatePlan(
+        mine, theirs, lambda origin: is_own(keys, origin),
+        (head.has_register and _is_unseen(keys, head.dot)) or _is_unseen(keys, head.replacement.dot),
+        lambda dot: bool(deletes and (theirs.unseen(deletes) or dot[1] <= deletes[0][1])),
+    )
+    plan.make()
+    repair.removals, repair.causes = [_name_of_path(repair.kind, path) for path in plan.removals], plan.causes
+    for target, (source, value) in plan.moves.items():
+        name = _name_of_path(repair.kind, target)
+        repair.writes[name], repair.sources[name] = value, _name_of_path(repair.kind, source)
+    return min(mine.unseen(plan.causes), default=(None,))[0] if plan.inexact else None
+
+
 cdef Repair renumbering_repair(Keyspace keys, const Change* change):
     cdef Renumbering renumbering = Renumbering()
     cdef MovedItems repair = MovedItems()
-    repair.removals, repair.writes, repair.causes = [], {}, {(change.dot.origin, change.dot.timestamp)}
+    repair.key, repair.removals, repair.writes, repair.sources, rival = copied(keys.loaded_key()), [], {}, {}, None
     try:
-        if not renumbering.read(change):
-            return None
-        repair.key, repair.kind = copied(keys.loaded_key()), renumbering.kind
-        inexact = renumbering.plan(keys, repair)
+        if change.flags & CHANGE_FULL_STATE:
+            rival = _plan_for_state(keys, change, repair)
+        elif renumbering.read(change):
+            repair.kind, repair.causes = renumbering.kind, {(change.dot.origin, change.dot.timestamp)}
+            if renumbering.plan(keys, repair):
+                rival = change.dot.origin
     except ValueError:
         return None     # a step that is no position, which no renumbering writes
-    if inexact and keys.claims is not None:
+    if rival is not None and keys.claims is not None:
         # Of two copies the last one wins, and the items that only one renumbering has moved may be out of order.
-        keys.claims.report(CLAIM_UPDATE, keys.loaded_key(), change.dot.origin)
+        keys.claims.report(CLAIM_UPDATE, keys.loaded_key(), rival)
     return repair if repair.removals else None

@@ -6,8 +6,10 @@ import pytest
 
 from everwrite.crdt.batch import CHANGES, encode_batch
 from everwrite.crdt.positions import between, is_position, renumbering
+from everwrite.reconcile import sync
 from tests.reference.positions import RIGHT, Segment, encode
-from tests.support.stores import exchange, open_store, send_changes
+from tests.support import eventually
+from tests.support.stores import exchange, join_state, open_store, send_changes, stream_changes
 
 KEY = b"k"
 # It leaves little room for positions.
@@ -96,25 +98,45 @@ def split_middle(kind, db, number):
     return db.statistics()["log_end"] - logged > len(db.key_state(b"\x02" + KEY))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", [Items, pytest.param(Array, marks=pytest.mark.soak)])
-@pytest.mark.parametrize("concurrent", ["pop", "delete", "write", "insert", "renumber"])
-def test_a_renumbering_undoes_no_concurrent_update(kind, concurrent):
-    stores = ours, theirs, follower = [open_store(number, memtable_bytes=1 << 30) for number in (1, 2, 3)]
+def renumbered(kind, times=1):
+    """Three stores, of which only the first has its latest renumbering."""
+    stores = ours, _, _ = [open_store(number, memtable_bytes=1 << 30) for number in (1, 2, 3)]
     kind(ours).create([-1, -2, -3, -4, -5, -6])
-    for number in range(0, 200, 2):
+    for number in range(0, 700, 2):
         exchange(*stores)
-        if split_middle(kind, ours, number):
-            break
+        if split_middle(kind, ours, number) and not (times := times - 1):
+            return stores
         kind(ours).pop(0), kind(ours).pop(-1)
-    else:
-        pytest.fail("no renumbering")
+    pytest.fail("no renumbering")
+
+
+def send_state(sender, receiver):
+    join_state(sender, receiver, KEY)
+
+
+def send_merged_state(sender, receiver):
+    send_changes(receiver, sender)
+    send_state(sender, receiver)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "send",
+    [send_changes, send_state, *(pytest.param(each, marks=pytest.mark.soak) for each in (send_merged_state, sync))],
+)
+@pytest.mark.parametrize(
+    ("kind", "times"), [(Items, 1), *(pytest.param(Array, times, marks=pytest.mark.soak) for times in (1, 2))]
+)
+@pytest.mark.parametrize("concurrent", ["pop", "delete", "write", "insert", "renumber"])
+def test_a_renumbering_undoes_no_concurrent_update(kind, times, concurrent, send):
+    stores = ours, theirs, follower = renumbered(kind, times)
     model, items = kind(ours).read(), kind(theirs)
     if concurrent in ("pop", "renumber"):
         assert [items.pop(0), items.pop(-1)] == [model.pop(0), model.pop(-1)]
     if concurrent == "delete":
+        model = sorted({*model} - {*items.read()})
+        eventually(lambda: theirs.now_ms() > ours.last_timestamp >> 16)
         theirs.delete(KEY)
-        model = [number, number + 1]
     elif concurrent == "write":
         items.write(1, 777)
         model[1] = 777
@@ -127,9 +149,9 @@ def test_a_renumbering_undoes_no_concurrent_update(kind, concurrent):
             if split_middle(kind, theirs, number):
                 break
     send_changes(theirs, follower)
-    send_changes(ours, follower)
+    send(ours, follower)
+    send(ours, theirs)
     if concurrent == "write":
-        send_changes(ours, theirs)
         assert items.read() == model
         assert items.pop(1) == model.pop(1)
     for _ in range(3):
@@ -137,6 +159,28 @@ def test_a_renumbering_undoes_no_concurrent_update(kind, concurrent):
     assert ours.digest() == theirs.digest() == follower.digest()
     arranged = sorted if concurrent == "renumber" else list
     assert arranged(kind(ours).read()) == arranged(model)
+
+
+@pytest.mark.slow
+def test_a_bootstrap_repairs_the_write_of_a_lost_store():
+    ours, theirs, _ = renumbered(Items)
+    model = Items(ours).read()
+    Items(theirs).write(1, 777)
+    model[1] = 777
+    send_changes(theirs, ours)
+    send_state(ours, successor := open_store(4))
+    stream_changes(successor, ours)
+    assert Items(successor).read() == Items(ours).read() == model
+
+
+@pytest.mark.slow
+def test_a_write_of_a_renumbered_item_is_not_taken_for_a_renumbering():
+    ours, theirs, _ = renumbered(Items)
+    exchange(ours, theirs)
+    Items(theirs).pop(1)
+    Items(ours).write(1, 777), Items(ours).write(2, 778)
+    send_state(ours, theirs)
+    assert Items(theirs).read() == Items(ours).read()
 
 
 def nested(names, origin, timestamps):
