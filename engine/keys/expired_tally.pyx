@@ -6,7 +6,7 @@ from libc.string cimport memset
 from everwrite.crdt.databases cimport reserved_range_of
 from everwrite.crdt.state cimport SPACE_USER, head_count, head_deadline, head_kind, put_expiry_key
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.expiry cimport indexed_expiry, indexed_key
+from everwrite.keys.expiry cimport expiry_iterator, indexed_expiry, indexed_key
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -65,7 +65,7 @@ cdef int tally_advance(Keyspace keys, int limit) noexcept nogil:
         return 0
     if keys.first_deadline > keys.tally.next_ms:
         keys.tally.next_ms, keys.tally.next_key.size = keys.first_deadline, 0
-    it = keys.lsm.iterator()
+    it = expiry_iterator(keys)
     if it == NULL:
         return 0
     status = put_expiry_key(&keys.expiry_key, keys.tally.next_ms, buffer_slice(&keys.tally.next_key))

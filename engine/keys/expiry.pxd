@@ -5,6 +5,7 @@ from libc.stdint cimport int64_t, uint64_t
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport Buffer, Slice
 
 
@@ -30,3 +31,4 @@ cdef Slice indexed_key(Slice stored) noexcept nogil
 cdef bint reap_due(Keyspace keys) noexcept nogil
 # The earliest expiry time after `after_ms`; 0 when there is none, or a negative error.
 cdef int64_t op_next_expiry(Keyspace keys, int64_t after_ms) noexcept nogil
+cdef LsmIterator* expiry_iterator(Keyspace keys) noexcept nogil  # over the index of expiries; NULL when out of memory

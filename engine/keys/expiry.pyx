@@ -1,6 +1,6 @@
 """The removal of expired keys and fields; see expiry.pxd."""
 
-from libc.stdint cimport INT64_MAX, int64_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, vector_covers, vector_get
 from everwrite.crdt.field_expiry cimport next_indexed, walk_field_index
@@ -9,7 +9,7 @@ from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
 from everwrite.keys.field_ttls cimport put_field_end
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.storage.lsm cimport LsmIterator
+from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64, put_bytes, slice_of,
@@ -25,6 +25,16 @@ cdef enum Reaping:
 
 cdef bint reap_due(Keyspace keys) noexcept nogil:
     return keys.next_deadline <= keys.clock.now_ms()
+
+
+cdef LsmIterator* expiry_iterator(Keyspace keys) noexcept nogil:
+    cdef uint8_t space = <uint8_t>SPACE_EXPIRY
+    cdef LsmIterator* it = keys.lsm.iterator()
+    # Without bounds, a move past the last entry would step over all deletion markers of the next space.
+    if it != NULL and keys.lsm.bound_to_prefix(it, slice_of(&space, 1), UNFILTERED) < 0:
+        keys.lsm.iterator_free(it)
+        return NULL
+    return it
 
 
 cdef int64_t indexed_expiry(Slice stored) noexcept nogil:
@@ -130,7 +140,7 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     cdef int i
     if keys.errors.failed:
         return Status.ERR_FAILED
-    it = keys.lsm.iterator()
+    it = expiry_iterator(keys)
     if it == NULL:
         return Status.ERR_MEMORY
     buffer_init(&due)
@@ -202,7 +212,7 @@ cdef int op_reap_some(
         return Status.ERR_FAILED
     if cursor.size == 0 and put_expiry_key(cursor, keys.first_deadline, empty_slice()):
         return Status.ERR_MEMORY
-    it = keys.lsm.iterator()
+    it = expiry_iterator(keys)
     if it == NULL:
         return Status.ERR_MEMORY
     status = keys.lsm.seek(it, buffer_slice(cursor))
@@ -252,7 +262,7 @@ cdef int64_t op_next_expiry(Keyspace keys, int64_t after_ms) noexcept nogil:
     cdef int64_t found
     if keys.errors.failed:
         return Status.ERR_FAILED
-    it = keys.lsm.iterator()
+    it = expiry_iterator(keys)
     if it == NULL:
         return Status.ERR_MEMORY
     buffer_init(&start)

@@ -6,7 +6,7 @@ from libc.stdio cimport snprintf
 from libc.string cimport strcmp
 
 from everwrite.crdt.state cimport SPACE_EXPIRY, SPACE_USER, head_deadline, head_evicted, head_kind, put_expiry_key
-from everwrite.keys.expiry cimport reap_due
+from everwrite.keys.expiry cimport expiry_iterator, reap_due
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.once_commands cimport is_record
@@ -431,7 +431,7 @@ cdef class Events:
             return
         if self.expiry_cursor.size == 0:
             status = put_expiry_key(&self.expiry_cursor, self.expired_until_ms + 1, empty_slice())
-        it = self.store.keyspace.lsm.iterator() if status == 0 else NULL
+        it = expiry_iterator(self.store.keyspace) if status == 0 else NULL
         if it == NULL:
             return
         status = self.store.keyspace.lsm.seek(it, buffer_slice(&self.expiry_cursor))

@@ -138,6 +138,13 @@ def test_an_old_key_costs_about_what_a_fresh_one_does(node, workload):
     assert all(aged[name] <= 2 * fresh[name] + 40 for name in fresh), (fresh, aged)
 
 
+def test_expiry_does_not_step_over_the_removed_members_of_a_sorted_set(node):
+    node.pipeline([*(("zadd", "k", number, number) for number in range(500)), ("zpopmin", "k", 499)])
+    before = node.store.statistics()["dead_entries_visited"]
+    node.store.collect([node.store.store_id])
+    assert node.store.statistics()["dead_entries_visited"] == before
+
+
 def test_draws_from_many_sets_walk_each_of_them_once(node):
     node.pipeline([("sadd", key, *range(64)) for key in range(200)])
     node.pipeline([("spop", key) for _ in range(5) for key in range(200)])
