@@ -16,7 +16,7 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_raise,
 )
-from everwrite.crdt.state cimport Head
+from everwrite.crdt.state cimport Head, Row, head_row
 from everwrite.keys.change_log cimport CHANGE_HEAD_BYTES, FRAME_CLAIM, FRAME_HORIZON
 from everwrite.keys.fast_path cimport join_quick
 from everwrite.keys.keyspace cimport Keyspace
@@ -32,7 +32,7 @@ from everwrite.storage.memtable cimport Entry
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, reader_left, reader_of,
-    slice_of,
+    slice_equal, slice_of,
 )
 from everwrite.util.pins cimport ew_load
 from everwrite.util.status cimport Status
@@ -54,6 +54,7 @@ RESYNCS_OPEN = 64
 
 cdef enum:
     PREFETCHED_GROUPS = 16
+    SEARCHED_CHANGES_MAX = 128
 
 
 cdef class Receiver:
@@ -277,7 +278,8 @@ cdef class Receiver:
         return True
 
     cdef int _group_fits(self, Slice body) noexcept nogil:
-        """Whether every guard of a group holds on what is stored already: 1; 0: that takes a closer look."""
+        """Whether every guard of a group holds on the store and its earlier changes: 1; 0: it takes a closer look."""
+        cdef Row* row
         cdef Reader group = reader_of(body)
         cdef Change change
         cdef int status
@@ -291,6 +293,12 @@ cdef class Receiver:
             if status < 0:
                 return status
             status = check_guards(self.keys, &change)
+            if status == Status.ERR_GUARD and _follows_in_group(self.keys, body, &change):
+                # Only in the decoded head, which is loaded again for the merge.
+                if (row := head_row(&self.keys.head, change.dot.origin)) == NULL:
+                    return Status.ERR_MEMORY
+                row.context = max(row.context, change.previous)
+                status = check_guards(self.keys, &change)
             if status < 0:
                 return 0 if status == Status.ERR_GUARD else status
         return 1
@@ -629,6 +637,22 @@ cdef void _prefetch_groups(Keyspace keys, Reader* r, uint64_t* hashes) noexcept 
     keys.lsm.set_cached_only(False)
     pin_release(&pin)
     keys.lsm.cache.hits = hits
+
+
+cdef bint _follows_in_group(Keyspace keys, Slice body, const Change* change) noexcept nogil:
+    """Whether the key's previous change is among the first of the group, and will be merged before this one."""
+    cdef Reader group = reader_of(body)
+    cdef Change earlier
+    cdef int _i
+    if is_edit(change) or vector_covers(&keys.applied, change.dot.origin, change.previous):
+        return False
+    for _i in range(SEARCHED_CHANGES_MAX):
+        change_parse(get_slice(&group), &earlier)
+        if earlier.body.data == change.body.data:
+            break
+        if earlier.dot.timestamp == change.previous:
+            return slice_equal(earlier.key, change.key)
+    return False
 
 
 cdef object _live_write(const Head* head):
