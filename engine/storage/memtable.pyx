@@ -447,7 +447,7 @@ cdef inline size_t _slack(size_t value_size) noexcept nogil:
     """Bytes to set aside for a value: counters and contexts grow by a few bytes at each update."""
     if value_size > INLINE_LIMIT:
         return sizeof(ExternalValue)
-    return value_size + value_size // 16 + sizeof(ExternalValue)
+    return value_size + min(value_size // 16, <size_t>8) + sizeof(ExternalValue)
 
 
 cdef inline void _changed(Memtable* t, const Entry* e) noexcept nogil:

@@ -12,7 +12,7 @@ from everwrite.storage import manifest
 from everwrite.tools.doctor import salvage
 from tests.support.documents import shown
 from tests.support.kinds import SAMPLES
-from tests.support.stores import collect_garbage, join_state, open_store
+from tests.support.stores import collect_garbage, exchange, join_state, open_store
 
 
 def entries(db):
@@ -50,6 +50,23 @@ def test_a_set_spills_at_its_limit_and_is_packed_again_once_empty(fitting, extra
         del db[b"k"]
         db.set(b"k").add(extra)
         assert entries(db) == 1
+
+
+def test_a_spilled_hash_keeps_its_floors_and_is_packed_again_after_garbage_collection():
+    with open_store(1) as db, open_store(2) as other:
+        db.map(b"k").set(dict.fromkeys(names(65), b"v"))
+        other.map(b"k").increment(b"n", 5)
+        exchange(db, other)
+        del db[b"k"]
+        db.map(b"k")[b"new"] = b"v"
+        other.map(b"k").increment(b"n", 1)
+        exchange(db, other)
+        assert dict(db.map(b"k")) == dict(other.map(b"k")) == {b"n": b"1", b"new": b"v"}
+        del db[b"k"]
+        collect_garbage(db, other)
+        before = entries(db)
+        db.map(b"k").set(dict.fromkeys(names(10), b"v"))
+        assert entries(db) == before + 1
 
 
 def test_a_rollback_undoes_a_spill():
