@@ -7,6 +7,7 @@ from posix.time cimport CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, clock_gettime, 
 
 from everwrite.server.commands.scripting.lua cimport MASK_COUNT, Debug, State, lua
 from everwrite.util.coding cimport buffer_free, buffer_reserve
+from everwrite.util.prefetch cimport prefetch_line
 
 cdef enum:
     # One instruction can take time in proportion to the heap (comparing strings, `next` on a sparse table). So the
@@ -62,6 +63,7 @@ cdef inline void* _resize_block(Limits* limits, void* block, size_t size) noexce
         return realloc(block, (number + 1) * CLASS_BYTES)
     block = limits.spare[number]
     limits.spare[number] = (<void**>block)[0]
+    prefetch_line(limits.spare[number])     # it has been idle since the last collection
     limits.spare_bytes -= (number + 1) * CLASS_BYTES
     return block
 
