@@ -17,6 +17,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
+from everwrite.keys.coalescing cimport coalesce_delta
 from everwrite.keys.delete_wins cimport stamp_delta, stamps_writes
 from everwrite.keys.elements cimport cover_elements
 from everwrite.keys.increment_hints cimport lacks_increments
@@ -81,6 +82,8 @@ cdef int delta_end(Keyspace keys) noexcept nogil:
     status = change_parse(buffer_slice(&keys.delta), &change)
     if status < 0:
         return keys.errors.fail(Status.ERR_MEMORY)
+    if keys.coalesces_from and (status := coalesce_delta(keys, &change)):
+        return min(status, 0)
     status = merge_change(keys, &change)
     if status < 0:
         return status

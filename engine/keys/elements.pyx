@@ -2,8 +2,8 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, Part, part_next, put_change
-from everwrite.crdt.clock cimport Dot, Vector
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, Part, dot_at, part_next, put_change
+from everwrite.crdt.clock cimport Dot, Vector, dot_compare
 from everwrite.crdt.digest cimport element_item, no_sum, sum_add, sum_subtract
 from everwrite.crdt.element_cursor cimport aim_at_elements, find_element, walk_element
 from everwrite.crdt.join cimport CHANGED, CONFLICT, Seen, join_element
@@ -235,6 +235,8 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     cdef Sum item = element_item(&keys.element, kind, name) if live_before else no_sum()
     cdef int64_t bytes_before = element_bytes(&keys.element, name) if keys.sizes.databases and live_before else 0
     cdef int status = element_before(keys, kind, live_before)
+    if keys.coalesces_from and kind == Kind.KIND_STREAM and seen.dot_count == 1 and keys.their_element.size:
+        _drop_coalesced_write(&keys.element, seen)
     status = status or join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
     if status < 0:
         return status
@@ -272,6 +274,16 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
         elif live_before and not live:
             held.count -= 1
     return Status.OK if kind == keys.head.pack.kind else element_after(keys, kind, live)
+
+
+cdef void _drop_coalesced_write(Element* element, const Seen* seen) noexcept nogil:
+    """A coalesced update replaces a stream's summary under the same dot, where the join would keep the old value."""
+    cdef size_t i, kept = 0
+    if dot_compare(dot_at(seen.dots, 0), seen.own) == 0:
+        for i in range(element.size):
+            element.dots[kept] = element.dots[i]
+            kept += dot_compare(element.dots[i].dot, seen.own) != 0
+        element.size = kept
 
 
 # Whether the loaded element is an amount of a bounded counter whose creation is gone: 1, 0, or an error.

@@ -231,6 +231,7 @@ cdef class Keyspace:
     cdef FoldQueue unfolded
     cdef ExpiredTally tally
     cdef bint atomic                   # a group is open
+    cdef size_t coalesces_from          # an offset in the group; 0: off. See coalescing.pxd.
     cdef Undo undo
     cdef Counts counts
 

@@ -54,8 +54,10 @@ cdef NoopProbe noop_probe(Keyspace keys, Call* call, Slice key) noexcept nogil:
 cdef void noop_record(Keyspace keys, const NoopProbe* probe) noexcept nogil:
     cdef NoopRun* run = probe.run
     cdef KeyMark after
-    if run == NULL or load_mark(keys, probe.key, &after) < 0 or after.written == probe.before.written:
+    if run == NULL or load_mark(keys, probe.key, &after) < 0:
         return
     if not _ends_at(run, &probe.before):
+        if after.written == probe.before.written:
+            return      # no write, or one that was coalesced with a visible one
         run.before, run.first = probe.before, after.written
     run.after = after

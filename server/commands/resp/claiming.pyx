@@ -199,7 +199,7 @@ cdef void _run_write(Store store, const Command* command, Call* call, ClaimingSt
 
 
 cdef inline uint64_t _value_changes(Keyspace keys) noexcept nogil:
-    return keys.local_changes - keys.claims.ttl_changes
+    return keys.user_change_count - keys.claims.ttl_changes
 
 
 cdef void _claim_keys(Keyspace keys, const Command* command, const Call* call, const ClaimRule* rule) noexcept nogil:

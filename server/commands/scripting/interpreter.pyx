@@ -8,6 +8,7 @@ from libc.string cimport strlen, strstr
 
 from everwrite.crdt.state cimport SPACE_SYSTEM
 from everwrite.keys.atomic cimport Savepoint, atomic_begin, atomic_end, atomic_mark, atomic_rewind
+from everwrite.keys.coalescing cimport coalescing_begin, coalescing_end
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.store_calls cimport StoreCall
 from everwrite.server.commands.resp.dispatch cimport Call, client_key
@@ -415,7 +416,11 @@ cdef class Interpreter:
         self.job.missing = False
         # No key expires while a script runs.
         self.store.clock.manual_ms = self.store.clock.now_ms()
+        # Notifications and tracking recognize each command's writes by their timestamps.
+        if call.observe == NULL:
+            coalescing_begin(self.store.keyspace)
         self._protected(_call_entry, call.reply, argument_bytes)
+        coalescing_end(self.store.keyspace)
         self.store.clock.manual_ms = manual_ms
         session.active = False
         call.hits = session.call.hits
