@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -154,6 +155,10 @@ class Sentinel:
             found = [each for region in regions for each in locator.members_on("sentinel", region).values()]
         else:
             found = [each for region in regions for each in locator.members(region)]
+        reached = sum(each.alive for each in locator.members(self._config.region))
+        if 2 * reached <= locator.data_node_count(self._config.region):
+            # This node may be the one that is cut off, and Redisson forgets the sentinels that are flagged.
+            found = [replace(each, alive=True) for each in found]
         own = next((each for each in found if each.id == locator.own_id), locator.myself()).at(host).address
         members = {each.at(host).address: each for each in found}
         return [_instance(each.id, each, "sentinel") for address, each in members.items() if address != own]
