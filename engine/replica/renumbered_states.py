@@ -73,10 +73,7 @@ class StatePlan:
         """Raises ValueError for a step that is no position."""
         held = self.mine.arrays()
         for array, items in self.theirs.arrays().items():
-            if self.mine.context:
-                self._plan_array(array, held.get(array, {}), items)
-            else:
-                self._adopt_writes(array, items)
+            self._plan_array(array, held.get(array, {}), items)
 
     def _plan_array(self, array: Path, held: Items, received: Items) -> None:
         fresh = {at: dots for at in received if (dots := self.mine.unseen(_rewrites(at, received)))}
@@ -109,15 +106,6 @@ class StatePlan:
         if not ours:
             self._move_inserts(array, moved, left)
 
-    def _adopt_writes(self, array: Path, received: Items) -> None:
-        """Repair the duplicates that a bootstrap brings: this store may replace their author, which then never will."""
-        renumberings = _shared(_rewrites(at, received) for at in received)
-        homes = {identity_of(at): at for at in sorted(received, reverse=True) if _rewrites(at, received) & renumberings}
-        for at, copy in received.items():
-            if (home := homes.get(identity_of(at), at)) != at and not _dots_of(copy) & renumberings:
-                self.causes |= _dots_of(received[home])
-                self._move(array, at, home, copy)
-
     def _survivors(self, held: Copy, received: Copy) -> Copy:
         """What the join leaves of a copy."""
         left = {}
@@ -142,7 +130,7 @@ class StatePlan:
     def _move(self, array: Path, old: bytes, new: bytes, copy: Copy) -> None:
         for below, entry in copy.items():
             # Another replica's copy could undo what the author has done since its own repair.
-            if not self.mine.context or any(self.is_own(origin) for origin, _ in entry.dots):
+            if any(self.is_own(origin) for origin, _ in entry.dots):
                 self.moves[*array, b"[" + new, *below] = (*array, b"[" + old, *below), entry.value
                 self._remove(array, old, {below: entry})
                 self.inexact = True

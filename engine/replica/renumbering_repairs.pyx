@@ -209,6 +209,9 @@ cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repa
     cdef Part part
     part_next(&r, &part)
     checked(keys, head_decode(&keys.theirs, part.value))
+    context = merge(head_context_dict(&keys.head), vector_dict(keys.background()))
+    if not context or merge(context, head_context_dict(head)) == context:
+        return None     # nothing is concurrent
     entries = []
     while part_next(&r, &part) == 1:
         if _may_be_moved(&part) and part.kind == (repair.kind or part.kind):
@@ -216,7 +219,6 @@ cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repa
             entries.append((copied(part.name), copied(part.value)))
     if not any([RENUMBERED_MARK in name for name, _ in entries]):
         return None
-    context = merge(head_context_dict(&keys.head), vector_dict(keys.background()))
     mine = Side(_live_elements(keys, repair.kind, entries_of(keys, repair.kind)), context)
     theirs = Side(_live_elements(keys, repair.kind, entries), head_context_dict(head))
     deletes = []

@@ -9,7 +9,7 @@ from everwrite.crdt.positions import between, is_position, renumbering
 from everwrite.reconcile import sync
 from tests.reference.positions import RIGHT, Segment, encode
 from tests.support import eventually
-from tests.support.stores import exchange, join_state, open_store, send_changes, stream_changes
+from tests.support.stores import exchange, join_state, open_store, send_changes
 
 KEY = b"k"
 # It leaves little room for positions.
@@ -162,15 +162,17 @@ def test_a_renumbering_undoes_no_concurrent_update(kind, times, concurrent, send
 
 
 @pytest.mark.slow
-def test_a_bootstrap_repairs_the_write_of_a_lost_store():
+def test_a_bootstrap_leaves_the_repair_of_a_write_to_its_author():
     ours, theirs, _ = renumbered(Items)
     model = Items(ours).read()
     Items(theirs).write(1, 777)
     model[1] = 777
     send_changes(theirs, ours)
-    send_state(ours, successor := open_store(4))
-    stream_changes(successor, ours)
-    assert Items(successor).read() == Items(ours).read() == model
+    send_state(ours, joined := open_store(4))
+    send_state(ours, theirs)
+    assert Items(theirs).pop(1) == model.pop(1)
+    exchange(ours, theirs, joined)
+    assert Items(joined).read() == Items(ours).read() == model
 
 
 @pytest.mark.slow
