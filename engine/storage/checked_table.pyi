@@ -2,7 +2,7 @@ from typing import Self, final
 
 from everwrite.fs.files import Files
 
-__all__ = ["CheckedTable", "is_damage"]
+__all__ = ["CheckedTable", "is_damage", "is_unreadable_table"]
 
 def is_unreadable_table(error: BaseException) -> bool: ...
 def is_damage(error: BaseException) -> bool: ...

@@ -14,7 +14,7 @@ from everwrite.crdt.clock import covers
 from everwrite.errors import CorruptionError
 from everwrite.integrity.table_repair import TableRepair
 from everwrite.server.control.healing.closed_store import REBUILD_AFTER_SECONDS
-from everwrite.server.replication.replicator.refetch import ask_to_rebuild, held_leaves, refetch
+from everwrite.server.replication.replicator.refetch import LOG_TOO_SHORT, ask_to_rebuild, held_leaves, refetch
 from tests.simulation.disks import DATA, Disk, EngineDisk
 from tests.simulation.leases import LeaseNode, LeaseScenario
 from tests.simulation.node import Node
@@ -54,16 +54,18 @@ class HealingNode(LeaseNode):
         with closing(TableRepair(self.disk.files, DATA, database, held=lambda: held, now_ms=self.wall_ms)) as repair:
             if repair.diagnose():
                 repair.plan()
-                for peer in self.world.random.sample(self.peers, len(self.peers)):
-                    if repair.missing() and peer.awake and not self.network.is_cut(self, peer):
-                        converse(self, peer, refetch(repair))
+                refusals = [
+                    converse(self, peer, refetch(repair))
+                    for peer in self.world.random.sample(self.peers, len(self.peers))
+                    if repair.missing() and peer.awake and not self.network.is_cut(self, peer)
+                ]
                 source = "the log" if repair.missing() else "peers"
                 try:
                     repair.install()
                 except CorruptionError as error:
                     self.world.tell(f"{self} cannot repair its tables: {error}")
                     self.world.count("stalled repairs")
-                    if not self.up and (not repair.holds_keys or self._gives_up(repair)):
+                    if not self.up and (not repair.holds_keys or self._gives_up(refusals)):
                         self.world.count("replaced stores with keys", repair.holds_keys)
                         self.disk = EngineDisk(self.disk.number + STORE_ID_STEP, self.world.random, "always")
                         self.damaged, self.durable = False, {}
@@ -73,9 +75,11 @@ class HealingNode(LeaseNode):
         self.damaged = False
         return True
 
-    def _gives_up(self, repair: TableRepair) -> bool:
+    def _gives_up(self, refusals: list[str]) -> bool:
+        if "the connection broke" in refusals:
+            return False  # far more frequent here than between real nodes, so the timer runs on
         peers = (peer for peer in self.peers if peer.awake and not self.network.is_cut(self, peer))
-        agreed = repair.missing() and not all(converse(self, peer, ask_to_rebuild()) for peer in peers)
+        agreed = LOG_TOO_SHORT in refusals and not all(converse(self, peer, ask_to_rebuild()) for peer in peers)
         self._rebuild_at = min(self._rebuild_at, self.world.now + REBUILD_AFTER_SECONDS) if agreed else math.inf
         return self.world.now >= self._rebuild_at
 

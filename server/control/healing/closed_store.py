@@ -20,7 +20,7 @@ from everwrite.server.control.healing.healer import HealingRecord, TableFaults
 from everwrite.server.control.healing.quarantine import Quarantine, needs_new_store
 from everwrite.server.replication.protocol.features import Feature, was_active
 from everwrite.server.replication.protocol.peer import PeerAddress
-from everwrite.server.replication.replicator.refetch import DAMAGED_TOO, ask_to_rebuild, held_leaves
+from everwrite.server.replication.replicator.refetch import DAMAGED_TOO, LOG_TOO_SHORT, ask_to_rebuild, held_leaves
 
 __all__ = ["REBUILD_AFTER_SECONDS", "ClosedStoreRepair"]
 
@@ -74,7 +74,7 @@ class ClosedStoreRepair:
             if self._unrepaired_at != self.record.repaired_files:
                 self._unrepaired_at = self.record.repaired_files
                 return False
-            if attempts[-1].missing() and await self._is_dispensable():
+            if LOG_TOO_SHORT in problem and await self._is_dispensable():
                 rebuild_at = min(rebuild_at, trio.current_time() + REBUILD_AFTER_SECONDS)
             else:
                 rebuild_at = math.inf

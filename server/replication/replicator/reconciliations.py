@@ -332,7 +332,7 @@ class Reconciliations:
                 self.refused += 1
                 self._queue(now, link, Reconciling(question.number, b""))
                 return
-            known = self.known()
+            known = {} if first.horizon is None else self.known()  # it may sync, and only thorough askers use it
             prefixes = self.positions.prefixes() if self.positions is not None else None
             assert link.session.identity is not None
             responder = reconcile.Responder(self._store, self.withheld(link.session.identity.region))

@@ -21,9 +21,10 @@ from everwrite.server.replication.protocol.messages import Goodbye, Message, Ref
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.session import Session
 
-__all__ = ["DAMAGED_TOO", "RefetchSource", "ask_to_rebuild", "held_leaves", "refetch"]
+__all__ = ["DAMAGED_TOO", "LOG_TOO_SHORT", "RefetchSource", "ask_to_rebuild", "held_leaves", "refetch"]
 
 DAMAGED_TOO = "it has a damaged table itself"
+LOG_TOO_SHORT = "this node's log does not bridge the difference between the two replicas"
 _FIRST_USER_KEY = b"\x02"
 
 
@@ -60,7 +61,7 @@ def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
                 continue
             copy = Copy(int.from_bytes(answer.leaves, "little") & leaves, answer.applied, answer.horizon)
             if not repair.accepts(copy, user_keys=keys[1] > _FIRST_USER_KEY):
-                return "this node's log does not bridge the difference between the two replicas"
+                return LOG_TOO_SHORT
             repair.add_states(answer.batch, copy)
             if not answer.more:
                 shared = tuple((name, int.from_bytes(each, "little")) for name, each in answer.shared.items())

@@ -16,7 +16,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -269,7 +269,9 @@ class Journal:
                 self.left_out += 1
                 conflict = msgspec.structs.replace(conflict, packed=None, left_out=True)
             if note.rule in VOID_RULES and not conflict.left_out:
-                conflict = self._with_ttls(conflict, note)
+                # Notes of overrides cannot be made again, so damage in their keys must not drop them.
+                with suppress(EverwriteError) if note.rule == OVERRIDE else nullcontext():
+                    conflict = self._with_ttls(conflict, note)
             fresh.setdefault(bytes.fromhex(conflict.id), conflict)
         known = self._entries.get_many(list(fresh))
         added = [conflict for conflict, before in zip(fresh.values(), known, strict=True) if before is None]

@@ -31,7 +31,7 @@ VALUE_SHOWN = 60
 VOID_RULES = ("lost", "doubtful", "rollback", "override")
 RULES = ("lww", "type", "expiry", "replace", "delete", *VOID_RULES)
 # The rules whose losers are whole keys, with what has won.
-WHOLE_KEY_RULES = {"replace": "a replacement", **dict.fromkeys(VOID_RULES, "a new leader")}
+WHOLE_KEY_RULES = {"replace": "a replacement", **dict.fromkeys(VOID_RULES, "a new leader"), "override": "a rewrite"}
 
 
 # ---- buckets ----

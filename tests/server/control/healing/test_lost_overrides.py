@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -10,6 +11,7 @@ import trio
 from everwrite.bindings import access
 from everwrite.bindings.discarded import LOST, OVERRIDE, Discarded, keep_notes, take_notes
 from everwrite.crdt.need import LateWrite
+from everwrite.errors import StorageError
 from everwrite.server.commands.handlers import overriding
 from everwrite.server.commands.handlers.overriding import Override, override_key
 from everwrite.server.control.healing import lost_overrides
@@ -104,7 +106,8 @@ def test_a_region_without_the_lost_write_notes_what_the_override_may_undo(race, 
     assert not overridden(apac)
 
 
-def test_an_undone_write_is_a_problem_also_after_a_restart(tmp_path):
+def test_an_undone_write_is_a_problem_despite_damage_and_a_restart(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{Journal.__module__}.read_content", Mock(side_effect=StorageError("damaged")))
     us, eu, lost, _ = lose_write()
     eu[b"k"] = b"later"
     override_key(us, b"k", Override([lost], {}, announces=True))
