@@ -13,6 +13,7 @@ from typing import Any, Final
 from everwrite.bindings.discarded import DOUBTFUL, LOST, Discarded
 from everwrite.errors import ClockDriftError, StorageError
 from everwrite.server.common.placement.file import RingFile
+from everwrite.server.control.healing.closed_store import ASK_AGAIN_SECONDS
 from everwrite.server.control.healing.quarantine import needs_new_store
 from everwrite.server.control.healing.scrubber import heal_state_files
 from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX, FrameDecoder, encode_frame
@@ -123,6 +124,8 @@ class StorageNode(LeaseNode):
             return
         assert DATA in str(error), f"the error names no file: {error}"
         self._closed_since = self._closed_since or self.world.now
+        if self.world.now < self._closed_since + ASK_AGAIN_SECONDS:
+            return  # as in `ClosedStoreRepair`, only a later answer counts
         peers = (peer for peer in self.peers if peer.awake and not self.network.is_cut(self, peer))
         if needs_new_store(Path(DATA), error) and not all(converse(self, peer, ask_to_rebuild()) for peer in peers):
             self.world.count("rebuilt stores")

@@ -302,6 +302,7 @@ def test_a_damaged_journal_does_not_hide_a_later_loss(tmp_path, pattern, fault):
 
     with journal() as earlier:
         earlier.keep_void(ROLLBACK, [Discarded(b"old", ROLLBACK, "string", 0, (1, 2), (1, 1), None, None)])
+        earlier.database.compact(keep_log=True)
     damage(PosixFiles(), str(max(tmp_path.glob(pattern))), fault, region.world.random)
     third.crash()
     snapshot = second.disk.files.copy()

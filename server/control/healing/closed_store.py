@@ -22,7 +22,7 @@ from everwrite.server.replication.protocol.features import Feature, was_active
 from everwrite.server.replication.protocol.peer import PeerAddress
 from everwrite.server.replication.replicator.refetch import DAMAGED_TOO, LOG_TOO_SHORT, ask_to_rebuild, held_leaves
 
-__all__ = ["REBUILD_AFTER_SECONDS", "ClosedStoreRepair"]
+__all__ = ["ASK_AGAIN_SECONDS", "REBUILD_AFTER_SECONDS", "ClosedStoreRepair"]
 
 logger = logging.getLogger("everwrite.healing")
 

@@ -101,7 +101,7 @@ class RefetchSource:
         if membership.database is None or membership.ring is None or not membership.stores:
             return Refetched(False, refused="it stores no data")
         if not request.stop:
-            return Refetched(False, refused=self._need_for(peer, membership.ring))
+            return Refetched(False, refused=self._need_for(session.heard_at, peer, membership.ring))
         if request.stop > _FIRST_USER_KEY and (lacking := membership.residency.lacking(peer.region)):
             return Refetched(False, refused=f"it does not store {name_keys(lacking)}"[:1000])
         if (transfer := self._transfers.get(session.connection)) is None:
@@ -117,14 +117,18 @@ class RefetchSource:
             self.link_lost(session.connection)
             return Refetched(False, refused=f"it cannot read them either ({str(error).partition(';')[0][:900]})")
 
-    def _need_for(self, peer: Identity, ring: Ring) -> str:
+    def _need_for(self, now: float, peer: Identity, ring: Ring) -> str:
         """Why the region may need the store of `peer`. Empty if every quorum has a complete replica that is up."""
         membership = self._membership
         if peer.region != membership.identity.region:
             return "it is in another region"
         if self.is_damaged():
             return DAMAGED_TOO
-        heard = membership.heard() - {peer.node}
+        # A link stays open for seconds after its peer has fallen silent.
+        silent = {
+            each.node for each in membership.members() if each.receiver and each.receiver.failure.suspected_at() <= now
+        }
+        heard = membership.heard() - silent - {peer.node}
         filled = {node: state.filled for node, state in membership.states.items() if node in heard}
         for partition in ring.holdings(peer.node):
             replicas = ring.read_set(partition)
