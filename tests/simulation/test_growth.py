@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import itertools
+import random
 
 import pytest
 
 from everwrite.server.control.region_health.health import State
 from everwrite.server.control.region_health.polling import Polling
+from everwrite.server.replication.protocol.dialler import Dialler
+from everwrite.server.replication.protocol.peer import PeerAddress, PeerTable
+from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator import gateways
 from tests.simulation.growth import Cluster, settled
 from tests.support.sampling import seeds, sized
@@ -99,6 +103,16 @@ def test_a_large_cluster_that_staggers_its_dials_meets_every_node() -> None:
             assert replicator.statistics()["reporting"]
             assert replicator.features.usable == replicator.features.own
         assert not any(node.agent.events for node in cluster.nodes)
+
+
+@pytest.mark.parametrize(("far_peers", "late"), [(12, 13), (13, 1)])
+def test_a_large_cluster_waits_longer_for_handshakes_with_other_regions(far_peers: int, late: int) -> None:
+    peers = PeerTable("r0", [PeerAddress(f"r{number}", "node", "host:1") for number in range(far_peers + 1)])
+    dialler = Dialler("r0", peers, ReplicationSettings(), random.Random(0), lambda _: True)
+    dialler.arrange(0.0)
+    dials = dialler.due(0.0)
+    assert len(dialler.expire(19.0)) == late
+    assert len(dialler.expire(20.0)) == len(dials) - late
 
 
 @pytest.mark.soak

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from everwrite.server.replication.protocol.effects import Close, Dial
-from everwrite.server.replication.protocol.peer import Peer
+from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 
 __all__ = ["Dialler"]
@@ -26,13 +26,14 @@ class Dialler:
 
     def __init__(
         self,
-        peers: Iterable[Peer],
+        region: str,
+        peers: PeerTable,
         settings: ReplicationSettings,
         rng: random.Random,
         follows: Callable[[Peer], bool],
     ) -> None:
         self._peers = peers
-        self._far_regions: set[str] = set()  # of a large cluster
+        self._region = region
         self._settings = settings
         self._rng = rng
         self._follows = follows
@@ -49,13 +50,12 @@ class Dialler:
 
     def stagger(self, now: float, peers: Sequence[Peer]) -> None:
         """Spread the first dials of these peers. Hundreds of handshakes at once would time out, and be repeated."""
-        self._far_regions = {peer.region for peer in peers}
         gap = min(STAGGER_SECONDS, STAGGER_SECONDS_MAX / max(1, len(peers)))
         self._first_at = {peer: now + gap * turn for turn, peer in enumerate(self._rng.sample(peers, len(peers)), 1)}
 
     def timeout(self, peer: Peer) -> float:
         """How many seconds a dial of the peer may take."""
-        return self._settings.dial_timeout * (PATIENCE if peer.region in self._far_regions else 1)
+        return self._settings.dial_timeout * (PATIENCE if peer.region != self._region and self._peers.many else 1)
 
     def arrange(self, now: float) -> None:
         """Dial whom this node follows and has no connection with, and no others."""

@@ -213,7 +213,7 @@ class Replicator:
             self.expiry,
             *([self.tenures] if self.tenures is not None else []),
         )
-        self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
+        self._dialler = Dialler(identity.region, self.peers, self.settings, rng, self._gateways.follows)
         self.links = Links(
             store, identity, self.settings, path, self.peers, peer_of, self._dialler, self.region, self.forwards,
             self._link_lost,

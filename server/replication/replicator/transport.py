@@ -395,7 +395,7 @@ class Transport:
         # The tunnel has its own limit, so that a flood of records cannot lock out the nodes of this region.
         self._handshakes += tunnelled is None
         try:
-            with trio.fail_after(HANDSHAKE_SECONDS):
+            with trio.fail_after(HANDSHAKE_SECONDS * (2 if self.replicator.peers.many else 1)):
                 identity = await self._identify(tls)
             if tunnelled is not None:
                 tunnelled.verify(NodeName(identity.region, identity.node))
