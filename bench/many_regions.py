@@ -111,6 +111,16 @@ def wait_healthy(port: int) -> None:
     raise RuntimeError(f"the lab has not become healthy: {body!r}")
 
 
+def wait_reporting(port: int) -> None:
+    """Wait until a node has met all its peers. Raises RuntimeError after two minutes."""
+    for _ in range(60):
+        status, body = http_get(port, "/v1/status")
+        if status == 200 and json.loads(body)["replication"]["reporting"]:
+            return
+        time.sleep(2.0)
+    raise RuntimeError("a node has not met all its peers")
+
+
 def changes_sent(lab: Lab) -> int:
     """How many changes have crossed a link between regions."""
     return sum(
@@ -154,6 +164,8 @@ def measure(shape: re.Match[str], folder: Path, seconds: float) -> Iterator[tupl
         # Nodes that start at different times leave their region degraded for a while.
         for port in http_ports(lab):
             wait_healthy(port)
+        for port in http_ports(lab):
+            wait_reporting(port)
         time.sleep(SETTLE_SECONDS)
         with costs(lab, idle := {}):
             time.sleep(seconds)

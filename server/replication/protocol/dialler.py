@@ -12,8 +12,9 @@ from everwrite.server.replication.protocol.settings import ReplicationSettings
 
 __all__ = ["Dialler"]
 
-STAGGER_SECONDS: Final = 1.0
-STAGGER_SECONDS_MAX: Final = 20.0
+# Between dials, for each staggered peer: the more nodes there are, the more each new link costs.
+STAGGER_SECONDS: Final = 0.125
+STAGGER_SECONDS_MAX: Final = 60.0
 # Of the dial timeout in a large cluster. Under overload, repeating timed-out handshakes would sustain the overload.
 PATIENCE: Final = 4
 
@@ -50,7 +51,7 @@ class Dialler:
 
     def stagger(self, now: float, peers: Sequence[Peer]) -> None:
         """Spread the first dials of these peers. Hundreds of handshakes at once would time out, and be repeated."""
-        gap = min(STAGGER_SECONDS, STAGGER_SECONDS_MAX / max(1, len(peers)))
+        gap = min(STAGGER_SECONDS * len(peers), STAGGER_SECONDS_MAX / max(1, len(peers)))
         self._first_at = {peer: now + gap * turn for turn, peer in enumerate(self._rng.sample(peers, len(peers)), 1)}
 
     def timeout(self, peer: Peer) -> float:

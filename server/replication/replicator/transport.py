@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import math
+import random
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -59,7 +60,7 @@ E = TypeVar("E", bound=Effect)
 HANDSHAKES_MAX: Final = 64
 HANDSHAKE_SECONDS: Final = 10.0
 # Most connections of a starting node end sooner, and need no monitor.
-MONITOR_DELAY_SECONDS: Final = 10.0
+MONITOR_DELAY_SECONDS: Final = (10.0, 40.0)
 TLS_LOG_SECONDS: Final = 600.0
 
 
@@ -371,7 +372,7 @@ class Transport:
 
         with scope:
             if dial.far and self.replicator.peers.many:
-                await trio.sleep(MONITOR_DELAY_SECONDS)
+                await trio.sleep(random.uniform(*MONITOR_DELAY_SECONDS))
             await self.monitors.watch(dial.address, identity, context, busy, far=dial.far)
 
     async def _serve_monitor(self, connection: PeerConnection, far: bool) -> None:

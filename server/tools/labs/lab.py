@@ -42,6 +42,7 @@ STARTING_POLL_SECONDS = 0.05
 STARTING_TELL_SECONDS = 5.0
 SETTLE_SECONDS_MAX = 30.0
 READY_SECONDS_MAX = 120.0
+ANSWER_SECONDS = 2.0
 # Together they stay below the 10 s within which a lab ends.
 DRAIN_SECONDS = 8.0
 KILL_SECONDS = 1.0
@@ -107,13 +108,13 @@ class LabNode:
             log=str(self.log),
         )
 
-    async def poll(self) -> None:
+    async def poll(self, timeout_seconds: float = ANSWER_SECONDS) -> None:
         """Ask the node how it is."""
         child = self.child
         if child is None or self.state in _STATE_AFTER_END:
             return
-        ready = await get_json(self.place.http_port, "/readyz")
-        report = await get_json(self.place.http_port, "/v1/status") if ready else None
+        ready = await get_json(self.place.http_port, "/readyz", timeout_seconds=timeout_seconds)
+        report = await get_json(self.place.http_port, "/v1/status", timeout_seconds=timeout_seconds) if ready else None
         if self.child is not child or self.state in _STATE_AFTER_END:
             return  # it ended meanwhile, or another process took its place
         self.report = report[1] if report and report[0] == 200 and isinstance(report[1], dict) else {}
@@ -142,6 +143,7 @@ class Lab:
         self._links: dict[tuple[str, str], Link] = {}
         self._regions = LabRegions(options.plan.regions, self._answering)
         self._pace = Pace(len(self._nodes), watched=options.watched)
+        self._patience = max(1.0, len(self._nodes) / SMALL_LAB_NODES)  # nodes share the processors
         self._started = trio.Event()
         self._load = DemoLoad(
             {
@@ -220,7 +222,7 @@ class Lab:
         """While nodes start: now and then a line on those that aren't ready."""
         told = trio.current_time()
         while waiting := [node for node in self._nodes.values() if not node.became_ready.is_set()]:
-            if trio.current_time() - told >= STARTING_TELL_SECONDS:
+            if trio.current_time() - told >= STARTING_TELL_SECONDS * self._patience:
                 told = trio.current_time()
                 for node in waiting:
                     self._view.event(f"{node.place.node} isn't ready yet: {'; '.join(node.reasons) or 'starting'}")
@@ -335,7 +337,7 @@ class Lab:
 
     async def _poll(self, node: LabNode) -> None:
         while True:
-            await node.poll()
+            await node.poll(ANSWER_SECONDS * self._patience)
             if node.became_ready.is_set():
                 await self._pace.pause(POLL_SECONDS)
             else:
@@ -349,7 +351,7 @@ class Lab:
         awaited = node.became_ready if whole else node.answered
         if child is None:
             raise LabError(f"{node.place.node} ended while it started; its log: {node.log}")
-        with trio.move_on_after(READY_SECONDS_MAX):
+        with trio.move_on_after(seconds := READY_SECONDS_MAX * self._patience):
             async with trio.open_nursery() as nursery:
 
                 async def either(event: trio.Event) -> None:
@@ -364,9 +366,7 @@ class Lab:
         if child.ended.is_set():
             tail = "\n".join("  " + line for line in child.log_tail().splitlines()) or "  (nothing)"
             raise LabError(f"{name} {child.described()} while it started; the end of its log, {node.log}:\n{tail}")
-        raise LabError(
-            f"{name} isn't ready after {READY_SECONDS_MAX:g} s: {'; '.join(node.reasons)}; its log: {node.log}"
-        )
+        raise LabError(f"{name} isn't ready after {seconds:.4g} s: {'; '.join(node.reasons)}; its log: {node.log}")
 
     # ---- status ----
 
