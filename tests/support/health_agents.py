@@ -49,7 +49,10 @@ class FakeEvidence:
     def is_quiet(self) -> bool:
         return False
 
-    def rest(self, nodes, seconds: float) -> None:
+    def has_many_peers(self) -> bool:
+        return False
+
+    def rest(self, nodes, seconds: float, least: float) -> None:
         """It has no links."""
 
     def away(self) -> tuple[str, ...]:

@@ -154,6 +154,7 @@ class ConfigAgent:
         self._nursery: trio.Nursery | None = None
         self._changed = trio.Event()
         self._turn = trio.Lock()
+        self._looks = 0  # of `_keep_voters`, since another node last took part in a ballot
         self._unwritten_since: float | None = None
         self._me = voter(*place, store.store_id)
         self._storage = storage
@@ -550,18 +551,17 @@ class ConfigAgent:
     async def _keep_voters(self) -> None:
         """Make a first document once everybody is there, and while this region leads, have those vote who stay."""
         seen: set[str] = set()
-        looks = 0
         while True:
             await trio.sleep(VOTERS_SECONDS)
-            document, everybody, looks = self.document, sorted(self._roll().everybody), looks + 1
+            document, everybody, self._looks = self.document, sorted(self._roll().everybody), self._looks + 1
             # The first by name, unless it can't for a while: it may have no links with all regions.
-            in_turn = self._me in everybody and looks > LOOKS_A_TURN * everybody.index(self._me)
+            in_turn = self._me in everybody and self._looks > LOOKS_A_TURN * everybody.index(self._me)
             if not document.epoch and self._stores() and in_turn:
                 # Else a majority couldn't change anything when the first need for that is that somebody is gone.
                 with suppress(EverwriteError):
                     async with self._turn:
                         if not self.document.epoch:
-                            await self._found(trio.current_time() + FIRST_SECONDS)
+                            await self._found(trio.current_time() + FIRST_SECONDS * max(1.0, len(everybody) / 9))
             first = min([self._node, *self._neighbours()]) == self._node
             if not (document.epoch and document.leader == self._region and self._stores() and first):
                 continue
@@ -605,6 +605,7 @@ class ConfigAgent:
             return _encode(await self._answer(asked, trio.current_time() + seconds))
         region, node, _ = asked.to.split("/")
         if (region, node) == (self._region, self._node):
+            self._looks = 0  # competing proposers would outvote each other
             self._council.receive(trio.current_time(), asked)
         elif region == self._region and region_of(asked.sender) != region:
             await self._deliver(asked)

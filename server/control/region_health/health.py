@@ -202,12 +202,12 @@ class _Heard:
             self.lasts = min(SILENT_SECONDS_MAX, max(SILENT_SECONDS, self.detector.suspected_at() - now))
         self.at, self.report, self.delayed = now, report, False
 
-    def traffic(self, at: float) -> None:
+    def traffic(self, at: float, multiplier: float) -> None:
         """Keep the report valid if other bytes arrived at `at` while the next was overdue, and never paused long."""
-        if self.lasts == math.inf or at - max(self.at, self.traffic_at) >= self.lasts:
+        if self.lasts == math.inf or at - max(self.at, self.traffic_at) >= self.lasts * multiplier:
             return
         self.traffic_at = max(self.traffic_at, at)
-        if at - self.at > (0.0 if self.delayed else OVERDUE_SECONDS):
+        if at - self.at > (0.0 if self.delayed else OVERDUE_SECONDS * multiplier):
             self.at, self.delayed = at, True
             if self.detector is not None:
                 self.detector.held_up(at)
@@ -224,6 +224,7 @@ class Health:
 
     def __init__(self, region: str, node: str, now: float) -> None:
         self._own = region, node
+        self.multiplier = 1.0  # of all timeouts; see local_health.py
         self._looked = now
         # By region and node, these in the order of their names.
         self._reports: dict[str, dict[str, _Heard]] = {}
@@ -250,7 +251,7 @@ class Health:
         """Note that bytes from a node last arrived at `at`: it is not silent, even if its reports wait behind them."""
         self._notice_pause(now)
         if (heard := self._reports.get(region, {}).get(node)) is not None:
-            heard.traffic(at)
+            heard.traffic(at, self.multiplier)
         elif (standing := self._standings.get(region)) is not None:
             standing.traffic_at = max(standing.traffic_at, at)
 
@@ -391,7 +392,8 @@ class Health:
 
     def fresh(self, now: float, region: str) -> list[Report]:
         """What nodes of a region have told lately, by their names."""
-        return [each.report for each in self._reports.get(region, {}).values() if now - each.at < each.lasts]
+        heard, multiplier = self._reports.get(region, {}).values(), self.multiplier
+        return [each.report for each in heard if now - each.at < each.lasts * multiplier]
 
     def phi(self, now: float, region: str) -> float | None:
         """How sure it is from here that all nodes of another region are silent (see `failure`); None: it is this
@@ -455,7 +457,7 @@ class Health:
     def _notice_pause(self, now: float) -> None:
         """Let a time in which this node stood still not count as others' silence."""
         pause, self._looked, self._tallied_at = now - self._looked, now, None
-        if pause > PAUSE_SECONDS:
+        if pause > PAUSE_SECONDS * self.multiplier:
             for told in self._reports.values():
                 for each in told.values():
                     each.excuse(now, pause)
@@ -465,7 +467,8 @@ class Health:
         reports = self.fresh(now, region)
         if not reports:
             standing = self._standings[region]
-            silent = now - standing.first >= FIRST_SECONDS and now - standing.traffic_at >= SILENT_SECONDS
+            silent = now - standing.first >= FIRST_SECONDS * self.multiplier
+            silent &= now - standing.traffic_at >= SILENT_SECONDS * self.multiplier
             return Finding.DOWN if region in self._reports or silent else None
         for each in self._reports[region].values():
             if each.report.finding and now - each.at < ILL_SECONDS:

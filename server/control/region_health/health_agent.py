@@ -25,7 +25,7 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.errors import EverwriteError
-from everwrite.server.common.util.cadence import Lull, next_beat
+from everwrite.server.common.util.cadence import Lull, beat_after, next_beat
 from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.alerting import Telling
 from everwrite.server.control.region_health.endpoints import Place, RoundTrips
@@ -45,6 +45,7 @@ from everwrite.server.control.region_health.health import (
     Transition,
 )
 from everwrite.server.control.region_health.listeners import AddressBook, Listeners, Question, Roster
+from everwrite.server.control.region_health.local_health import LocalHealth
 from everwrite.server.control.region_health.polling import Polling
 from everwrite.server.replication.leadership.slow_disk import SlowDisk, may_be_slow
 from everwrite.server.replication.protocol.failure_detector import SILENT_SECONDS
@@ -67,6 +68,8 @@ SAME_SECONDS: Final = 0.1
 # In place of a report whose digest the request has named.
 UNCHANGED: Final = msgspec.msgpack.encode(None)
 BUSY_LOOK_SECONDS: Final = 1.9
+# Stalled origins are found on heartbeats, so these must stay more frequent than `stalled_after`.
+OVERLOAD_REST_SECONDS: Final = 2.0
 PROBE_SECONDS: Final = 1.0
 # What an operator has declared longer ago is no news.
 NEWS_SECONDS: Final = 15.0
@@ -122,8 +125,12 @@ class Evidence(Protocol):
         """Whether its logs and links have not changed for some seconds."""
         ...
 
-    def rest(self, nodes: Collection[tuple[str, str]], seconds: float) -> None:
-        """Let the links with these nodes, and no others, pause their heartbeats for so long."""
+    def has_many_peers(self) -> bool:
+        """See `PeerTable.many`."""
+        ...
+
+    def rest(self, nodes: Collection[tuple[str, str]], seconds: float, least: float) -> None:
+        """See `Rests.allow`."""
         ...
 
     def commit(self) -> None:
@@ -278,6 +285,7 @@ class HealthAgent:
         self.telling = Telling(cluster, (region, node), self.health, alerts)
         self._nursery: trio.Nursery | None = None
         self.lull = Lull()
+        self._local, self._beat_at = LocalHealth(), -math.inf
         self._polling = Polling((region, node), self.health)
         # This node's last report with its time; its digest and encoding, by whether they are for this region.
         self._made: tuple[float, Report | None] = -math.inf, None
@@ -295,12 +303,21 @@ class HealthAgent:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._disk.run)
+            due_at = trio.current_time()
             while True:
-                self._beat()
+                self._beat(trio.current_time() - due_at)
+                due_at = beat_after(LOOK_SECONDS)
                 await next_beat(LOOK_SECONDS)
 
-    def _beat(self) -> None:
+    def _beat(self, delay: float = 0.0) -> None:
         now = trio.current_time()
+        self._local.note_delay(delay)
+        multiplier = self._local.multiplier
+        self.health.multiplier = multiplier = multiplier if multiplier > 1 and self._evidence.has_many_peers() else 1.0
+        if now - self._beat_at < (multiplier - 1) * LOOK_SECONDS and self._disk.finding()[0] is not Finding.DOWN:
+            self.lull.update(idle=self._idle and self._unchanged and self._evidence.is_quiet())
+            return
+        self._beat_at = now
         calm = self._unchanged and self._polling.is_calm(now) and self._is_sound()
         quiet = self._evidence.is_quiet()
         polls = self.lull.update(idle=calm and quiet and self._idle)
@@ -377,7 +394,8 @@ class HealthAgent:
         quiet = self._evidence.is_quiet() and well and not lag
         polling.plan(now, names, troubled=troubled, idle=quiet)
         self._idle, self._unchanged = quiet, well and polling.is_calm(now)
-        self._evidence.rest(polling.trusted.keys() if quiet else (), polling.round_seconds)
+        least = OVERLOAD_REST_SECONDS if self.health.multiplier > 1 else 0.0
+        self._evidence.rest(polling.trusted.keys() if quiet else (), polling.round_seconds, least)
 
     def _elsewhere(self, now: float) -> dict[str, dict[str, str]]:
         others = [region for region in self.health.regions() if region != self._region]
@@ -388,7 +406,7 @@ class HealthAgent:
         reasons = [reason] if reason else []
         replicas, alive, quorum = self._evidence.replicas()
         self._met |= alive >= quorum
-        if not self._met and now - self._began < FIRST_SECONDS:
+        if not self._met and now - self._began < FIRST_SECONDS * self.health.multiplier:
             pass  # it has just started, and is yet to be connected
         elif alive < quorum:
             finding = Finding.DOWN
@@ -438,7 +456,8 @@ class HealthAgent:
         question = msgspec.msgpack.encode(Question(self._region, self._node, listeners, stores, digest, *alarms))
         polling.asked(now, name)
         called = name[1] if name[0] == self._region else "/".join(name)
-        self._call(called, HEALTH, question, ANSWER_SECONDS, partial(self._answered, name, now, known))
+        seconds = ANSWER_SECONDS * self.health.multiplier
+        self._call(called, HEALTH, question, seconds, partial(self._answered, name, now, known))
 
     def _answered(
         self, name: tuple[str, str], asked_at: float, known: tuple[bytes, Report] | None, outcome: Outcome
@@ -480,7 +499,7 @@ class HealthAgent:
                 self._ask(now, name)
         made_at, report = self._made
         # A report costs more in a large cluster, and is asked for more often.
-        same_seconds = min(SAME_SECONDS * max(1.0, len(self._known) / 6), 0.9 * LOOK_SECONDS)
+        same_seconds = min(SAME_SECONDS * max(1.0, len(self._known) / 6), 0.9 * LOOK_SECONDS) * self.health.multiplier
         if report is None or (now - made_at >= same_seconds and (self._polling.troubled or asking.suspects)):
             report = self._report(now)
             self._made, self._answers = (now, report), {}

@@ -118,9 +118,13 @@ class LocalEvidence:
         """Whether the node's logs and links have not changed for some seconds."""
         return self._replicator.is_quiet(trio.current_time())
 
-    def rest(self, nodes: Collection[tuple[str, str]], seconds: float) -> None:
+    def has_many_peers(self) -> bool:
+        """See `PeerTable.many`."""
+        return self._replicator.peers.many
+
+    def rest(self, nodes: Collection[tuple[str, str]], seconds: float, least: float) -> None:
         """See `Rests.allow`."""
-        self._replicator.rests.allow(nodes, seconds)
+        self._replicator.rests.allow(nodes, seconds, least)
 
     def away(self) -> tuple[str, ...]:
         """The nodes of the region that aren't connected with this one."""

@@ -81,8 +81,8 @@ class Polling:
         watched = reachable if self.troubled else {*self._held, *self._witnessed(1 if idle else WATCHED_PER_REGION)}
         watched = watched | {name for name, (report, _) in reports.items() if report and report.finding}
         self._watch(watched, now)
-        for name, (_, heard_at) in reports.items():
-            if name not in watched and name not in self.trusted and now - heard_at <= OVERDUE_SECONDS:
+        for name in reports:
+            if name not in watched and name not in self.trusted and not self._is_overdue(now, name):
                 self.trusted[name] = None
                 self._health.trust(*name)
         self._watched = [name for name in reports if name not in self.trusted]
@@ -117,17 +117,21 @@ class Polling:
     def answered(self, now: float, name: Name, asked_at: float) -> None:
         """A report has arrived. A node that answers slowly is not trusted: it could not refute a suspicion in time."""
         self._unanswered.pop(name, None)
-        if now - asked_at >= UNANSWERED_SECONDS:
+        if now - asked_at >= UNANSWERED_SECONDS * self._health.multiplier:
             self._hold(now, [name], now)
 
     def _late(self, now: float) -> list[Name]:
-        return [name for name, since in self._unanswered.items() if now - since >= UNANSWERED_SECONDS]
+        seconds = UNANSWERED_SECONDS * self._health.multiplier
+        return [name for name, since in self._unanswered.items() if now - since >= seconds]
+
+    def _is_overdue(self, now: float, name: Name) -> bool:
+        return now - self._health.last_report(*name)[1] > OVERDUE_SECONDS * self._health.multiplier
 
     def _is_suspect(self, now: float, region: str, late: Sequence[Name]) -> bool:
         if region == self._own[0] or (self._nodes[region] and not late):
             return False
         watched = [name for name in self._nodes[region] if name not in self.trusted]
-        overdue = (name in late and now - self._health.last_report(*name)[1] > OVERDUE_SECONDS for name in watched)
+        overdue = (name in late and self._is_overdue(now, name) for name in watched)
         return all(overdue) if watched else not self._nodes[region]
 
     def _witnessed(self, count: int) -> Iterable[Name]:
@@ -138,7 +142,7 @@ class Polling:
             yield from (names[(seed + step) % len(names)] for step in range(min(count, len(names))))
 
     def _hold(self, now: float, names: Sequence[Name], since: float) -> list[Name]:
-        self._held.update(dict.fromkeys(names, now + HOLD_SECONDS))
+        self._held.update(dict.fromkeys(names, now + HOLD_SECONDS * self._health.multiplier))
         return self._watch(names, since)
 
     def _watch(self, names: Iterable[Name], since: float) -> list[Name]:

@@ -1,4 +1,4 @@
-"""Lets idle links between regions pause their heartbeats. Sans-I/O.
+"""Lets links between regions that are idle, or whose nodes are overloaded, pause their heartbeats. Sans-I/O.
 
 Each heartbeat offers a rest. The smaller of both sides' offers is added to the link's heartbeat interval and to its
 timeout. A node that lowers its offer says so at once, and so finds a dead link as soon as without rests.
@@ -24,16 +24,17 @@ class Rests:
         self.agreed: dict[int, float] = {}  # seconds, by connection
         self._store, self._region = store, region
         self._allowed: dict[tuple[str, str], int] = {}
+        self._least = 0
         self._reaches: dict[int, tuple[str, ...]] = {}  # as last sent, by connection
         # Milliseconds, by connection.
         self._ours: dict[int, int] = {}
         self._theirs: dict[int, int] = {}
 
-    def allow(self, nodes: Collection[tuple[str, str]], seconds: float) -> None:
-        """Offer rests of so many seconds to these nodes, by region and name, and to no others."""
+    def allow(self, nodes: Collection[tuple[str, str]], seconds: float, least: float) -> None:
+        """Offer rests of `seconds` on idle links with these nodes, by region and name, and `least` seconds on all."""
         allowed = {name: int(seconds * 1000) for name in nodes if name[0] != self._region}
-        self.changed |= allowed != self._allowed
-        self._allowed = allowed
+        self.changed |= (allowed, int(least * 1000)) != (self._allowed, self._least)
+        self._allowed, self._least = allowed, int(least * 1000)
 
     def seconds(self, link: Receiver | Sender) -> float:
         """The rest on which both sides have agreed."""
@@ -45,6 +46,7 @@ class Rests:
         if offer and isinstance(link, Sender) and session.hello is not None:
             # Stalled origins are found on heartbeats.
             offer *= covers({**link.acked, session.hello.origin: (1 << 64) - 1}, self._store.applied_dict())
+        offer = max(offer, self._least)
         if offer != self._ours.get(session.connection, 0):
             self._ours[session.connection] = offer
             if self._agree(session.connection):
@@ -69,7 +71,8 @@ class Rests:
     def shortened(self, links: Iterable[Receiver | Sender]) -> list[Receiver | Sender]:
         """The links whose last offer is no longer allowed; they need a heartbeat now."""
         self.changed = False
-        return [link for link in links if self._ours.get(link.session.connection, 0) > self._allowance(link)]
+        ours, least = self._ours, self._least
+        return [link for link in links if ours.get(link.session.connection, 0) > max(least, self._allowance(link))]
 
     def link_lost(self, connection: int) -> None:
         """Forget a connection."""
