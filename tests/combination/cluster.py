@@ -35,6 +35,7 @@ class Cluster:
     def __init__(self, folder, python, network, options, policies):
         self.folder, self.python, self.network = folder, python, network
         self.nodes = []
+        self.being_replaced = []  # down, and still in the ring
         prefixes = sorted({scope.prefix for scope in SCOPES.values()})
         buckets = [f"--bucket={prefix}{name}:=+{POLICIES[name]}" for prefix in prefixes for name in policies]
         self._common_options = [*buckets, *options]
@@ -120,17 +121,23 @@ class Cluster:
 
     # Processes
 
-    def start(self, nodes):
+    def launch(self, nodes):
         self.update_peers([node for node in nodes if not node.options])
         for node in nodes:
             self.note(f"start {node.name}")
             node.launch()
             self.network.pids[node] = node.background.process.pid
+
+    def start(self, nodes):
+        self.launch(nodes)
+        self.wait_started(nodes)
+
+    def wait_started(self, nodes):
         for node in nodes:
-            until(lambda node=node: self._has_started(node), f"{node.name} starts")
+            until(lambda node=node: self.has_started(node), f"{node.name} starts")
             self._up.add(node)
 
-    def _has_started(self, node):
+    def has_started(self, node):
         self._require_running(node)
         return self.get(node, "/v1/status")["state"] != "starting"
 

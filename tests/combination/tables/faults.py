@@ -15,7 +15,7 @@ from everwrite.fs.files import PosixFiles
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.replication.protocol.features import Feature, was_active
 from tests.combination.connection import Connection, Failed
-from tests.combination.findings import Stuck
+from tests.combination.findings import Stuck, until
 from tests.combination.network import SLOW
 from tests.combination.tables.clusters import REPLICAS
 from tests.faults import preload
@@ -136,6 +136,20 @@ def _damage(cluster, node, path, kind, rng, *, tail=False):
         switches.fail_reads(Path(path), used - 1 if tail else rng.randrange(used))
 
 
+def _start_damaged(cluster, node):
+    """With a second replica down, the node may have the last copy of a write. It then asks for that replica."""
+    logged = len(node.background.output())
+
+    def asks():
+        return cluster.being_replaced and "start the other replicas" in node.background.output()[logged:]
+
+    cluster.launch([node])
+    until(lambda: asks() or cluster.has_started(node), f"{node.name} starts")
+    if asks():
+        cluster.launch(cluster.being_replaced)
+    cluster.wait_started([node])
+
+
 def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
     """Damage a file of a crashed node, which repairs itself. Beside earlier releases it may have to be emptied."""
     [node] = victims
@@ -150,12 +164,13 @@ def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
     _damage(cluster, node, path, kind, rng, tail=tail)
     yield
     try:
-        cluster.start(victims)
+        _start_damaged(cluster, node)
     except Stuck:
         named = "wal" if path.endswith(".log") else path.rpartition("/")[2]
         if heals or node.background.process.poll() is None or named not in node.background.output().splitlines()[-1]:
             raise
         shutil.rmtree(data)
+        cluster.launch(cluster.being_replaced)  # two lost replicas would leave no majority
         cluster.start(victims)
     shutil.rmtree(data / "damaged", ignore_errors=True)  # as the status asks
 

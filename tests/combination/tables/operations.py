@@ -95,7 +95,10 @@ def replace_node(run, rng, fault):
     run.load.resume()
     [new] = cluster.add(FIRST_REGION, 1, "--join=true")
     cluster.start([new])
+    cluster.being_replaced = [old]
     _change_ring(cluster, fault, [f"--replace={old.name}={new.name}={cluster.network.address(new)}"])
+    cluster.being_replaced = []
+    cluster.kill([old])  # a fault may have needed it
 
 
 @operation("pin", "ring pin", needs=lambda shape: not shape.was_sharded)
