@@ -142,6 +142,7 @@ def under_load(lab: Lab, per_second: int, seconds: float) -> dict[str, float]:
     try:
         time.sleep(2.0)
         with costs(lab, row), ThreadPoolExecutor(PROBERS) as pool:
+            time.sleep(len(lab.regions) * lab.nodes / 3)  # `costs` has made the lab poll all nodes for a while
             began, before = time.monotonic(), written.value
             lags = [lag for each in pool.map(probe, [lab] * PROBERS, [began + seconds] * PROBERS) for lag in each]
             row["writes/s per region"] = (written.value - before) / (time.monotonic() - began) / len(lab.regions)

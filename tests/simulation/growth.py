@@ -63,6 +63,7 @@ class CountingNode(Node):
 
     settings = ReplicationSettings()
     earlier_release = False  # it raises no alarms, and offers no rests
+    timer_delay = 0.0  # as its health agent measures it
 
     def make_replica(self) -> Any:
         return self.store.database
@@ -98,7 +99,7 @@ class CountingNode(Node):
     def beat(self) -> None:
         if self.awake:
             self.enter()
-            self.agent._beat()
+            self.agent._beat(self.timer_delay)
         self.world.after(LOOK_SECONDS, self.beat)
 
     def call(self, node: str, kind: int, payload: bytes, seconds: float, done: Callable[[Outcome], object]) -> None:

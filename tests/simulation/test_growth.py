@@ -8,6 +8,7 @@ import random
 import pytest
 
 from everwrite.server.control.region_health.health import State
+from everwrite.server.control.region_health.local_health import LocalHealth
 from everwrite.server.control.region_health.polling import Polling
 from everwrite.server.replication.protocol.dialler import Dialler
 from everwrite.server.replication.protocol.peer import PeerAddress, PeerTable
@@ -127,3 +128,39 @@ def test_flap_damping_does_not_delay_the_replacement_of_a_hub(monkeypatch: pytes
     damped = seconds_without_hub()
     monkeypatch.setattr(gateways, "PACE_SECONDS_MAX", gateways.PACE_SECONDS)
     assert damped <= seconds_without_hub() + 0.5
+
+
+def test_only_lasting_delays_slow_failure_detection() -> None:
+    local = LocalHealth()
+    local.note_delay(60.0)
+    assert local.multiplier == 1
+    for delay, multiplier in ((0.15, 3), (60.0, 6), (0.0, 1)):
+        for _ in range(50):
+            local.note_delay(delay)
+        assert local.multiplier == pytest.approx(multiplier, abs=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("overloaded", "least", "most"), [(1, 1, 3), (5, 6, 15)])
+def test_overload_delays_failover_only_where_most_regions_have_it(monkeypatch, overloaded, least, most) -> None:
+    with settled(5, 1) as cluster:
+        monkeypatch.setattr(PeerTable, "many", True)
+        for node in cluster.nodes[:overloaded]:
+            node.timer_delay = 1.0
+        cluster.run(20.0)
+        assert cluster.write_everywhere(1)[0] < 1
+        assert not any(node.agent.events or "timeout" in node.errors for node in cluster.nodes)
+        cluster.nodes[1].pause(3600)
+        health = cluster.nodes[3].agent.health
+        assert least < cluster.seconds_until(lambda: health.states()["r01"] is State.UNHEALTHY) < most
+
+
+def test_lag_ends_when_a_hub_has_brought_the_changes() -> None:
+    with settled(3, 1, hubs=True) as cluster:
+        _, writer, reader = cluster.nodes
+        [link] = [peer.receiver for peer in reader.replicator.peers if peer.region == writer.identity.region]
+        for number in range(300):
+            cluster.run(0.01)
+            writer.write(key := b"%d" % number)
+        cluster.seconds_until(lambda: key in reader.replica)
+        assert link.lag_seconds() == 0

@@ -39,7 +39,9 @@ class Backlog:
         """The log has grown."""
         if self._marks and now - self._marks[-1].at < MARK_INTERVAL:
             return
-        self._marks.append(_Mark(self._store.last_timestamp, self._made(), now))
+        if (newest := self._store.last_timestamp) == (self._marks[-1] if self._marks else self._reached).timestamp:
+            return  # by other stores' updates
+        self._marks.append(_Mark(newest, self._made(), now))
         if len(self._marks) > MARKS_MAX:
             del self._marks[1::2]
 
@@ -60,7 +62,8 @@ class Backlog:
         held = acked.get(self._store.origin, 0)
         newest = self._store.last_timestamp
         if held >= newest:
-            self._reached = _Mark(newest, self._made(), 0.0)
+            if self._reached.timestamp != newest:
+                self._reached = _Mark(newest, self._made(), 0.0)
             self._marks.clear()
         while self._marks and self._marks[0].timestamp <= held:
             self._reached = self._marks.pop(0)

@@ -278,8 +278,8 @@ cdef class Receiver:
 
     def lag_seconds(self):
         """How old the oldest change may be that the sender is known to have and this node lacks; 0: it lacks none."""
-        if not self._newest:
-            self._note_position()  # by the hello: heartbeats are yet to come
+        if not self._newest or self._behind is not None:
+            self._note_position()  # heartbeats are yet to come, or another link may have brought the changes
         if self._behind is None:
             return 0.0
         return max(0.0, (self._store.now_ms() - (self._behind >> 16)) / 1000)

@@ -320,7 +320,7 @@ class Gateways:
         if now < self._read_at:
             return
         self._news = True
-        self._read_at = now + NAMES_INTERVAL
+        self._read_at = now + NAMES_INTERVAL * (5 if self._peers.many else 1)
         expelled = expelled_stores(self._store)
         if expelled != self._expelled:
             # Acted on by `look`: then all links are arranged anew before this node reports by other rings.
