@@ -138,7 +138,7 @@ def _damage(cluster, node, path, kind, rng, *, tail=False):
 
 def _start_damaged(cluster, node):
     """With a second replica down, the node may have the last copy of a write. It then asks for that replica."""
-    logged = len(node.background.output())
+    logged = len(cluster.logs()[node.name])
 
     def asks():
         return cluster.being_replaced and "start the other replicas" in node.background.output()[logged:]
