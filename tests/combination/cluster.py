@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import subprocess
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -35,6 +36,7 @@ class Cluster:
     def __init__(self, folder, python, network, options, policies):
         self.folder, self.python, self.network = folder, python, network
         self.nodes = []
+        self.fault_thread = None  # while a fault lasts; its waits have their own time limits
         self.being_replaced = []  # down, and still in the ring
         prefixes = sorted({scope.prefix for scope in SCOPES.values()})
         buckets = [f"--bucket={prefix}{name}:=+{POLICIES[name]}" for prefix in prefixes for name in policies]
@@ -253,4 +255,7 @@ class Cluster:
             time.sleep(0.5)  # each attempt starts an interpreter
             raise Refused(output[-700:])
 
-        return until(attempt, f"`{' '.join(map(str, arguments))}` succeeds", seconds)[0]
+        def is_disturbed():
+            return self.fault_thread not in (None, threading.current_thread())
+
+        return until(attempt, f"`{' '.join(map(str, arguments))}` succeeds", seconds, is_disturbed)[0]

@@ -15,8 +15,11 @@ class Stuck(Exception):
     """The run cannot go on."""
 
 
-def until(condition, what, seconds=HANG_SECONDS):
-    """The first true result of `condition`, whose requests may fail meanwhile. Raises Stuck without one."""
+def until(condition, what, seconds=HANG_SECONDS, blocked=lambda: False):
+    """The first true result of `condition`, whose requests may fail meanwhile.
+
+    Raises Stuck without one, `seconds` after `blocked` was last true.
+    """
     deadline, pause = time.monotonic() + seconds, 0.02
     while True:
         try:
@@ -24,6 +27,8 @@ def until(condition, what, seconds=HANG_SECONDS):
                 return last
         except Failed as error:
             last = error
+        if blocked():
+            deadline = time.monotonic() + seconds
         if time.monotonic() > deadline:
             raise Stuck(f"not within {seconds:g} s: {what}; last: {last}")
         time.sleep(pause := min(1.5 * pause, 0.4))

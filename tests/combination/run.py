@@ -2,6 +2,7 @@
 
 import random
 import sys
+import threading
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -199,6 +200,7 @@ class Run:
         masked = fault.masked and (step.operation, step.target, len(local)) == ("none", "leader", REPLICAS)
 
         def suffer():
+            cluster.fault_thread = threading.current_thread()
             # A tool needs about half a second to start, so the fault begins before its work or in the middle of it.
             time.sleep(rng.choice([0, rng.uniform(0.3, 1.2)]))
             cluster.note(f"{step.fault}: {[node.name for node in victims]}")
@@ -213,6 +215,7 @@ class Run:
 
         with ThreadPoolExecutor(1) as pool:
             suffered = pool.submit(suffer)
+            suffered.add_done_callback(lambda _: setattr(cluster, "fault_thread", None))
             try:
                 yield
             finally:
