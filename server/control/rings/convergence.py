@@ -176,14 +176,20 @@ class Convergence:
         """Have all nodes of this region compare what they hold; how many keys differed. Raises `Unavailable`."""
         nodes = [*([self._node] if self._stores() else ()), *self._regions().get(self._region, ())]
         parts: list[_Part] = []
-        failures = []
-        for node in nodes:
+        failures: list[str] = []
+
+        async def ask(node: str) -> None:
             outcome = await self._call(node, PROVE, msgspec.msgpack.encode(dict(cut)), PART_SECONDS)
             if outcome.data is None:
                 # What the others hold is repaired all the same.
                 failures.append(f"{node} did not complete anti-entropy: {outcome.refused or 'no answer'}")
             else:
                 parts.append(msgspec.msgpack.decode(outcome.data, type=_Part))
+
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(ask, node)
+        failures.sort()
         rings = self._rings()
         failures += [f"the ring of region {name} isn't known" for name in sorted({self._region, *names} - rings.keys())]
         if failures:

@@ -94,7 +94,7 @@ def test_all_that_was_acknowledged_before_the_proof_is_everywhere() -> None:
         "state": "done", "reason": "", "as_of_ms": NOW_MS - DRIFT_MS, "regions": ["ap", "eu", "us"], "keys_differed": 0,
         "ended": 1,
     }  # fmt: skip
-    assert region.asked == ["eu-0", "eu-1"]
+    assert sorted(region.asked) == ["eu-0", "eu-1"]
     assert region.begun == [{FAR: 5}] * 2
 
 
@@ -269,3 +269,14 @@ def test_the_cut_is_what_nodes_are_told() -> None:
     compared, keys = msgspec.msgpack.decode(trio.run(main))
     assert (compared["ap/ap-0"], keys) == (list(range(PARTITIONS)), 0)
     assert region.begun == [{FAR: 4}]
+
+
+def test_the_nodes_of_a_region_compare_at_the_same_time() -> None:
+    class Meeting(Region):
+        def result(self):
+            assert trio.current_time() < 10
+            return super().result() if len(self.begun) == 2 else None
+
+    region = Meeting()
+    region.store.claim({FAR: 5})
+    assert region.prove()["state"] == "done"
