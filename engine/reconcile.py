@@ -45,7 +45,8 @@ from everwrite.api.reconcile_messages import (
 )
 from everwrite.api.reconciled import EXAMPLES_MAX, Reconciled
 from everwrite.crdt.batch import STATES, decode_batch, encode_batch
-from everwrite.crdt.clock import compare, covers, merge
+from everwrite.crdt.clock import compare, covers
+from everwrite.crdt.horizons import Horizon, as_horizon
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.crdt.parts import as_body, split_state
@@ -145,7 +146,7 @@ class Contents:
         # Whether the sums that the store maintains include keys that must not count.
         self.hides_keys = bool(withheld and withheld - unheld_keys(store))
         self.placement = placement or store.placement
-        self._horizon: dict[int, int] | None = None
+        self._horizon: Horizon | None = None
         self._sums = b""
         self._scanned = np.zeros(0, np.int64)
         self._summed_from_scan = False
@@ -153,14 +154,14 @@ class Contents:
         self._hashes = np.zeros(0, np.uint64)  # a contiguous copy, for searching
         self._keys: list[bytes] = []
 
-    def sum_up(self, partitions: bytes, bits: int, horizon: dict[int, int] | None) -> Portions[None]:
+    def sum_up(self, partitions: bytes, bits: int, horizon: Horizon | dict[int, int] | None) -> Portions[None]:
         """Scan these partitions (empty: all) for their sums. With a horizon, compare thoroughly from now on."""
         leaves = np.arange(1 << LEAF_BITS)
         if partitions:
             leaves = leaves[_in_bitmap(partitions)[leaves >> (LEAF_BITS - bits)]]
-        self._horizon = horizon
+        self._horizon = None if horizon is None else as_horizon(horizon)
         if len(leaves) > WINDOW_LEAVES:
-            self._sums = yield from sum_portions(self.store, leaves, horizon, self.placement, self._withheld)
+            self._sums = yield from sum_portions(self.store, leaves, self._horizon, self.placement, self._withheld)
             return
         # A scan reads the whole store, so one scan serves both the sums and the descent when its keys fit a window.
         yield from self._scan(leaves)
@@ -251,6 +252,7 @@ class Initiator:
     upper `bits` bits of a key's position name (`store.placement`). When it is `thorough`, each side has then seen every
     update of these keys that the other had seen when it began. In a `dry_run` it only finds out what differs.
     A thorough one calls `on_horizon` with the other store's horizon, before it reads any key of its own store.
+    That is a version vector, or a `Horizon` if it has scopes.
     It ignores contexts behind `stable` too: the horizons of other stores whose states this one has joined.
     The `withheld` keys are neither compared, named nor sent.
 
@@ -265,13 +267,13 @@ class Initiator:
         *,
         thorough: bool = False,
         dry_run: bool = False,
-        on_horizon: Callable[[Mapping[int, int]], None] | None = None,
-        stable: Mapping[int, int] | None = None,
+        on_horizon: Callable[[Any], None] | None = None,
+        stable: Horizon | Mapping[int, int] | None = None,
         withheld: KeyFilter = NO_KEYS,
     ) -> None:
         self._store = store
         self._on_horizon, self._withheld = on_horizon, withheld
-        self._stable = stable or {}
+        self._stable = as_horizon(stable)
         self._thorough = thorough
         self._dry_run = dry_run
         self._partitions = partitions or b""
@@ -333,13 +335,13 @@ class Initiator:
     def _converse(self) -> _Talk[None]:
         partitions, bits, placement = self._partitions, self._bits, self._contents.placement
         if self._thorough:
-            horizon = merge(self._store.horizon_dict(), self._stable)
+            horizon = self._store.key_horizons() | self._stable
             answer = _expect((yield Root(b"", partitions, bits, horizon, placement)), Root)
             if answer.horizon is None:
                 raise ProtocolError("malformed answer: it lacks the horizon")
             if self._on_horizon is not None:
-                self._on_horizon(answer.horizon)
-            yield from self._contents.sum_up(partitions, bits, merge(horizon, answer.horizon))
+                self._on_horizon(answer.horizon if answer.horizon.scopes else answer.horizon.common)
+            yield from self._contents.sum_up(partitions, bits, horizon | answer.horizon)
             root = self._contents.root(partitions, bits)
         else:
             root = self._contents.root(partitions, bits)
@@ -369,11 +371,11 @@ class Initiator:
             if self._dry_run:
                 yield from self._name(self._contents.lacked(differing))
                 continue
-            lacked = self._unfilled(differing)
+            lacked, highest = self._unfilled(differing), self._store.key_horizons().highest
             # Of keys that may never have come here the horizon isn't the context.
-            for hashes, horizon in ((sorted(lacked), {}), (sorted(differing - lacked), self._store.horizon_dict())):
+            for hashes, absent in ((sorted(lacked), {}), (sorted(differing - lacked), highest)):
                 for at in range(0, len(hashes), OFFERED_MAX):
-                    yield from self._exchange(hashes[at : at + OFFERED_MAX], horizon)
+                    yield from self._exchange(hashes[at : at + OFFERED_MAX], absent)
 
     def _unfilled(self, hashes: set[int]) -> set[int]:
         """Those of the hashes whose keys may belong to an unfilled leaf."""
@@ -487,9 +489,9 @@ class Responder:
                 if partitions:
                     yield from self._contents.prepare_sums(partitions, bits)
                 answer: Message = Root(self._contents.root(partitions, bits))
-            case Root(_, partitions, bits, dict() as horizon):
-                own = self._store.horizon_dict()
-                yield from self._contents.sum_up(partitions, bits, merge(horizon, own))
+            case Root(_, partitions, bits, Horizon() as horizon):
+                own = self._store.key_horizons()
+                yield from self._contents.sum_up(partitions, bits, horizon | own)
                 answer = Root(self._contents.root(partitions, bits), horizon=own)
             case Ask():
                 answer = yield from self._digests(message)
@@ -534,7 +536,7 @@ class Responder:
         wanted: list[bytes] = []
         give: list[bytes] = []
         keys = others + offered
-        collects = offer.horizon or self._store.horizon_dict()
+        collects = offer.horizon or self._store.key_horizons()
         for key, held in zip(keys, exchange.contexts(self._store, keys), strict=True):
             theirs = offer.keys.get(key, offer.horizon)
             order = compare(held, theirs)
@@ -614,7 +616,7 @@ def sync(a: Database, b: Database) -> Reconciled:
             raise TypeError(f"{store!r} isn't an open store: give what everwrite.open returned")
     pairs = ((a, b), (b, a))
     # Once a store has taken a resync, its log serves nobody who lacks what was there before: streams come first.
-    for sender, receiver in sorted(pairs, key=lambda pair: not covers(pair[1].applied, pair[0].horizon)):
+    for sender, receiver in sorted(pairs, key=lambda pair: not covers(pair[1].applied, pair[0].key_horizons().highest)):
         _stream(sender, receiver)
     _repair_expiry(a, b)
     asking, answering = Initiator(a), Responder(b)
@@ -638,7 +640,7 @@ def _repair_expiry(a: Database, b: Database) -> None:
 def _stream(sender: Database, receiver: Database) -> None:
     """Apply what the receiver lacks of the sender's log, as far as the log goes."""
     sender.commit()
-    if not covers(receiver.applied, sender.horizon):
+    if not covers(receiver.applied, sender.key_horizons().highest):
         for states in sender.resync_batches(receiver.applied):
             receiver.apply(states)
     try:

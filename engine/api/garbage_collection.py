@@ -7,6 +7,7 @@ from functools import partial
 
 from everwrite.api.expiry import expired_since
 from everwrite.bindings import access
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.stability import (
     InStreamReport,
     Stability,
@@ -39,8 +40,13 @@ def write_report(store: Store, *, changed: bool) -> bool:
     return True
 
 
-def collect(store: Store, members: Collection[int], wait: bool, upto: Mapping[int, int] | None) -> Stability:
-    """Raise the horizon to what all members have reported. `Database.collect` describes the arguments."""
+def collect(
+    store: Store, members: Collection[int], wait: bool, upto: Mapping[int, int] | None, keys: KeyFilter | None = None
+) -> Stability:
+    """Raise the horizon to what all members have reported. `Database.collect` describes the arguments.
+
+    With `keys` it rises only for these, and the `members` are the stores that hold them.
+    """
     reports = {}
     for member in set(members):
         written = store.system_write(report_name(member))
@@ -53,5 +59,5 @@ def collect(store: Store, members: Collection[int], wait: bool, upto: Mapping[in
         horizon = stability.horizon
         if upto is not None:
             horizon = {origin: min(stamp, upto.get(origin, 0)) for origin, stamp in horizon.items()}
-        store.raise_horizon(horizon, partial(holders, store.origin, applied, members, reports), wait=wait)
+        store.raise_horizon(horizon, partial(holders, store.origin, applied, members, reports), wait=wait, keys=keys)
     return stability

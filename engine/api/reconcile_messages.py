@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from everwrite.crdt.batch import MAX_BATCH_BODY
+from everwrite.crdt.horizons import Horizon, decode_horizon
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import FormatError, ProtocolError, TooLargeError, shown_key
 from everwrite.replica.leaf_scan import ITEM
@@ -56,7 +57,7 @@ class Root:
     root: bytes
     partitions: bytes = b""
     bits: int = 0
-    horizon: Mapping[int, int] | None = None
+    horizon: Horizon | None = None
     placement: PlacementRule = WHOLE_KEY
 
 
@@ -82,7 +83,7 @@ class Digests:
 class Offer:
     """Hashes of keys that differ, and the asking side's keys with these hashes and their contexts.
 
-    `horizon` is the context of those that the asking side doesn't have.
+    `horizon` is the highest context of those that the asking side doesn't have.
     """
 
     hashes: Numbers
@@ -137,11 +138,11 @@ def encode_message(message: Message) -> bytes:
     fields: list[Any]
     match message:
         case Root(root, partitions, bits, horizon, placement) if placement != WHOLE_KEY:
-            fields = [1, root, bits, partitions, None if horizon is None else _pack_vector(horizon), placement.encode()]
+            fields = [1, root, bits, partitions, None if horizon is None else horizon.encode(), placement.encode()]
         case Root(root, partitions, bits, None):
             fields = [1, root, bits, partitions] if partitions else [1, root]
-        case Root(root, partitions, bits, dict() as horizon):
-            fields = [1, root, bits, partitions, _pack_vector(horizon)]
+        case Root(root, partitions, bits, Horizon() as horizon):
+            fields = [1, root, bits, partitions, horizon.encode()]
         case Ask(bits, prefixes):
             fields = [2, bits, prefixes.astype("<u8").tobytes()]
         case Digests(bits, prefixes, lists, sums):
@@ -225,6 +226,13 @@ def _vector(value: object, what: str) -> dict[int, int]:
     return vector
 
 
+def _horizon(value: Any) -> Horizon:
+    try:
+        return decode_horizon(value)
+    except (TypeError, ValueError):
+        raise _refuse("the horizon") from None
+
+
 def _check_partitions(bits: int, partitions: bytes) -> None:
     if not BITS_MIN <= bits <= BITS_MAX or len(partitions) * 8 != 1 << bits:
         raise _refuse(f"{plural(len(partitions), 'byte')} for partitions of {bits} bits")
@@ -280,13 +288,14 @@ def decode_message(data: bytes) -> Message:
         case [1, 1, bytes() as root, int() as bits, bytes() as partitions, horizon] if len(root) in (0, 16):
             if bits or partitions:
                 _check_partitions(bits, partitions)
-            return Root(root, partitions, bits, _vector(horizon, "the horizon"))
+            return Root(root, partitions, bits, _horizon(horizon))
         case [1, 1, bytes() as root, int() as bits, bytes() as partitions, horizon, bytes() as rule] if rule:
             _check_partitions(bits, partitions)
             if len(root) != (16 if horizon is None else 0):
                 raise _refuse("the digest")
-            vector = None if horizon is None else _vector(horizon, "the horizon")
-            return Root(root, partitions, bits, vector, PlacementRule.decode(rule))
+            return Root(
+                root, partitions, bits, None if horizon is None else _horizon(horizon), PlacementRule.decode(rule)
+            )
         case [1, 2, bits, prefixes]:
             return Ask(_node_bits(bits), _prefixes(prefixes, _node_bits(bits)))
         case [1, 3, bits, prefixes, counts, sums, items]:

@@ -8,6 +8,7 @@ from libc.stdint cimport uint64_t
 from everwrite.bindings.frozen cimport FrozenStore
 from everwrite.crdt.change cimport Change, change_parse
 from everwrite.crdt.clock cimport vector_covers
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_free
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.keyspace cimport Keyspace
@@ -76,7 +77,7 @@ cdef class CommittedView:
         unfilled = int.from_bytes(leaf_set_bytes(&self.snapshot.keyspace.unfilled), "little")
         if self.blocked_at and self.reader.position < self.store.keyspace.marked_at:
             unfilled = -1   # the store has gained or lost partitions since
-        return self.snapshot.applied_dict(), self.snapshot.horizon_dict(), unfilled
+        return self.snapshot.applied_dict(), self.snapshot.key_horizons(), unfilled
 
     def range_batches(self, bytes start not None, bytes stop not None, bytes leaves not None):
         """After `catch_up`: batches of the durable states with entry keys in [start, stop) and in a bitmap's leaves."""
@@ -98,7 +99,7 @@ cdef class CommittedView:
         self.checkpoint, self.rolled_back_end = keys.lsm.checkpoint, source.rolled_back_end
         self.snapshot.pinned.drop_memtables()
         keys.lsm.dead_ranges.clear()
-        keys.applied.size = keys.horizon.size = 0
+        keys.applied.size, keys.horizon = 0, Horizon()
         leaf_set_free(&keys.unfilled)
         keys.unheld = None
         if (checkpoint := flushed_checkpoint(keys)) is not None:

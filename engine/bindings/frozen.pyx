@@ -124,8 +124,7 @@ cdef class FrozenStore(StoreMapping):
             self.keyspace.own_origin = parent.keyspace.own_origin
             copied = vector_merge(&self.keyspace.applied, &parent.keyspace.applied)
             check(copied)
-            copied = vector_merge(&self.keyspace.horizon, &parent.keyspace.horizon)
-            check(copied)
+            self.keyspace.horizon = parent.keyspace.horizon
             leaf_set_load(&self.keyspace.unfilled, leaf_set_bytes(&parent.keyspace.unfilled))
             self.keyspace.unheld = parent.keyspace.unheld
             self.pinned = pinned

@@ -1,6 +1,7 @@
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple, final
 
+from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.partitions import PartitionSet
 
 __all__ = [
@@ -14,10 +15,8 @@ __all__ = [
     "Batch",
     "Span",
     "decode_batch",
-    "decode_horizon",
     "decode_scope",
     "encode_batch",
-    "encode_horizon",
     "is_claim",
 ]
 
@@ -55,8 +54,6 @@ def encode_batch(
     index: int = 0,
     compress: bool = True,
 ) -> bytes: ...
-def encode_horizon(horizon: Mapping[int, int]) -> bytes: ...
 def is_claim(data: bytes) -> bool: ...
-def decode_horizon(body: bytes) -> dict[int, int]: ...
-def decode_scope(body: bytes) -> tuple[PartitionSet, dict[int, int]]: ...
+def decode_scope(body: bytes) -> tuple[PartitionSet, Horizon]: ...
 def decode_batch(data: bytes) -> Batch: ...

@@ -11,7 +11,6 @@ from libc.string cimport memcmp, memcpy
 
 cimport cython
 
-import struct
 import threading
 from collections import namedtuple
 
@@ -37,6 +36,7 @@ from everwrite.util.packing cimport (
 )
 from everwrite.util.status cimport Status, check
 
+from everwrite.crdt.horizons import decode_horizon
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import FormatError, ProtocolError, TooLargeError
 
@@ -51,10 +51,8 @@ __all__ = [
     "Batch",
     "Span",
     "decode_batch",
-    "decode_horizon",
     "decode_scope",
     "encode_batch",
-    "encode_horizon",
     "is_claim",
 ]
 
@@ -77,7 +75,6 @@ CLAIMS = (CLAIM, SELECTED_CLAIM)
 MAX_BATCH_BODY = 160 << 20
 """Bytes that a body may have after decompression: the largest change and what surrounds it."""
 
-_DOT = struct.Struct("<QQ")
 cdef uint64_t _version = VERSION, _body_bytes_max = MAX_BATCH_BODY
 
 cdef enum:
@@ -308,23 +305,21 @@ cdef void _put_raw_header(uint8_t* header, uint32_t size) noexcept:
     store_u32(header + 9, size << 3 | 1)  # the last block, raw
 
 
-def encode_horizon(horizon):
-    """The body of a claim: a version vector, which may be empty."""
-    return b"".join([_DOT.pack(*dot) for dot in sorted(horizon.items())])
-
-
 def is_claim(data):
     """Whether a batch can only be a claim, by its first bytes: the array's, the version and the kind."""
     return data[2:3] in (bytes((CLAIM,)), bytes((SELECTED_CLAIM,)))
 
 
-def decode_horizon(body):
-    """The version vector in the body of a claim."""
-    return dict(_DOT.iter_unpack(body))
+cdef _check_claim(bytes body):
+    try:
+        if len(decode_horizon(body).highest) > MAX_SPANS:
+            raise ValueError("too many origins")
+    except ValueError as error:
+        raise _refuse(f"a claim whose body is no version vector ({error})") from None
 
 
 def decode_scope(body):
-    """The partitions and the version vector in the body of a selected claim. Raises ProtocolError."""
+    """The partitions and the horizon in the body of a selected claim. Raises ProtocolError."""
     try:
         ignored = None
         if body[0] == SCOPE_HAS_FILTER:
@@ -332,7 +327,7 @@ def decode_scope(body):
             ignored, body = decode_filter(body[5:end]), body[end:]
         scope = PartitionSet(body[1 : 1 + ((1 << body[0]) + 7) // 8], body[0], None, ignored)
         return scope, decode_horizon(body[1 + len(scope.bitmap) :])
-    except (IndexError, ValueError, struct.error) as error:
+    except (IndexError, ValueError) as error:
         raise _refuse(f"the partitions of a claim ({error})") from None
 
 
@@ -375,10 +370,8 @@ cpdef Batch decode_batch(data):
     batch.index = unpack_unsigned(&r)
     if r.failed or reader_left(&r):
         raise _refuse("a number or the body has the wrong type or length")
-    if (kind == BATCH_STATES and batch.span_count) or (
-        kind == BATCH_CLAIM and (size % DOT_BYTES or size > MAX_SPANS * DOT_BYTES)
-    ):
-        raise _refuse("spans beside states, or a claim whose body is no version vector")
+    if kind == BATCH_STATES and batch.span_count:
+        raise _refuse("spans beside states")
     if size > _body_bytes_max:
         raise TooLargeError(f"a batch body of {size} bytes; the limit is {MAX_BATCH_BODY}")
     if _is_raw(frame, size):
@@ -386,6 +379,8 @@ cpdef Batch decode_batch(data):
     else:
         batch._owner = _decompressed(frame, size)
         batch.content = bytes_slice(batch._owner)
+    if kind == BATCH_CLAIM:
+        _check_claim(batch.body)
     return batch
 
 

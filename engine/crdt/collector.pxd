@@ -1,6 +1,7 @@
 """The compaction filter that drops causally stable metadata."""
 
 from everwrite.crdt.clock cimport Vector
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
@@ -17,13 +18,15 @@ cdef void drop_retired_rows(Head* head, const Vector* horizon) noexcept nogil
 
 
 cdef class Collector(CompactionFilter):
-    cdef Vector horizon
-    cdef Vector holders                 # store id -> its newest origin that is known to hold the horizon
+    cdef Horizon horizons
+    cdef Horizon all_holders            # by scope: store id -> its newest origin that is known to hold the horizon
+    cdef const Vector* horizon          # these two, of the current key
+    cdef const Vector* holders
     cdef LeafSet spared
     cdef KeyFilter unheld
     cdef PlacementRule placement
-    # Whether the horizon covers all that had led to the oldest table when that was written; set before the merge.
-    cdef bint oldest_settled
+    cdef bint resumed
+    cdef Vector oldest                  # if so: `unsettled` of the merge that wrote the oldest table
     cdef Vector unsettled               # what this merge met of contexts beyond the horizon
     cdef Head head
     cdef Element element
@@ -33,6 +36,8 @@ cdef class Collector(CompactionFilter):
     cdef bint settled
 
     cdef int looks(self, const Merge* m, BlockCache cache) noexcept nogil
+    cdef void _aim(self, Slice key) noexcept nogil
+    cdef bint _is_oldest_settled(self) noexcept nogil
     cdef bint _is_spared(self, Slice key) noexcept nogil
     cdef bint _is_settled(self) noexcept nogil
     cdef size_t _drop_totals(self, Row* rows, size_t size) noexcept nogil

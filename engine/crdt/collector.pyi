@@ -1,8 +1,8 @@
-from collections.abc import Mapping
 from typing import Self
 
 from typing_extensions import disjoint_base
 
+from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.placement import PlacementRule
 from everwrite.storage.compaction import CompactionFilter
@@ -11,8 +11,8 @@ from everwrite.storage.compaction import CompactionFilter
 class Collector(CompactionFilter):
     def __new__(
         cls,
-        horizon: Mapping[int, int],
-        holders: Mapping[int, int],
+        horizon: Horizon,
+        holders: Horizon,
         spared: bytes,
         placement: PlacementRule | None = ...,
         unheld: KeyFilter | None = ...,

@@ -6,6 +6,7 @@ from libc.string cimport memcmp
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise,
 )
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
 from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
@@ -84,24 +85,23 @@ cdef class Collector(CompactionFilter):
     `elements` is a second merge of the same tables, to look elsewhere in them.
     """
 
-    def __cinit__(self, horizon, holders, bytes spared, PlacementRule placement=None, KeyFilter unheld=None):
-        self.unheld = unheld
+    def __cinit__(
+        self, Horizon horizon not None, Horizon holders not None, bytes spared, PlacementRule placement=None,
+        KeyFilter unheld=None,
+    ):
+        self.horizons, self.all_holders, self.unheld = horizon, holders, unheld
         self.placement = PlacementRule() if placement is None else placement
-        vector_init(&self.horizon)
-        vector_init(&self.holders)
+        vector_init(&self.oldest)
         vector_init(&self.unsettled)
         buffer_init(&self.prefix)
         buffer_init(&self.pack)
         buffer_init(&self.settled_key)
         head_init(&self.head)
         element_init(&self.element)
-        vector_load(&self.horizon, horizon)
-        vector_load(&self.holders, holders)
         leaf_set_load(&self.spared, spared)
 
     def __dealloc__(self):
-        vector_free(&self.horizon)
-        vector_free(&self.holders)
+        vector_free(&self.oldest)
         vector_free(&self.unsettled)
         leaf_set_free(&self.spared)
         buffer_free(&self.prefix)
@@ -112,7 +112,8 @@ cdef class Collector(CompactionFilter):
 
     def resume(self, summary):
         """Say which contexts beyond the horizon the merge met that wrote the oldest table."""
-        self.oldest_settled = all(vector_covers(&self.horizon, origin, stamp) for origin, stamp in summary.items())
+        vector_load(&self.oldest, summary)
+        self.resumed = True
 
     def summary(self):
         """Which contexts beyond the horizon this merge has met: a dict of origin to timestamp."""
@@ -122,9 +123,10 @@ cdef class Collector(CompactionFilter):
         """What becomes of the entry that the merge stands on: a `Collected`, or a negative error."""
         cdef Slice key = merge_key(m)
         if key.data[0] == SPACE_USER and head_decode(&self.head, merge_value(m)) == Status.OK:
+            key = slice_of(key.data + 1, key.size - 1)
+            self._aim(key)
             if self._note_unsettled() < 0:
                 return Status.ERR_MEMORY
-            key = slice_of(key.data + 1, key.size - 1)
             return Collected.KEPT if self._is_spared(key) else self._look_at_head(key, cache)
         if key.data[0] == SPACE_ELEMENT:
             return self._look_at_element(m, cache)
@@ -132,12 +134,23 @@ cdef class Collector(CompactionFilter):
 
     # ---- what lies behind the horizon ----
 
+    cdef void _aim(self, Slice key) noexcept nogil:
+        self.horizon, self.holders = self.horizons.of_key(key), self.all_holders.of_key(key)
+
+    cdef bint _is_oldest_settled(self) noexcept nogil:
+        """Whether the horizon covers all that had led to the oldest table when that was written."""
+        cdef size_t i
+        for i in range(self.oldest.size):
+            if not vector_covers(self.horizon, self.oldest.dots[i].origin, self.oldest.dots[i].timestamp):
+                return False
+        return self.resumed
+
     cdef int _note_unsettled(self) noexcept nogil:
         cdef const Row* row
         cdef size_t i
         for i in range(self.head.size):
             row = &self.head.rows[i]
-            if not vector_covers(&self.horizon, row.origin, row.context) and (
+            if not vector_covers(self.horizon, row.origin, row.context) and (
                 vector_raise(&self.unsettled, row.origin, row.context) != 0
             ):
                 return Status.ERR_MEMORY
@@ -146,7 +159,7 @@ cdef class Collector(CompactionFilter):
     cdef bint _is_settled(self) noexcept nogil:
         cdef size_t i
         for i in range(self.head.size):
-            if not vector_covers(&self.horizon, self.head.rows[i].origin, self.head.rows[i].context):
+            if not vector_covers(self.horizon, self.head.rows[i].origin, self.head.rows[i].context):
                 return False
         return True
 
@@ -156,7 +169,7 @@ cdef class Collector(CompactionFilter):
         cdef size_t i
         for i in range(size):
             if (rows[i].counter or rows[i].floor) and not row_live(&rows[i]) and vector_covers(
-                &self.holders, rows[i].origin >> INCARNATION_BITS, rows[i].origin
+                self.holders, rows[i].origin >> INCARNATION_BITS, rows[i].origin
             ):
                 rows[i].counter = rows[i].floor = 0
                 rows[i].total = rows[i].floor_total = 0
@@ -198,7 +211,7 @@ cdef class Collector(CompactionFilter):
         if status < 0:
             return status
         changed |= status | self._drop_rows()
-        if deleted.timestamp and vector_covers(&self.horizon, deleted.origin, deleted.timestamp):
+        if deleted.timestamp and vector_covers(self.horizon, deleted.origin, deleted.timestamp):
             # Every update that it defeats has arrived.
             self.head.deleted, changed = Dot(0, 0), True
         if not (
@@ -241,12 +254,12 @@ cdef class Collector(CompactionFilter):
         cdef size_t i
         for i in range(size):
             row = &self.head.rows[i]
-            if row.seen and vector_covers(&self.horizon, row.origin, row.seen):
+            if row.seen and vector_covers(self.horizon, row.origin, row.seen):
                 row.seen = 0
                 changed = True
-            if row.basis and vector_covers(&self.horizon, row.origin, row.context):
+            if row.basis and vector_covers(self.horizon, row.origin, row.context):
                 row.basis, changed = 0, True
-            if not _is_redundant(&self.head, row, &self.horizon):
+            if not _is_redundant(&self.head, row, self.horizon):
                 self.head.rows[kept] = row[0]
                 kept += 1
         self.head.size = kept
@@ -290,10 +303,11 @@ cdef class Collector(CompactionFilter):
             return Collected.KEPT
         if element_decode(&self.element, merge_value(m)) < 0:
             return Collected.KEPT
+        self._aim(slice_of(key.data + 5, size))
         if self._drop_totals(self.element.rows, self.element.row_count) == 0:
             return Collected.KEPT
         status = 1
-        if not (self.oldest_settled and merge_is_oldest(m)):
+        if not (merge_is_oldest(m) and self._is_oldest_settled()):
             status = self._find_settled(slice_of(key.data + 5, size), cache)
         if status <= 0:
             return status

@@ -1,9 +1,10 @@
 from collections.abc import Callable, Iterable
 from typing import Final, final
 
-__all__ = ["NO_KEYS", "OTHER_TAG", "KeyFilter"]
+__all__ = ["ALL_KEYS", "NO_KEYS", "OTHER_TAG", "KeyFilter"]
 
 OTHER_TAG: Final[int]
+ALL_KEYS: Final[KeyFilter]
 NO_KEYS: Final[KeyFilter]
 
 @final

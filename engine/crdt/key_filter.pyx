@@ -16,7 +16,7 @@ from everwrite.util.coding cimport Slice, slice_of
 
 import msgpack
 
-__all__ = ["NO_KEYS", "OTHER_TAG", "KeyFilter"]
+__all__ = ["ALL_KEYS", "NO_KEYS", "OTHER_TAG", "KeyFilter"]
 
 OTHER_TAG = -1
 """Stands for the instances of all regions that a filter does not list."""
@@ -115,4 +115,5 @@ cdef KeyFilter decode_filter(bytes encoded):
         raise ValueError(f"malformed key filter: {error}") from None
 
 
+ALL_KEYS = KeyFilter((), (), lambda *_: True)
 NO_KEYS = KeyFilter((), (), lambda *_: False)

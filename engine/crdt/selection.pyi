@@ -1,8 +1,7 @@
-from collections.abc import Mapping
-
+from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.placement import PlacementRule
 
 def select_changes(
     batch: bytes, partitions: bytes, bits: int, passed: bytes | None = None, placement: PlacementRule | None = None
 ) -> tuple[bytes, int]: ...
-def drop_covered(batch: bytes, covered: Mapping[int, int]) -> bytes: ...
+def drop_covered(batch: bytes, covered: Horizon) -> bytes: ...

@@ -3,7 +3,8 @@
 from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport Change, change_parse, change_validate
-from everwrite.crdt.clock cimport Vector, vector_covers, vector_free, vector_init, vector_load
+from everwrite.crdt.clock cimport vector_covers
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport SPACE_USER
 from everwrite.util.coding cimport (
@@ -37,56 +38,52 @@ def select_changes(bytes batch not None, bytes partitions not None, int bits, by
         # A stream that has begun again may go back behind what was passed over, but leaves nothing out.
         joins = earlier is not None and earlier.upto >= span.after
         spans.append((span.origin, min(earlier.after, span.after), max(earlier.upto, span.upto)) if joins else span)
-    body, count = _filter(envelope.body, wanted, {})
+    body, count = _filter(envelope.body, wanted, None)
     if count == envelope.count and not before and spans == list(envelope.spans):
         return batch, count
     # The rest of what was passed over: of origins that this batch isn't about.
     return encode_batch(SELECTED, [*before.values(), *spans], count, body), count
 
 
-def drop_covered(bytes batch not None, covered not None):
-    """A batch without the changes of user keys that the version vector `covered` covers; its spans pass over them.
+def drop_covered(bytes batch not None, Horizon covered not None):
+    """A batch without the changes of user keys that the horizon `covered` covers; its spans pass over them.
 
     Batches of states and claims are returned as they are. Raises ProtocolError when the batch is malformed.
     """
-    envelope = decode_batch(batch)
-    if envelope.kind not in (CHANGES, SELECTED) or all(s.after >= covered.get(s.origin, 0) for s in envelope.spans):
+    envelope, highest = decode_batch(batch), covered.highest
+    if envelope.kind not in (CHANGES, SELECTED) or all(s.after >= highest.get(s.origin, 0) for s in envelope.spans):
         return batch
     body, count = _filter(envelope.body, None, covered)
     return batch if count == envelope.count else encode_batch(SELECTED, envelope.spans, count, body, compress=False)
 
 
-cdef tuple _filter(bytes held, PartitionSet wanted, covered):
-    """The body with the changes that are in `wanted` (None: all) and not `covered`, and their number."""
+cdef tuple _filter(bytes held, PartitionSet wanted, Horizon covered):
+    """The body with the changes that are in `wanted` (None: all) and not `covered` (may be None), and their number."""
     cdef Slice data = slice_of(<const unsigned char*>held, len(held))
-    cdef Vector skipped
     cdef Buffer body
     cdef uint64_t count = 0
     cdef int status
-    vector_init(&skipped)
     buffer_init(&body)
     try:
-        vector_load(&skipped, covered)
         with nogil:
-            status = _select(data, wanted, &skipped, &body, &count)
+            status = _select(data, wanted, covered, &body, &count)
         if status == Status.ERR_MEMORY:
             raise MemoryError("out of memory for a batch")
         if status < 0:
             raise ProtocolError("malformed batch: a change in it can't be decoded; nothing of it was passed on")
         return body.data[: body.size], count
     finally:
-        vector_free(&skipped)
         buffer_free(&body)
 
 
-cdef inline bint _is_covered(const Change* change, const Vector* covered) noexcept nogil:
+cdef inline bint _is_covered(const Change* change, Horizon covered) noexcept nogil:
     return (
-        change.dot.timestamp != 0 and change.key.data[0] == SPACE_USER
-        and vector_covers(covered, change.dot.origin, change.dot.timestamp)
+        covered is not None and change.dot.timestamp != 0 and change.key.data[0] == SPACE_USER
+        and vector_covers(covered.of_entry(change.key), change.dot.origin, change.dot.timestamp)
     )
 
 
-cdef int _select(Slice data, PartitionSet wanted, const Vector* covered, Buffer* body, uint64_t* count) noexcept nogil:
+cdef int _select(Slice data, PartitionSet wanted, Horizon covered, Buffer* body, uint64_t* count) noexcept nogil:
     """Append the groups, as far as they are wanted, to *body. OK, ERR_DECODE or ERR_MEMORY."""
     cdef Reader r = reader_of(data)
     cdef Reader changes

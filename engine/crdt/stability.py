@@ -25,6 +25,7 @@ __all__ = [
     "encode_report",
     "holders",
     "report_name",
+    "scoped_announcement_name",
     "stable_horizon",
 ]
 
@@ -79,6 +80,11 @@ def decode_report(value: bytes) -> dict[int, int] | None:
 def announcement_name(store_id: int) -> bytes:
     """The name of the system register in which a store announces its horizon."""
     return b"horizon/%012x" % store_id
+
+
+def scoped_announcement_name(store_id: int) -> bytes:
+    """The same for its scopes. The value is a msgpack map from encoded key filters to announcements."""
+    return b"scoped-horizon/%012x" % store_id
 
 
 def encode_announcement(members: Collection[int], horizon: Mapping[int, int]) -> bytes:

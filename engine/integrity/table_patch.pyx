@@ -11,6 +11,7 @@ import msgpack
 from everwrite.crdt.change cimport Change, change_parse
 from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_init, vector_load, vector_raise
 from everwrite.crdt.digest cimport LEAF_BITS, LEAVES, sum_add
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER
@@ -189,7 +190,8 @@ cdef class TablePatch:
         """If a user key has no state, give it the empty state that it has at a replica with this horizon."""
         cdef Settling settled
         if horizon and not check(self.keys.load(SPACE_USER, bytes_slice(key))):
-            settled = Settling(horizon, None)
+            settled = Settling(Horizon(horizon), None)
+            check(settled.aim(buffer_slice(&self.keys.key)))
             check(self.keys.lsm.put(buffer_slice(&self.keys.key), buffer_slice(&settled.empty)))
 
     def replay(self, frames, applied, *, bint changes_only):

@@ -19,6 +19,7 @@ import zstandard
 
 from everwrite.crdt.batch import STATES, decode_batch
 from everwrite.crdt.clock import covers, merge
+from everwrite.crdt.horizons import Horizon
 from everwrite.errors import ClosedError, CorruptionError, LogCutError, ProtocolError, StorageError, shown_key
 from everwrite.fs.files import Files, PosixFiles
 from everwrite.integrity.inspection import place, table_name
@@ -65,7 +66,7 @@ class Copy(NamedTuple):
 
     leaves: int
     applied: dict[int, int]
-    horizon: dict[int, int]
+    horizon: Horizon
     source: str = ""
     shared: tuple[tuple[str, int], ...] = ()
 
@@ -177,11 +178,15 @@ class TableRepair:
         """Read the log, to bring `required` and `missing` up to date."""
         self._read_manifest()
         self._start, self._start_vector = self._readable_log()
-        self.required = merge(self._start_vector, self._checkpoint["horizon"])
+        self.required = merge(self._start_vector, self._collected())
         if not all(covers(applied, self.required) for applied in self._state_vectors):
             # The log may no longer have the delete of a key in the scratch store.
             self._begin_patch()
         self._read_tail()
+
+    def _collected(self) -> dict[int, int]:
+        """The highest horizon of any key in the tables."""
+        return merge(self._checkpoint["horizon"], *self._checkpoint.get("scoped_horizon", {}).values())
 
     def missing(self) -> dict[Range, int]:
         """For each range of entry keys that lacks a copy, the leaves that do, as a bit mask."""
@@ -213,7 +218,7 @@ class TableRepair:
         if user_keys and "partitions" in self._checkpoint:
             # Otherwise a log may yet bring a write whose tombstone was lost here and collected there.
             applied = self._store.applied_dict() if self._store is not None else self._tail.applied
-            if not covers(merge(applied, self._checkpoint["horizon"]), copy.horizon):
+            if not covers(merge(applied, self._collected()), copy.horizon.highest):
                 return False
         return covers(copy.applied, self.required)
 
@@ -450,7 +455,7 @@ class TableRepair:
         ranges = list(self._copies)
         for key in keys:
             leaf, copies = self._patch.leaf_of(key), self._copies[ranges[bisect(ranges, (_USER + key, b"\xff")) - 1]]
-            self._patch.note_absent(key, merge(*(copy.horizon for copy in copies if copy.leaves >> leaf & 1)))
+            self._patch.note_absent(key, merge(*(copy.horizon.of(key) for copy in copies if copy.leaves >> leaf & 1)))
 
 
 def _covered(copies: list[Copy]) -> int:

@@ -17,7 +17,7 @@ cdef enum FrameKind:
     FRAME_CHANGES = 1      # varint length + change, repeated: one atomic group
     FRAME_STATE = 2        # a full state without a dot, from a resync
     FRAME_CLAIM = 3        # varint count + dots: after a resync, this vector is applied
-    FRAME_HORIZON = 4      # varint count + dots: from here on this vector is behind the horizon
+    FRAME_HORIZON = 4      # varint count of the common dots + an encoded Horizon, which holds from here on
     FRAME_PIECE = 5        # varint number + bytes: of states that are too large for a frame; see frames.pxd
     FRAME_GAP = 7          # varint count + dots: some updates up to these may be in no frame
     FRAME_HOLDINGS = 8     # a Holding, bits, a set of partitions; see holdings.pxd

@@ -12,6 +12,7 @@ from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport Head
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice
 
 
 cdef inline bint is_defeated(const Head* head, const Change* change) noexcept nogil:
@@ -21,7 +22,8 @@ cdef inline bint is_defeated(const Head* head, const Change* change) noexcept no
 # Drop a stable delete from the loaded head, as a compaction may have done on other replicas.
 cdef void forget_stable_delete(Keyspace keys) noexcept nogil
 cdef bint stamps_writes(Keyspace keys) noexcept nogil
-cdef uint64_t stamp_basis(Keyspace keys, bint creates) noexcept nogil   # the least of a local update, of any key
+# The least basis of a local update of the key with this entry key.
+cdef uint64_t stamp_basis(Keyspace keys, Slice entry_key, bint creates) noexcept nogil
 # Stamp the local update `dot`, of which `keys.delta` holds only the header.
 cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil
 

@@ -5,7 +5,7 @@ from libc.stdint cimport UINT64_MAX, uint64_t
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, PART_REGISTER, Change, Part, dot_at, is_eviction, part_next, put_dot, put_stamp,
 )
-from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
+from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.state cimport (
     ELEMENT_KINDS, SPACE_USER, Head, Replacement, Row, head_context, head_row, reset_row, rows_find,
 )
@@ -13,13 +13,13 @@ from everwrite.crdt.ttl_writes cimport prune_ttl_writes
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.replacements cimport discard_writes
-from everwrite.util.coding cimport Reader, buffer_slice, reader_of
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_of
 from everwrite.util.status cimport Status
 
 
 cdef inline bint _has_unstable_delete(Keyspace keys) noexcept nogil:
     cdef Dot deleted = keys.head.deleted
-    return deleted.timestamp != 0 and not vector_covers(&keys.horizon, deleted.origin, deleted.timestamp)
+    return deleted.timestamp != 0 and not vector_covers(keys.key_horizon(), deleted.origin, deleted.timestamp)
 
 
 cdef void forget_stable_delete(Keyspace keys) noexcept nogil:
@@ -37,23 +37,24 @@ cdef bint stamps_writes(Keyspace keys) noexcept nogil:
         keys.delete_wins(keys.loaded_key())
         or keys.evictions_win(keys.loaded_key())
         or _has_unstable_delete(keys)
-        or (own != NULL and own.basis != 0 and not vector_covers(&keys.horizon, own.origin, own.context))
+        or (own != NULL and own.basis != 0 and not vector_covers(keys.key_horizon(), own.origin, own.context))
     )
 
 
-cdef uint64_t stamp_basis(Keyspace keys, bint creates) noexcept nogil:
+cdef uint64_t stamp_basis(Keyspace keys, Slice entry_key, bint creates) noexcept nogil:
+    cdef const Vector* horizon = keys.horizon.of_entry(entry_key)
     cdef uint64_t basis = 1
     cdef size_t i
     # Every member has reported after any stable update, so all older deletes have arrived, collected ones included.
-    for i in range(keys.horizon.size):
-        basis = max(basis, keys.horizon.dots[i].timestamp)
+    for i in range(horizon.size):
+        basis = max(basis, horizon.dots[i].timestamp)
     # The deletes from before a new store was opened are not concurrent with the keys that it creates.
-    return max(basis, keys.policies_since) if creates and keys.horizon.size == 0 else basis
+    return max(basis, keys.policies_since) if creates and horizon.size == 0 else basis
 
 
 cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil:
     cdef Dot deleted = keys.head.deleted
-    cdef uint64_t basis = max(deleted.timestamp, stamp_basis(keys, keys.head.size == 0))
+    cdef uint64_t basis = max(deleted.timestamp, stamp_basis(keys, buffer_slice(&keys.key), keys.head.size == 0))
     cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
     if own != NULL:
         basis = max(basis, own.basis)

@@ -365,7 +365,7 @@ cdef bint begins_anew(Keyspace keys, const Row* row) noexcept nogil:
 cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil:
     # Collection, or a purge, may have left it out here, and others may have it still. Collection goes by the
     # horizon even where the leaf isn't filled any more: what this store itself has counted there it had.
-    return vector_get(&keys.horizon, keys.own_origin) != 0 or leaf_set_has(&keys.left, leaf)
+    return vector_get(&keys.horizon.top, keys.own_origin) != 0 or leaf_set_has(&keys.left, leaf)
 
 
 cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil:

@@ -73,7 +73,7 @@ cdef int cover_elements(Keyspace keys) noexcept nogil:
     cdef Slice name
     cdef int status = Status.OK
     cdef int i
-    if keys.horizon.size == 0 or keys.background() == &keys.horizon:
+    if keys.horizon.top.size == 0 or keys.background() != &keys.nothing:
         return Status.OK
     for i in range(keys.head.collection_count):
         status = _walk_states(keys, keys.head.collections[i].kind, &walk)

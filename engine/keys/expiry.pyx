@@ -58,7 +58,7 @@ cdef bint _is_stable(Keyspace keys, const ReapBound* bound, Dot ttl) noexcept no
     for i in range(keys.head.size if bound.seen != NULL and keys.expired and keys.head.ttl_count else 0):
         if keys.head.rows[i].context > vector_get(bound.seen, keys.head.rows[i].origin):
             return False
-    return keys.background() == &keys.horizon and (
+    return keys.background() != &keys.nothing and (
         bound.seen == NULL or vector_covers(bound.seen, ttl.origin, ttl.timestamp)
     )
 

@@ -214,7 +214,7 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
         or change.dot.origin == keys.own_origin or part_next(&r, &part) != 1 or reader_left(&r)
         or part.tag != PART_REGISTER or part.value.size > SHORT_VALUE or change.deleted.timestamp
         or not (part.flags == 0 or (part.flags == REGISTER_TOMBSTONE and part.value.size == 0 and not change.basis))
-        or vector_covers(&keys.horizon, change.dot.origin, change.dot.timestamp)
+        or vector_covers(&keys.horizon.top, change.dot.origin, change.dot.timestamp)
     ):
         return Status.WOULD_BLOCK
     if (
@@ -282,7 +282,7 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
 
 
 cdef inline void _stamp_plain(Keyspace keys, Plain* plain) noexcept nogil:
-    plain.basis = max(plain.basis, stamp_basis(keys, plain.form == 0))
+    plain.basis = max(plain.basis, stamp_basis(keys, plain.name, plain.form == 0))
 
 
 cdef inline Dot _next_dot(Keyspace keys) noexcept nogil:

@@ -42,9 +42,9 @@ cdef int _put_task_key(Buffer* into, Slice key, int kind) noexcept nogil:
 
 
 cdef bint clear_covers_context(Keyspace keys, int kind, const Seen* seen) noexcept nogil:
-    cdef ContextWalk walk = context_walk(&keys.head, &keys.horizon)
+    cdef ContextWalk walk = context_walk(&keys.head, keys.key_horizon())
     cdef Dot dot
-    if keys.background() != &keys.horizon:
+    if keys.background() == &keys.nothing:
         return False    # the rows may not cover the elements
     while context_next(&walk, &dot):
         dot.timestamp = min(dot.timestamp, head_find(&keys.head, kind).newest.timestamp)

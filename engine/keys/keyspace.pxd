@@ -15,6 +15,7 @@ from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport HybridClock, Vector, vector_get
 from everwrite.crdt.databases cimport REGION_TAG_MASK, database_of, reserved_range_of
 from everwrite.crdt.digest cimport LEAF_BITS, DigestKey
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
@@ -26,7 +27,7 @@ from everwrite.keys.error_state cimport ErrorState
 from everwrite.storage.lsm cimport Lsm, Pin
 from everwrite.storage.undo cimport Undo
 from everwrite.storage.walk cimport Walk
-from everwrite.util.coding cimport Buffer, Slice, slice_of
+from everwrite.util.coding cimport Buffer, Slice, buffer_slice, slice_of
 from everwrite.util.status cimport Status, fault_key
 from everwrite.util.threads cimport pthread_mutex_lock, pthread_mutex_t, pthread_mutex_trylock, pthread_mutex_unlock
 
@@ -141,9 +142,9 @@ cdef class Keyspace:
     # ---- what the store holds ----
 
     cdef Vector applied
-    cdef Vector horizon                 # what every member is known to hold: part of every key's context
-    # A horizon, and by store id the newest origin known to hold all of it; under the lock. See `stability.holders`.
-    cdef tuple held_by
+    cdef Horizon horizon                # what every member is known to hold: part of every key's context
+    # By scope (b"": common), a horizon's vector and its `stability.holders`. Replaced as a whole, under the lock.
+    cdef dict held_by
     cdef Vector nothing
     cdef LeafSet unfilled               # leaves of which this store may lack anything: there, the horizon says nothing
     cdef KeyFilter unheld               # keys of which the same holds, also for `applied`; None: there are none
@@ -288,6 +289,10 @@ cdef class Keyspace:
     cdef int kind_of(self, Slice key, Head* head) noexcept nogil  # of any decoded head, field TTLs applied
     # As op_get, of a decoded head that hasn't expired. One with bit writes must be the loaded key's.
     cdef int show_string(self, const Head* head, Slice* value) noexcept nogil
+
+    cdef inline const Vector* key_horizon(self) noexcept nogil:
+        """The loaded key's horizon, also where that is not part of its context."""
+        return self.horizon.of_entry(buffer_slice(&self.key)) if self.horizon.scope_count else &self.horizon.base
 
     cdef inline bint is_unheld(self, Slice entry_key) noexcept nogil:
         return self.unheld is not None and self.unheld.has_entry(entry_key)

@@ -10,6 +10,7 @@ from everwrite.crdt.collector cimport drop_retired_rows
 from everwrite.crdt.digest cimport leaves_new
 from everwrite.crdt.element_cursor cimport aim_at_elements, find_element
 from everwrite.crdt.field_expiry cimport visible_kind
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
@@ -37,13 +38,12 @@ cdef class Keyspace:
         self.clock = clock
         self.log = log
         self.errors = log.errors
-        self.held_by = {}, {}
+        self.horizon, self.held_by = Horizon(), {}
         self.placement = PlacementRule()
         self.uncommitted = self.void_writes = self.rolled_back = WriteRanges()
         ew_recursive_mutex_init(&self.own_mutex)
         self.mutex = &self.own_mutex
         vector_init(&self.applied)
-        vector_init(&self.horizon)
         vector_init(&self.nothing)
         head_init(&self.head)
         head_init(&self.theirs)
@@ -61,7 +61,6 @@ cdef class Keyspace:
         pin_release(&self.pin)
         pin_release(&self.element_pin)
         vector_free(&self.applied)
-        vector_free(&self.horizon)
         leaf_set_free(&self.unfilled)
         leaf_set_free(&self.left)
         head_free(&self.head)
@@ -173,7 +172,7 @@ cdef class Keyspace:
             and leaf_set_has(&self.unfilled, self.placement.leaf(self.loaded_key()))
         ):
             return &self.nothing
-        return &self.horizon
+        return self.key_horizon()
 
     cdef uint64_t key_context(self, uint64_t origin) noexcept nogil:
         return max(head_context(&self.head, origin), vector_get(self.background(), origin))

@@ -57,7 +57,7 @@ cdef enum:
 cdef int check_guards(Keyspace keys, const Change* change) noexcept nogil:
     forget_stable_delete(keys)
     cdef int status = _check_guards(keys, change)
-    if status == Status.ERR_GUARD and keys.head.collection_count and keys.background() != &keys.horizon:
+    if status == Status.ERR_GUARD and keys.head.collection_count and keys.background() == &keys.nothing:
         # Only then: this reads all of the key's elements.
         status = cover_elements(keys)
         return status if status < 0 else _check_guards(keys, change)

@@ -48,7 +48,7 @@ cdef int _note_unseen_write(Keyspace keys, Dot notice, const Part* part) noexcep
         write = Dot(keys.head.rows[i].origin, keys.head.rows[i].context)
         if write.timestamp > max(newest.timestamp, _seen_by_override(keys, write.origin, part)):
             # A row may only repeat the horizon.
-            if write.origin != notice.origin and not vector_covers(&keys.horizon, write.origin, write.timestamp):
+            if write.origin != notice.origin and not vector_covers(keys.key_horizon(), write.origin, write.timestamp):
                 newest = write
     return note_overridden(keys, notice, newest) if newest.timestamp else Status.OK
 

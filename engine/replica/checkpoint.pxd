@@ -1,5 +1,6 @@
 """Checkpoints: the state of a keyspace at a log position, stored in the manifest with the tables."""
 
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.keys.keyspace cimport Keyspace
 
 
@@ -10,4 +11,5 @@ cdef enum:
 cdef object encode_checkpoint(Keyspace keys, position)                  # needs the lock
 cdef object flushed_checkpoint(Keyspace keys)                           # that of the tables, decoded; None: none yet
 cdef int restore_checkpoint(Keyspace keys, dict checkpoint) except -1   # needs the open log
+cdef Horizon current_holders(Keyspace keys)                             # as `Collector` takes them; needs the lock
 cdef object flushed_position(Keyspace keys)                             # where recovery starts in the log

@@ -6,6 +6,7 @@ import zstandard
 from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.databases cimport count_reserved
 from everwrite.crdt.digest cimport leaves_bytes, leaves_load
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport decode_filter
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
@@ -16,8 +17,24 @@ from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
 from everwrite.util.coding cimport Slice, put_bytes, slice_of
 
 
+cdef Horizon current_holders(Keyspace keys):
+    found = {}
+    for name, vector in {b"": keys.horizon.common, **keys.horizon.scopes}.items():
+        # A horizon that was raised since, by a log or another store, may be more than they have said.
+        reported, holders = keys.held_by.get(name, (None, None))
+        found[name] = holders if reported == vector else {}
+    common = found.pop(b"")
+    return Horizon(common, found)
+
+
+cdef Horizon _checkpoint_vectors(dict checkpoint, str field):
+    return Horizon(checkpoint[field], checkpoint.get("scoped_" + field))
+
+
 cdef object encode_checkpoint(Keyspace keys, position):
-    partitions = {}
+    partitions, holders = {}, current_holders(keys)
+    if keys.horizon.scopes:
+        partitions["scoped_horizon"], partitions["scoped_holders"] = keys.horizon.scopes, holders.scopes
     if keys.selective:
         partitions["partitions"] = [leaf_set_bytes(&keys.unfilled), leaf_set_bytes(&keys.left)]
     if keys.unheld is not None:
@@ -34,9 +51,8 @@ cdef object encode_checkpoint(Keyspace keys, position):
         {
             "position": position,
             "applied": vector_dict(&keys.applied),
-            "horizon": vector_dict(&keys.horizon),
-            # A horizon that was raised since, by a log or another store, may be more than they have said.
-            "holders": keys.held_by[1] if keys.held_by[0] == vector_dict(&keys.horizon) else {},
+            "horizon": keys.horizon.common,
+            "holders": holders.common,
             "live_keys": keys.live_keys,
             "conflicts": [keys.conflicts_lww, keys.conflicts_type, keys.conflicts_add_remove],
             "clock": keys.clock.last,
@@ -53,8 +69,9 @@ cdef object flushed_checkpoint(Keyspace keys):
 
 cdef int restore_checkpoint(Keyspace keys, dict checkpoint) except -1:
     vector_load(&keys.applied, checkpoint["applied"])
-    vector_load(&keys.horizon, checkpoint["horizon"])
-    keys.held_by = checkpoint["horizon"], checkpoint["holders"]
+    keys.horizon = _checkpoint_vectors(checkpoint, "horizon")
+    keys.held_by = {name: (each, checkpoint["scoped_holders"][name]) for name, each in keys.horizon.scopes.items()}
+    keys.held_by[b""] = checkpoint["horizon"], checkpoint["holders"]
     keys.live_keys = checkpoint["live_keys"]
     if "reserved_keys" in checkpoint:
         keys.reserved_keys = checkpoint["reserved_keys"]
@@ -108,6 +125,6 @@ def flushed_horizon(Keyspace keys):
     marked_at = keys.marked_at
     keys.unlock()
     # Leaves that were unfilled since the checkpoint, if only for a while, are so once more when it is replayed.
-    if not flushed["horizon"] or flushed["position"] < marked_at:
+    if not (horizon := _checkpoint_vectors(flushed, "horizon")) or flushed["position"] < marked_at:
         return ()
-    return flushed["horizon"], flushed["holders"], flushed.get("partitions", [b""])[0], marked_at
+    return horizon, _checkpoint_vectors(flushed, "holders"), flushed.get("partitions", [b""])[0], marked_at

@@ -130,7 +130,7 @@ cdef bint _brings_news(Store store, const uint8_t* data, size_t size) except -1:
     cdef Reader parts
     cdef Part part
     cdef size_t i
-    if store.keyspace.horizon.size:
+    if store.keyspace.horizon.top.size:
         # A context that reaches behind it doesn't tell: a late write may have met a delete on one side only.
         return True
     change_parse(slice_of(data, size), &change)

@@ -196,7 +196,7 @@ cdef class ExpiryConflicts:
         self.watched[(<Extension>repair).key] = repair
         self.watching = True
         # With a horizon, `_unwatch_stable` ends the watch. Ending it sooner can lose content or undo a removal.
-        while len(self.watched) > WATCHED_MAX and self.keys.horizon.size == 0:
+        while len(self.watched) > WATCHED_MAX and self.keys.horizon.base.size == 0:
             oldest = <Extension>next(iter(self.watched.values()))
             if oldest.queued:
                 break
@@ -323,7 +323,7 @@ cdef class ExpiryConflicts:
         cdef Extension oldest
         while self.watched:
             oldest = next(iter(self.watched.values()))
-            if oldest.queued or not vector_covers(&self.keys.horizon, oldest.ttl.origin, oldest.ttl.timestamp):
+            if oldest.queued or not vector_covers(&self.keys.horizon.base, oldest.ttl.origin, oldest.ttl.timestamp):
                 break
             del self.watched[oldest.key]
         self.watching = len(self.watched) != 0

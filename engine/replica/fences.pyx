@@ -12,7 +12,8 @@ cimport cython
 from everwrite.crdt.batch cimport Batch, decode_batch
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.change cimport PART_HEAD, Change, Part, change_parse, is_part, is_state, part_next
-from everwrite.crdt.clock cimport vector_covers
+from everwrite.crdt.clock cimport Vector, vector_covers
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER, Head, Row, head_decode, head_free, head_init
 from everwrite.keys.keyspace cimport Keyspace
@@ -88,7 +89,7 @@ cdef class Fences:
             self.keys.lock()
         try:
             self.keys.errors.check(self.keys.load(SPACE_USER, bytes_slice(key)))
-            return self._late_rows(&self.keys.head, guards)
+            return self._late_rows(&self.keys.head, self.keys.key_horizon(), guards)
         finally:
             self.keys.unlock()
 
@@ -215,18 +216,21 @@ cdef class Fences:
         return False
 
     cdef dict _late_dots(self, const Change* state, list guards):
+        cdef Horizon horizon = self.keys.horizon
         cdef Head head
         head_init(&head)
         try:
-            return self._late_rows(&head, guards) if guards and _decode_state_head(state, &head) else {}
+            if not (guards and _decode_state_head(state, &head)):
+                return {}
+            return self._late_rows(&head, horizon.of_entry(state.key), guards)
         finally:
             head_free(&head)
 
-    cdef dict _late_rows(self, const Head* head, list guards):
+    cdef dict _late_rows(self, const Head* head, const Vector* horizon, list guards):
         cdef Row row
         found = {}
         for row in head.rows[: head.size]:
-            if row.context > row.floor and not vector_covers(&self.keys.horizon, row.origin, row.context):
+            if row.context > row.floor and not vector_covers(horizon, row.origin, row.context):
                 if self._is_late(guards, row.origin, row.context):
                     found[row.origin] = row.context
         return found

@@ -9,6 +9,7 @@ a checkpoint nor the start of a stream lies between them.
 from libc.stdint cimport uint64_t
 
 from everwrite.crdt.clock cimport Vector
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Buffer, Reader, Slice
 
@@ -26,6 +27,8 @@ cdef uint64_t log_pieces(Keyspace keys, list states) except 0
 cdef int join_begin(Keyspace keys, uint64_t count) noexcept nogil
 # Log a frame of this kind with a version vector, and raise `held` (unless NULL) to it. Needs the lock.
 cdef int log_vector(Keyspace keys, int kind, Vector* held, dict dots) except -1
+# Raise the horizon, and log that. Needs the lock.
+cdef int log_horizon(Keyspace keys, Horizon horizon) except -1
 cdef object note_gap(Keyspace keys, vector)                # as `Store.note_gap`
 
 cdef void pieces_init(Pieces* pieces) noexcept nogil

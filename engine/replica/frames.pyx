@@ -4,6 +4,7 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Change, change_check, change_parse
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_raise
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport decode_filter
 from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE,
@@ -12,11 +13,14 @@ from everwrite.keys.change_log cimport (
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport apply_change, lacks_base, merge_change
 from everwrite.replica.holdings cimport forget_keys, mark_partitions
+from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, get_varint, put_bytes,
     put_u8, put_u64, put_varint, reader_left, reader_of, slice_of, store_varint,
 )
 from everwrite.util.status cimport Status, fault_corrupt
+
+from everwrite.crdt.horizons import decode_horizon
 
 PIECE_BYTES = 16 << 20
 """Of states that are logged in pieces, so much goes into a frame."""
@@ -95,14 +99,17 @@ cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nog
         status = forget_keys(keys, slice_of(r.at, reader_left(&r)))
         if status == Status.ERR_DECODE:
             return fault_corrupt(b"log", 0, b"keys that were purged can't be decoded in the log")
-    elif kind == FRAME_CLAIM or kind == FRAME_HORIZON:
+    elif kind == FRAME_HORIZON:
+        count = get_varint(&r)
+        status = Status.ERR_DECODE if r.failed else _replay_horizon(keys, count, slice_of(r.at, reader_left(&r)))
+        if status == Status.ERR_DECODE:
+            return fault_corrupt(b"log", 0, b"a claim or horizon in the log can't be decoded")
+    elif kind == FRAME_CLAIM:
         count = get_varint(&r)
         for _i in range(count):
             dot.origin = get_u64(&r)
             dot.timestamp = get_u64(&r)
-            if r.failed or vector_raise(
-                &keys.applied if kind == FRAME_CLAIM else &keys.horizon, dot.origin, dot.timestamp
-            ) < 0:
+            if r.failed or vector_raise(&keys.applied, dot.origin, dot.timestamp) < 0:
                 return fault_corrupt(b"log", 0, b"a claim or horizon in the log can't be decoded")
     else:
         return fault_corrupt(b"log", 0, b"a log frame of an unknown kind")
@@ -110,6 +117,17 @@ cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nog
     if status == Status.ERR_DECODE or status == Status.ERR_GUARD:
         return fault_corrupt(b"log", 0, b"a change or state in the log can't be applied")
     return status if status < 0 else Status.OK
+
+
+cdef int _replay_horizon(Keyspace keys, uint64_t count, Slice encoded) noexcept with gil:
+    try:
+        horizon = decode_horizon(encoded.data[: encoded.size])
+        if len(horizon.common) != count:
+            return Status.ERR_DECODE
+        keys.horizon |= horizon
+    except (ValueError, MemoryError) as error:
+        return Status.ERR_MEMORY if isinstance(error, MemoryError) else Status.ERR_DECODE
+    return Status.OK
 
 
 cdef int _replay_unheld(Keyspace keys, Slice encoded) noexcept with gil:
@@ -200,6 +218,19 @@ cdef int log_vector(Keyspace keys, int kind, Vector* held, dict dots) except -1:
     if failed:
         keys.errors.failed = Status.ERR_MEMORY
         keys.errors.check(Status.ERR_MEMORY)
+    return 0
+
+
+cdef int log_horizon(Keyspace keys, Horizon horizon) except -1:
+    cdef uint8_t head[PIECE_HEAD_BYTES]
+    cdef Horizon raised = keys.horizon | horizon
+    head[0] = FRAME_HORIZON
+    cdef size_t size = 1 + store_varint(head + 1, horizon.base.size)
+    cdef bytes frame = head[:size] + horizon.encode()
+    keys.errors.check(keys.log.reserve(len(frame)))
+    if keys.log.wal.append(bytes_slice(frame)):
+        keys.errors.check(keys.errors.fail(Status.ERR_MEMORY))
+    keys.horizon = raised
     return 0
 
 

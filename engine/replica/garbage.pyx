@@ -8,11 +8,11 @@ from libc.stdint cimport uint64_t
 
 from random import Random
 
-from everwrite.crdt.clock cimport vector_dict
 from everwrite.crdt.collector cimport Collector
 from everwrite.crdt.partitions cimport leaf_set_bytes
 from everwrite.crdt.state cimport SPACE_USER, head_decode
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.checkpoint cimport current_holders
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport Collected
 from everwrite.storage.memtable cimport Entry, Memtable, entry_removed, entry_value, memtable_find
@@ -79,9 +79,8 @@ cdef Collector _current_collector(Keyspace keys):
     with nogil:
         keys.lock()
     try:
-        horizon = vector_dict(&keys.horizon)
-        holders = keys.held_by[1] if keys.held_by[0] == horizon else {}
-        return Collector(horizon, holders, leaf_set_bytes(&keys.unfilled) if keys.selective else b"", keys.placement)
+        spared = leaf_set_bytes(&keys.unfilled) if keys.selective else b""
+        return Collector(keys.horizon, current_holders(keys), spared, keys.placement)
     finally:
         keys.unlock()
 
@@ -186,6 +185,7 @@ cdef int _size_in_memory(
         and (collector.head.tombstone or not collector.head.has_register)
         and not collector._is_spared(name)
     ):
+        collector._aim(name)
         status = collector._look_at_head(name, cache)
     kept[0] = 0 if status == Collected.DROPPED else key.size + entry_value(e).size
     return status if status < 0 else 1

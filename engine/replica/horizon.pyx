@@ -8,16 +8,17 @@ that it covers, and that isn't there, is over.
 """
 
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_HEAD, put_change
-from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_get
+from everwrite.crdt.clock cimport Dot, Vector, vector_get
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport (
-    SPACE_USER, Head, Row, head_context, head_deadline, head_decode, head_encode, head_free, head_init, head_kind,
-    head_row,
+    SPACE_USER, Head, Row, head_clear, head_context, head_deadline, head_decode, head_encode, head_free, head_init,
+    head_kind, head_row,
 )
-from everwrite.keys.change_log cimport FRAME_HORIZON, FRAME_STATE
+from everwrite.keys.change_log cimport FRAME_STATE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.expiry_conflicts cimport ExpiryConflicts
-from everwrite.replica.frames cimport log_vector
+from everwrite.replica.frames cimport log_horizon
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_bytes, put_slice, put_u8, reader_left,
@@ -25,46 +26,68 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, fault_corrupt
 
+from everwrite.crdt.horizons import is_within
+
 
 cdef enum SettleLimit:
     SETTLED_AT_ONCE = 2048       # keys, before others get the lock
     NOTED_BYTES = 1 << 20        # of keys, between two portions
 
 
-cdef object raise_horizon(Keyspace keys, horizon, holders):
+cdef object raise_horizon(Keyspace keys, horizon, holders, bytes scope):
     with nogil:
         keys.lock()
     try:
         keys.errors.check_usable()
-        held = vector_dict(&keys.horizon)
-        raised = {origin: stamp for origin, stamp in horizon.items() if stamp > held.get(origin, 0)}
-        if raised:
-            log_vector(keys, FRAME_HORIZON, &keys.horizon, raised)
+        held = keys.horizon.common
+        dots = {origin: stamp for origin, stamp in horizon.items() if stamp > held.get(origin, 0)}
+        raised = Horizon(None, {scope: dots}) if scope else Horizon(dots)
+        if keys.horizon | raised != keys.horizon:
+            log_horizon(keys, raised)
         if holders is not None:
-            keys.held_by = vector_dict(&keys.horizon), holders(vector_dict(&keys.horizon))
+            held_by = {}
+            for name, vector in {b"": keys.horizon.common, **keys.horizon.scopes}.items():
+                if not scope or (name and is_within(name, scope)):
+                    held_by[name] = vector, holders(vector)
+                elif name in keys.held_by:
+                    held_by[name] = keys.held_by[name]
+            keys.held_by = held_by
     finally:
         keys.unlock()
 
 
 cdef class Settling:
-    def __cinit__(self, dict horizon, PartitionSet scope):
-        cdef Row* row
+    def __cinit__(self, Horizon horizon not None, PartitionSet scope):
         head_init(&self.horizon)
         buffer_init(&self.empty)
         buffer_init(&self.start)
-        self.scope = scope
-        for origin, timestamp in horizon.items():
-            row = head_row(&self.horizon, origin)
-            if row == NULL:
-                raise MemoryError("out of memory for a horizon")
-            row.context = timestamp
-        if head_encode(&self.horizon, &self.empty) < 0 or put_u8(&self.start, SPACE_USER) != 0:
+        self.horizons, self.scope = horizon, scope
+        if put_u8(&self.start, SPACE_USER) != 0:
             raise MemoryError("out of memory for a horizon")
 
     def __dealloc__(self):
         head_free(&self.horizon)
         buffer_free(&self.empty)
         buffer_free(&self.start)
+
+    cdef int aim(self, Slice entry_key) noexcept nogil:
+        """Set `horizon` and `empty` for a key. OK or ERR_MEMORY."""
+        cdef const Vector* vector = self.horizons.of_entry(entry_key)
+        cdef Row* row
+        cdef size_t i
+        if vector == self.aimed:
+            return Status.OK
+        self.aimed, self.empty.size = NULL, 0
+        head_clear(&self.horizon)
+        for i in range(vector.size):
+            row = head_row(&self.horizon, vector.dots[i].origin)
+            if row == NULL:
+                return Status.ERR_MEMORY
+            row.context = vector.dots[i].timestamp
+        if head_encode(&self.horizon, &self.empty) < 0:
+            return Status.ERR_MEMORY
+        self.aimed = vector
+        return Status.OK
 
 
 cdef class Settler:
@@ -88,7 +111,7 @@ cdef class Settler:
                 buffer_free(&self.noted)
         return status
 
-    cdef bint settle_portion(self, object resync, dict horizon, PartitionSet scope) except -1:
+    cdef bint settle_portion(self, object resync, Horizon horizon, PartitionSet scope) except -1:
         """At the end of a resync: join keys that it brought no state of with what the sender has of them.
 
         That is nothing, under the sender's horizon. A state that came spelled the horizon out in the key's rows: keys
@@ -193,7 +216,7 @@ cdef class Settler:
         if not (head_kind(&self.keys.theirs) or head_deadline(&self.keys.theirs) or self.keys.theirs.field_deadline):
             return 1
         self.keys.key.size = 0
-        if put_bytes(&self.keys.key, stored.data, stored.size) != 0:
+        if put_bytes(&self.keys.key, stored.data, stored.size) != 0 or settling.aim(stored) < 0:
             return Status.ERR_MEMORY
         behind = self.keys.background()
         for i in range(horizon.size):

@@ -17,13 +17,13 @@ from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_raise,
 )
 from everwrite.crdt.state cimport Head, Row, head_row
-from everwrite.keys.change_log cimport CHANGE_HEAD_BYTES, FRAME_CLAIM, FRAME_HORIZON
+from everwrite.keys.change_log cimport CHANGE_HEAD_BYTES, FRAME_CLAIM
 from everwrite.keys.fast_path cimport join_quick
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards
 from everwrite.replica.dependencies cimport cut_at_dependency
 from everwrite.replica.foreign_ranges cimport ForeignRange, foreign_add
-from everwrite.replica.frames cimport join_begin, log_pieces, log_vector, note_gap
+from everwrite.replica.frames cimport join_begin, log_horizon, log_pieces, log_vector, note_gap
 from everwrite.replica.horizon cimport Settler
 from everwrite.replica.stable_guards cimport StableGuards
 from everwrite.replica.staging cimport Staging, context_of
@@ -38,8 +38,9 @@ from everwrite.util.pins cimport ew_load
 from everwrite.util.status cimport Status
 from everwrite.wal.format cimport WAL_HEADER_BYTES
 
-from everwrite.crdt.batch import decode_horizon, decode_scope, is_claim
+from everwrite.crdt.batch import decode_scope, is_claim
 from everwrite.crdt.clock import merge
+from everwrite.crdt.horizons import decode_horizon
 from everwrite.crdt.need import Need
 from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, TooLargeError
 from everwrite.replica.fences import FENCED
@@ -247,7 +248,7 @@ cdef class Receiver:
             return
         if horizon:
             # All that this store has yet to see was made by stores that had this behind them, as for the sender.
-            log_vector(self.keys, FRAME_HORIZON, &self.keys.horizon, horizon)
+            log_horizon(self.keys, horizon)
         # The log before this point lacks what was claimed, of which a stream takes note where it is for these origins.
         self.keys.log.index.append((self.keys.log.wal.end, vector_dict(&self.keys.applied)))
 

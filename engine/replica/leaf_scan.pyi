@@ -1,9 +1,10 @@
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Sequence
 from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
+from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.placement import PlacementRule
 from everwrite.replica.store import Store
@@ -15,7 +16,7 @@ _T = TypeVar("_T")
 def scan_portions(
     store: Store,
     leaves: Sequence[int] | NDArray[np.int64] | NDArray[np.uint64],
-    horizon: Mapping[int, int] | None = None,
+    horizon: Horizon | None = None,
     *,
     by_hash: bool | None = None,
     placement: PlacementRule | None = None,
@@ -24,7 +25,7 @@ def scan_portions(
 def sum_portions(
     store: Store,
     leaves: NDArray[np.int64],
-    horizon: Mapping[int, int] | None,
+    horizon: Horizon | None,
     placement: PlacementRule | None = None,
     withheld: KeyFilter | None = None,
 ) -> Generator[None, None, bytes]: ...

@@ -13,7 +13,6 @@ from libc.stdlib cimport free
 
 import numpy as np
 
-from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.digest cimport (
     LEAF_BITS,
     LEAVES,
@@ -26,6 +25,7 @@ from everwrite.crdt.digest cimport (
     leaves_new,
     sum_add,
 )
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER, Head, Sum, head_decode, head_free, head_init
@@ -77,15 +77,13 @@ cdef class _Leaves:
     cdef Buffer items
     cdef Buffer names
     cdef Buffer start            # where a scan in order goes on
-    cdef bint thorough           # whether contexts count, as far as `horizon` doesn't cover them
-    cdef Vector horizon
+    cdef Horizon horizon         # unless it is None, contexts count, as far as it doesn't cover them
     cdef Sum* sums
 
     def __cinit__(self):
         buffer_init(&self.items)
         buffer_init(&self.names)
         buffer_init(&self.start)
-        vector_init(&self.horizon)
         self.sums = NULL
 
     def __init__(self, PlacementRule placement not None, leaves, horizon, bint summed, KeyFilter withheld=None):
@@ -94,9 +92,7 @@ cdef class _Leaves:
         wanted[leaves] = 1
         self.bitmap = np.packbits(wanted, bitorder="little").tobytes()
         self.bits = self.bitmap
-        self.thorough = horizon is not None
-        if self.thorough:
-            vector_load(&self.horizon, horizon)
+        self.horizon = horizon
         if summed:
             self.sums = leaves_new()
         if put_u8(&self.start, SPACE_USER) != 0 or (summed and self.sums == NULL):
@@ -106,7 +102,6 @@ cdef class _Leaves:
         buffer_free(&self.items)
         buffer_free(&self.names)
         buffer_free(&self.start)
-        vector_free(&self.horizon)
         free(self.sums)
 
     cdef uint64_t position(self, Slice stored, uint64_t key_hash) noexcept nogil:
@@ -132,8 +127,8 @@ cdef class _Leaves:
         if head_decode(head, value) < 0:
             return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
         item = head_item(head, place)
-        if self.thorough:
-            item = context_item(head, &self.horizon, item, place)
+        if self.horizon is not None:
+            item = context_item(head, self.horizon.of_entry(stored), item, place)
         if self.sums != NULL:
             sum_add(&self.sums[position >> (64 - LEAF_BITS)], item)
             return Status.OK
@@ -356,7 +351,7 @@ def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None, p
     `leaves` is an array of their numbers. Returns (items, keys), both in order of the keys' hashes: `items` is an array
     of `ITEM`, with the sum (0, 0) for a key of which nothing is alive; `keys` is a list of bytes. What others write
     meanwhile may be in or not. `by_hash`: whether to go by the tables' hash index or through all keys; None: as costs
-    less. Where there is a `horizon` (a dict, origin to timestamp), what a key's context has above it counts, too: so
+    less. Where there is a `horizon` (a `Horizon`), what a key's context has above it counts, too: so
     an item may be other than (0, 0) although nothing is alive, and differs by updates that left nothing behind.
     Leaves and hashes are those of `placement`; None: the store's own rule. The `withheld` keys are left out.
     """

@@ -399,7 +399,7 @@ cdef int put_dependencies(Store store, Slice key, const Vector* wanted, bint cre
         if (
             dot.origin != store.keyspace.own_origin
             and (row == NULL or row.seen < dot.timestamp)
-            and not vector_covers(&store.keyspace.horizon, dot.origin, dot.timestamp)
+            and not vector_covers(&store.keyspace.horizon.base, dot.origin, dot.timestamp)
         ):
             status = min(status, vector_raise(&dots, dot.origin, dot.timestamp))
     if dots.size and status == Status.OK:
@@ -430,7 +430,7 @@ def seen_by_writers(Store store not None, keys):
         try:
             for i in range(store.keyspace.head.size if status > 0 else 0):
                 row = &store.keyspace.head.rows[i]
-                if row.seen and not vector_covers(&store.keyspace.horizon, row.origin, row.seen):
+                if row.seen and not vector_covers(&store.keyspace.horizon.base, row.origin, row.seen):
                     positions[row.origin] = max(positions.get(row.origin, 0), row.seen)
         finally:
             store.unlock()

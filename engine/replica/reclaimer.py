@@ -56,7 +56,7 @@ class Reclaimer:
         quiet = numbers["bytes_put"] - self._bytes_put < QUIET_BYTES
         self._bytes_put = numbers["bytes_put"]
         store.trim_log(flush=quiet)
-        state = quiet, store.horizon_dict(), *(numbers[name] for name in ("bytes_put", "flushes", "compactions"))
+        state = quiet, store.key_horizons(), *(numbers[name] for name in ("bytes_put", "flushes", "compactions"))
         if state == self._sampled or numbers["table_bytes"] < GARBAGE_BYTES_MIN:
             return
         began = time.monotonic()

@@ -7,6 +7,7 @@ import os
 
 from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.digest cimport LEAVES
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.packs cimport PACK_BYTES_MAX
 from everwrite.crdt.partitions cimport leaf_set_free
 from everwrite.crdt.placement cimport PlacementRule
@@ -115,7 +116,7 @@ cdef int rebuild_memory(Keyspace keys) except -1:
     try:
         keys.lsm.discard_memory()
         keys.notes.wanted = False   # these conflicts were journalled the first time
-        keys.applied.size = keys.horizon.size = keys.live_keys = keys.next_deadline = keys.first_deadline = 0
+        keys.applied.size = keys.live_keys = keys.next_deadline = keys.first_deadline = 0
         keys.all_freed, keys.sizes.lost = False, True
         keys.conflicts_lww = keys.conflicts_type = keys.conflicts_add_remove = keys.selective = 0
         tally_reset(keys)
@@ -123,7 +124,7 @@ cdef int rebuild_memory(Keyspace keys) except -1:
         memset(keys.leaves, 0, LEAVES * sizeof(Sum))
         leaf_set_free(&keys.unfilled)
         leaf_set_free(&keys.left)
-        keys.unheld = None
+        keys.unheld, keys.horizon = None, Horizon()
         keys.log.index = index[:1]
         if checkpoint is not None:
             restore_checkpoint(keys, checkpoint)

@@ -16,6 +16,7 @@ from everwrite.crdt.change cimport (
     put_change,
 )
 from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_load
+from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.json_format cimport JSON_ARRAY
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport (
@@ -90,7 +91,7 @@ cdef class Restamper:
         self.origins = set()
         self.known_origins = set(vector_dict(&self.keys.applied))
         self._vector(&self.keys.applied)
-        self._vector(&self.keys.horizon)
+        self.keys.horizon.map(self._dots)
         self.affected = self._find_affected()
         for key in self.affected:
             self.user_keys += key[0] == SPACE_USER
@@ -111,8 +112,8 @@ cdef class Restamper:
             self._state(key)
             self._replace(key)
         vector_load(&self.keys.applied, self._vector(&self.keys.applied))
-        vector_load(&self.keys.horizon, self._vector(&self.keys.horizon))
-        self.keys.held_by = {}, {}
+        self.keys.horizon = self.keys.horizon.map(self._dots)
+        self.keys.held_by = {}
         self.store.clock.last = max(replacements.values(), default=min(self.newest, self.cutoff))
 
     def commit(self):
@@ -137,7 +138,7 @@ cdef class Restamper:
         cdef Slice key
         cdef int status
         # Garbage collection drops the rows that the horizon covers, so a head may not show what its elements hold.
-        cdef bint future_horizon = max(vector_dict(&self.keys.horizon).values(), default=0) > self.cutoff
+        cdef bint future_horizon = max(self.keys.horizon.highest.values(), default=0) > self.cutoff
         if it == NULL:
             raise MemoryError("out of memory for a scan")
         found = []
@@ -157,7 +158,7 @@ cdef class Restamper:
 
     cdef int _replace(self, bytes key) except -1:
         """Replace a key by the state in `after`. The join rebuilds its indexes and its part of the digest."""
-        cdef Vector horizon = self.keys.horizon
+        cdef Horizon horizon = self.keys.horizon
         cdef uint64_t newest = 0
         cdef int status
         status = change_validate(buffer_slice(&self.after), True, &newest)
@@ -171,7 +172,7 @@ cdef class Restamper:
         else:
             check(self.keys.lsm.remove(_slice(key)))
         # With the horizon, the join would take the missing key for a deleted one.
-        self.keys.horizon = self.keys.nothing
+        self.keys.horizon = Horizon()
         status = apply_change(self.keys, buffer_slice(&self.after))
         self.keys.horizon = horizon
         return check(status)
@@ -194,7 +195,10 @@ cdef class Restamper:
         return 0
 
     cdef dict _vector(self, const Vector* vector):
-        return {origin: self._timestamp(origin, timestamp) for origin, timestamp in vector_dict(vector).items()}
+        return self._dots(vector_dict(vector))
+
+    def _dots(self, dict vector):
+        return {origin: self._timestamp(origin, timestamp) for origin, timestamp in vector.items()}
 
     cdef int _rows(self, Row* rows, size_t count, bint of_head) except -1:
         cdef size_t i

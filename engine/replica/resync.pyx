@@ -17,7 +17,7 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status
 
-from everwrite.crdt.batch import CLAIM, SELECTED_CLAIM, STATES, encode_batch, encode_horizon
+from everwrite.crdt.batch import CLAIM, SELECTED_CLAIM, STATES, encode_batch
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ProtocolError, shown_key
@@ -27,7 +27,7 @@ cdef enum ResyncTuning:
     RESYNC_KEYS = 2048           # keys that are looked at for one: others wait for the lock meanwhile
 
 
-def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progress):
+def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progress, withheld):
     """The generator behind `Store.resync_batches`."""
     cdef PartitionSet scope = None
     cdef Vector held
@@ -38,7 +38,7 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
     cdef Buffer states
     cdef int status
     claim, horizon = _applied_and_horizon(keys)
-    behind = horizon
+    behind = horizon.without(withheld).highest
     partitions, bits = wanted_partitions(keys, store_ids, partitions, bits)
     if partitions is not None:
         unfilled = unfilled_partitions(keys, bits)
@@ -46,7 +46,7 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
         scope = PartitionSet(filled, bits, keys.placement)
         if store_ids is not None:
             claim = {origin: upto for origin, upto in claim.items() if origin >> 16 in store_ids}
-            behind = {origin: stamp for origin, stamp in horizon.items() if origin >> 16 in store_ids}
+            behind = {origin: stamp for origin, stamp in behind.items() if origin >> 16 in store_ids}
     settled = covers(since, behind)
     # Of a key that was collected nothing is sent: whoever lacks what the horizon covers gets all others.
     sent = since if settled else {}
@@ -76,7 +76,7 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
         if _applied_and_horizon(keys)[1] != horizon or (store_ids is not None and _lets_go(keys, scope)):
             # Keys that were collected meanwhile must not be taken for ones that the old horizon speaks of, nor
             # those that were purged for deleted ones.
-            yield from resync_batches(keys, since, store_ids, partitions, bits, progress)
+            yield from resync_batches(keys, since, store_ids, partitions, bits, progress, withheld)
             return
         looked_at += looked
         if progress is not None:
@@ -94,7 +94,7 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
                 batches += 1
     # Only for whoever holds `since`: states that it covers weren't sent.
     spans = [(origin, min(since.get(origin, 0), upto), upto) for origin, upto in claim.items()]
-    body = b"" if settled else encode_horizon(horizon)
+    body = b"" if settled else horizon.without(withheld).encode()
     if scope is not None:
         body = bytes([bits]) + scope.bitmap + body
     kind = CLAIM if scope is None else SELECTED_CLAIM
@@ -140,7 +140,7 @@ def _applied_and_horizon(Keyspace keys):
     with nogil:
         keys.lock()
     try:
-        return vector_dict(&keys.applied), vector_dict(&keys.horizon)
+        return vector_dict(&keys.applied), keys.horizon
     finally:
         keys.unlock()
 

@@ -7,6 +7,8 @@ from typing_extensions import disjoint_base
 
 from everwrite.crdt.expiry_bound import ExpiryBound
 from everwrite.crdt.guarded_clock import GuardedClock
+from everwrite.crdt.horizons import Horizon
+from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.need import Dependency, Need
 from everwrite.crdt.placement import PlacementRule
 from everwrite.fs.files import Files
@@ -85,6 +87,7 @@ class Store:
         store_ids: Collection[int] | None = None,
         partitions: bytes | None = None,
         bits: int = 0,
+        withheld: KeyFilter | None = None,
     ) -> Stream: ...
     def resync_batches(
         self,
@@ -93,18 +96,21 @@ class Store:
         partitions: bytes | None = None,
         bits: int = 0,
         progress: Callable[[int], object] | None = None,
+        withheld: KeyFilter | None = None,
     ) -> Iterator[bytes]: ...
     def select_changes(
         self, batch: bytes, partitions: bytes, bits: int, passed: bytes | None = None
     ) -> tuple[bytes, int]: ...
     def key_state(self, key: bytes) -> bytes: ...
     def horizon_dict(self) -> dict[int, int]: ...
+    def key_horizons(self) -> Horizon: ...
     def raise_horizon(
         self,
         horizon: Mapping[int, int],
         holders: Callable[[dict[int, int]], dict[int, int]] | None = None,
         *,
         wait: bool = True,
+        keys: KeyFilter | None = None,
     ) -> None: ...
     def durable_vector_now(self) -> dict[int, int]: ...
     def system_write(self, name: bytes) -> tuple[int, int, bytes] | None: ...

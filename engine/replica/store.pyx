@@ -495,20 +495,25 @@ cdef class Store:
         return held
 
     def horizon_dict(self):
-        """The horizon as a new dict of origin to timestamp."""
+        """The horizon that all keys have, as a new dict of origin to timestamp."""
+        return self.key_horizons().common
+
+    def key_horizons(self):
+        """The `Horizon`, with the higher vectors of the keys that fewer members hold."""
         with nogil:
             self.lock()
         try:
-            return vector_dict(&self.keyspace.horizon)
+            return self.keyspace.horizon
         finally:
             self.unlock()
 
-    def raise_horizon(self, horizon, holders=None, *, bint wait=True):
+    def raise_horizon(self, horizon, holders=None, *, bint wait=True, keys=None):
         """Raise the horizon, durably on return if `wait`; whoever calls it answers for `stability.stable_horizon`.
 
-        `holders`: `stability.holders` of what the horizon is then.
+        `holders`: `stability.holders` of what the horizon is then. With a `KeyFilter`, it rises only for these `keys`.
         """
-        raise_horizon(self.keyspace, horizon, holders)
+        if keys is None or keys:
+            raise_horizon(self.keyspace, horizon, holders, b"" if keys is None else keys.encode())
         if wait:
             self.committer.sync()
 
@@ -615,12 +620,12 @@ cdef class Store:
 
     # ---- sending ----
 
-    def open_stream(self, since, store_ids=None, partitions=None, int bits=0):
+    def open_stream(self, since, store_ids=None, partitions=None, int bits=0, withheld=None):
         """A `Stream` of all that a store whose applied vector is `since` lacks.
 
         `since`: mapping of origin to timestamp. `store_ids`: only origins of these stores; None: all.
         `partitions`: a bitmap (see `partitions.PartitionSet`), only users' keys in these of 2 ** `bits` partitions;
-        None: all.
+        None: all. `withheld`: a `KeyFilter` of keys that the receiver will not get, so their horizon does not matter.
         Raises LogCutError when the log no longer reaches back that far, or this store may have collected what
         the receiver still has: use `resync_batches` first.
         """
@@ -631,8 +636,9 @@ cdef class Store:
         with nogil:
             self.lock()
         index = list(self.log.index)
-        horizon = vector_dict(&self.keyspace.horizon)
+        horizons = self.keyspace.horizon
         self.unlock()
+        horizon = horizons.without(withheld).highest
         if partitions is not None and wanted is not None:
             # What others had behind them when this store collected it, they tell the receiver themselves.
             horizon = {origin: stamp for origin, stamp in horizon.items() if origin >> 16 in wanted}
@@ -660,7 +666,7 @@ cdef class Store:
             self.maintenance.bypass_log_damage(best, error)
             raise
 
-    def resync_batches(self, since, store_ids=None, partitions=None, int bits=0, progress=None):
+    def resync_batches(self, since, store_ids=None, partitions=None, int bits=0, progress=None, withheld=None):
         """Yield batches of the full states of all keys that `since` doesn't cover, and a claim at the end.
 
         For a receiver that the log no longer serves. Applied in order by `apply`, they bring it to
@@ -672,9 +678,10 @@ cdef class Store:
         and only states that hold some of these are sent. So it is also for whoever wants all, and
         names `store_ids`, while this store has yet to fill some.
 
-        `progress` is called with the number of keys looked at so far, deleted ones among them.
+        `progress` is called with the number of keys looked at so far, deleted ones among them. `withheld` is as in
+        `open_stream`.
         """
-        yield from resync_batches(self.keyspace, since, store_ids, partitions, bits, progress)
+        yield from resync_batches(self.keyspace, since, store_ids, partitions, bits, progress, withheld)
 
     def select_changes(self, bytes batch not None, bytes partitions not None, int bits, bytes passed=None):
         """Of a batch of another store's changes those in some partitions: see `selection.select_changes`."""

@@ -337,6 +337,7 @@ class _Rescue:
             values: dict[str, Any] = msgpack.unpackb(held.checkpoint, strict_map_key=False)
             values.pop("placement", None)  # the scratch store's leaves are not used
             # What is absent may be lost: no horizon, which would say of it that it was deleted.
+            values.pop("scoped_horizon", None)
             checkpoint = msgpack.packb(values | {"index": [[position, {}]], "horizon": {}, "holders": {}})
         manifest = replace(
             held,

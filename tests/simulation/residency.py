@@ -10,9 +10,10 @@ from functools import partial
 import trio
 
 from everwrite.crdt.clock import covers
-from everwrite.errors import ConfigError, WriteTimeout
+from everwrite.errors import ConfigError, EverwriteError, WriteTimeout
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.residency import Phase
+from everwrite.server.common.settings.global_settings import parse_pairs
 from everwrite.server.common.util.cadence import IDLE_SECONDS
 from everwrite.server.control.config_sync.config_agent import Wish
 from tests.simulation.cluster import ClusterNode, ClusterScenario
@@ -123,6 +124,38 @@ class ResidencyScenario(ClusterScenario):
 
         self.administer(node, "attempts", change)
 
+    def do(self, action, at=0):
+        """Run an operator's action, and raise its error."""
+        node, outcome = self.nodes[at], []
+
+        async def act():
+            try:
+                outcome.append(await action(node.path.regions))
+            except EverwriteError as error:
+                outcome.append(error)
+
+        node.path.start_soon(act)
+        while not outcome:
+            self.wait(0.05)
+        if isinstance(outcome[0], Exception):
+            raise outcome[0]
+
+    def configure(self, *pairs, settle=True):
+        self.do(lambda regions: regions.configuration.change(Wish(parse_pairs(pairs))))
+        self.wait(1.0)
+        if settle:
+            self.settle()
+
+    def call(self, at, *commands):
+        """The last reply; an error as text."""
+        replies = []
+        self.nodes[at].path.send_pipeline(
+            [each.split() if isinstance(each, bytes) else each for each in commands], 0, 2.0, replies.extend
+        )
+        while not replies:
+            self.wait(0.02)
+        return str(replies[-1]) if isinstance(replies[-1], Exception) else replies[-1]
+
     def differences(self):
         return "; ".join(f"{n}: {n.agent.status()} {n.residency.own} {self._wrong(n)}" for n in self.nodes if n.up)
 
@@ -173,10 +206,13 @@ class ResidencyScenario(ClusterScenario):
         """A new store gets resyncs from all regions, of which only some have its keys."""
         node = self.random.choice(self.nodes)
         if all(node.replicator.membership.holders_of(key) != [node.identity[1:]] for key in KEYS):
-            self.world.count("new stores")
-            node.crash()
-            node.disk.files, node.disk.number = MemoryFiles(), node.disk.number + 100
-            node.files.clear()
-            node.start()
+            self.replace_store(node)
             self.wait(1.0)
             self.settle()
+
+    def replace_store(self, node):
+        self.world.count("new stores")
+        node.crash()
+        node.disk.files, node.disk.number = MemoryFiles(), node.disk.number + 100
+        node.files.clear()
+        node.start()

@@ -19,6 +19,7 @@ from tests.simulation.quorum import QuorumScenario
 from tests.simulation.regions import RegionsScenario
 from tests.simulation.relayed import RelayScenario
 from tests.simulation.residency import ResidencyScenario
+from tests.simulation.restricted_collection import OutageScenario
 from tests.simulation.scenario import MakeDisk, Scenario
 from tests.simulation.sharded import ShardScenario
 from tests.simulation.storage import StorageScenario, StorageTransactionScenario
@@ -32,6 +33,7 @@ MODES: Final = {
     "transactions": TransactionScenario, "storage": StorageScenario, "storage-transactions": StorageTransactionScenario,
     "tables": TableScenario, "tables-transactions": TableTransactionScenario,
     "global": GlobalScenario, "serial": SerialScenario, "homes": HomeScenario, "residency": ResidencyScenario,
+    "outage": OutageScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
 

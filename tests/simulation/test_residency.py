@@ -5,10 +5,8 @@ from functools import partial
 import pytest
 
 from everwrite.crdt.database_keys import database_prefix
-from everwrite.errors import ConfigError, EverwriteError, Unavailable
+from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.common.settings.global_settings import parse_pairs
-from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.replication.protocol.residency import Residency
 from tests.simulation.disks import EngineDisk
 from tests.simulation.residency import MARKERS, ResidencyNode, ResidencyScenario
@@ -21,38 +19,6 @@ KEY = MARKERS[0]
 
 class Three(ResidencyScenario):
     sizes = ((1, 1, 1),)
-
-    def do(self, action, at=0):
-        """Run an operator's action, and raise its error."""
-        node, outcome = self.nodes[at], []
-
-        async def act():
-            try:
-                outcome.append(await action(node.path.regions))
-            except EverwriteError as error:
-                outcome.append(error)
-
-        node.path.start_soon(act)
-        while not outcome:
-            self.wait(0.05)
-        if isinstance(outcome[0], Exception):
-            raise outcome[0]
-
-    def configure(self, *pairs, settle=True):
-        self.do(lambda regions: regions.configuration.change(Wish(parse_pairs(pairs))))
-        self.wait(1.0)
-        if settle:
-            self.settle()
-
-    def call(self, at, *commands):
-        """The last reply; an error as text."""
-        replies = []
-        self.nodes[at].path.send_pipeline(
-            [each.split() if isinstance(each, bytes) else each for each in commands], 0, 2.0, replies.extend
-        )
-        while not replies:
-            self.wait(0.02)
-        return str(replies[-1]) if isinstance(replies[-1], Exception) else replies[-1]
 
 
 def started(monkeypatch, *sizes):

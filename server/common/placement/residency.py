@@ -146,13 +146,14 @@ def left_out(rules: Rules, region: str) -> str:
 class Phase(enum.IntEnum):
     """The steps of a change. Each begins when every data node has finished the one before."""
 
-    WIDEN = 1  # links carry a key to its old and its new regions
-    BACKFILL = 2  # the new regions copy the existing keys
-    SWITCH = 3  # the new regions serve, and the old ones stop
-    DRAIN = 4  # every node applies the writes from before the switch
-    NARROW = 5  # links carry a key only to its new regions
-    PURGE = 6  # the other regions remove it from their files
-    DONE = 7
+    PREPARE = 1  # every node passes the log entries whose tombstones the old regions may have collected
+    WIDEN = 2  # links carry a key to its old and its new regions
+    BACKFILL = 3  # the new regions copy the existing keys
+    SWITCH = 4  # the new regions serve, and the old ones stop
+    DRAIN = 5  # every node applies the writes from before the switch
+    NARROW = 6  # links carry a key only to its new regions
+    PURGE = 7  # the other regions remove it from their files
+    DONE = 8
 
 
 class Plan(msgspec.Struct, array_like=True, frozen=True):
@@ -190,10 +191,12 @@ class Plan(msgspec.Struct, array_like=True, frozen=True):
 
     def followed_by(self, rules: Rules, source: tuple[int, ...] = ()) -> Plan:
         """The first phase of the next change."""
-        return Plan(self.epoch + 1, Phase.WIDEN, source, self.new, rules)
+        return Plan(self.epoch + 1, Phase.PREPARE if self.new else Phase.WIDEN, source, self.new, rules)
 
     def unsent(self, region: str) -> KeyFilter:
         """The keys that no link carries to or from a region."""
+        if self.phase is Phase.PREPARE:
+            return excluded(self.old, region)
         new = excluded(self.new, region)
         return new if self.phase >= Phase.NARROW else new & excluded(self.old, region)
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.crdt.clock import covers
+from everwrite.crdt.key_filter import ALL_KEYS
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import LogCutError, TooLargeError
 from everwrite.server.commands.handlers.overriding import KEPT_BYTES_MAX
@@ -60,7 +61,8 @@ class LateWrites:
         return [key for key in keys if self._fences.taint_of(key, self._fence)]
 
     def _log(self, cut: Mapping[int, int], store_id: int) -> Iterator[bytes]:
-        with closing(self._store.open_stream(cut, [store_id])) as stream:
+        # The horizon of restricted keys may have passed the cut while this region was isolated.
+        with closing(self._store.open_stream(cut, [store_id], withheld=ALL_KEYS)) as stream:
             yield from iter(stream.next_batch, None)
 
     def _has_log(self, cut: Mapping[int, int], store_id: int) -> bool:

@@ -174,7 +174,7 @@ class ResidencyAgent:
             return "waiting for requests at GLOBAL_QUORUM and SERIAL to end"
         if phase is Phase.SWITCH and self._released_epoch != residency.plan.epoch:
             return "waiting for all nodes to switch, to hand over the rights of bounded counters"
-        if phase in (Phase.DRAIN, Phase.PURGE) and not self._has_drained():
+        if phase in (Phase.PREPARE, Phase.DRAIN, Phase.PURGE) and not self._has_drained():
             return "waiting for earlier writes to replicate"
         return "purging" if phase is Phase.PURGE and residency.own.dirty else ""
 
@@ -257,7 +257,7 @@ class ResidencyAgent:
         pending |= {peer.region: "unreachable" for peer in self._peers if peer.region not in self._membership.rings()}
         if rules != plan.new and self._is_unintended(document):
             pending["the configuration"] = f"from elsewhere: set these rules again: {'; '.join(map(str, plan.new))}"
-        phase = plan.phase if rules == plan.new else Phase.WIDEN
+        phase = plan.phase if rules == plan.new else plan.followed_by(rules).phase
         return {
             "rules": [str(rule) for rule in rules],
             "hold": phase is Phase.DONE and not pending,

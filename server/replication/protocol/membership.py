@@ -227,12 +227,12 @@ class Membership:
         """
         return self._complete
 
-    def quiet(self) -> bool:
-        """Whether nothing moves, and nobody in the region fills or hands off, as far as is known."""
+    def quiet(self, regions: Iterable[str] = ()) -> bool:
+        """Whether nothing moves in these regions (default: all), and no node of this region fills or hands off."""
         rings, ring = self.rings(), self.ring
         if ring is None or not {peer.region for peer in self.peers} <= rings.keys():
             return False
-        if any(each.target is not None or each.moving() for each in rings.values()):
+        if any(rings[each].target is not None or rings[each].moving() for each in regions or rings):
             return False
         there = self.heard() | set(ring.data_nodes())
         told = {name: state.filled for name, state in self.states.items() if name in there}

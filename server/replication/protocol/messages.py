@@ -577,6 +577,7 @@ class Refetched(msgspec.Struct, array_like=True, frozen=True, tag=42):
     refused: Annotated[str, msgspec.Meta(max_length=1024)] = ""
     source: str = ""
     shared: dict[str, Annotated[bytes, msgspec.Meta(max_length=2048)]] = {}
+    scopes: dict[bytes, Vector] = {}  # of the horizon
 
 
 class ResidencyNews(msgspec.Struct, array_like=True, frozen=True, tag=60):

@@ -1,6 +1,7 @@
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol, final
 
+from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.need import Damaged, Dependency
 from everwrite.errors import EverwriteError
 from everwrite.server.replication.protocol.failure_detector import FailureDetector
@@ -14,7 +15,7 @@ __all__ = ["REFUSALS", "Receiver", "wanted_part"]
 REFUSALS: Final[tuple[type[EverwriteError], ...]]
 
 class _Horizon(Protocol):
-    ahead: dict[int, int]
+    ahead: Horizon
     def screen(self, batch: bytes) -> bytes: ...
 
 def select_wanted(store: ReplicatedStore, data: bytes, wanted: bytes) -> bytes: ...

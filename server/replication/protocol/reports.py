@@ -61,7 +61,7 @@ class Reporter:
 
     A node whose earlier incarnations may have lost a tail stays silent until every configured peer has said how far it
     holds them and that much is back and durable; before that, its vector would let others collect what it has yet to
-    relearn.
+    relearn. Meanwhile it reports without the rings of the unheard regions, if it `may_omit` these for some keys.
     """
 
     def __init__(self, store: ReplicatedStore, interval: float, rings: Callable[[], dict[str, int]]) -> None:
@@ -71,12 +71,14 @@ class Reporter:
         self.clock_ms = 0  # the wall clock in the newest report
         self.wanted_ms = 0  # the clock that this node asks the others to report
         self.absent: Callable[[], dict[str, int]] = dict
+        self.may_omit: Callable[[set[str]], bool] = lambda _unheard: False
+        self._unheard: set[str] | None = None  # the regions that its reports do not count for; None: it writes none
         self._clock_owed = False
         self._store = store
         self._interval = interval
         self._next_at = float("-inf")
         self._seen_changes = -1
-        self._rings = rings
+        self._epochs = rings
         self._told_rings: dict[str, int] = {}
         self._owed: dict[int, int] | None = None
 
@@ -101,20 +103,27 @@ class Reporter:
 
     def due_at(self) -> float | None:
         """When `tick` has something to do; None: not before something changes."""
-        if not self.recovered or self.paused:
+        if self._unheard is None or self.paused:
             return None
         owed = self._owed is not None or self._clock_owed or self._store.user_changes != self._seen_changes
         return self._next_at if owed or self._rings() != self._told_rings else None
 
-    def check_recovered(self, told: Iterable[Mapping[int, int] | None]) -> None:
-        """Look whether reports may begin. `told`: `held_of_ours` of every configured peer, None from one not heard."""
+    def _rings(self) -> dict[str, int]:
+        epochs = self._epochs()
+        return {name: each for name, each in epochs.items() if name not in self._unheard} if self._unheard else epochs
+
+    def check_recovered(self, told: Iterable[tuple[str, Mapping[int, int] | None]]) -> None:
+        """Look whether reports may begin. `told`: each configured peer's region and `held_of_ours`, None if unheard."""
         if self.recovered:
             return
         durable = self._store.durable_applied
-        for held in told:
-            if held is None or any(durable.get(origin, 0) < timestamp for origin, timestamp in held.items()):
-                return
-        self.recovered = True
+        unheard = {
+            region
+            for region, held in told
+            if held is None or any(durable.get(origin, 0) < timestamp for origin, timestamp in held.items())
+        }
+        self.recovered = not unheard
+        self._unheard = unheard if self.recovered or self.may_omit(unheard) else None
 
     def tick(self, now: float, committed: Mapping[int, int]) -> bool:
         """Write the report if it is due; True when something was written.

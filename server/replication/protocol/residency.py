@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from everwrite.crdt.clock import merge
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError
 from everwrite.replica.withholding import mark_unheld, unheld_keys, withhold
@@ -43,7 +44,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     at_ms: int = 0
     plan: Plan = NO_PLAN
     done: int = 0  # the last phase that it has finished
-    applied: dict[int, int] = {}  # its vector at the end of SWITCH or NARROW
+    applied: dict[int, int] = {}  # its vector at the start of PREPARE, or at the end of SWITCH or NARROW
     surveys: bool = False  # a new store, which the logs of other regions may not fill
     dirty: bool = False  # its files may have keys that it does not hold, or placeholders for keys that it holds
     undrained: bool = False  # it may have the only copy of keys that it does not hold
@@ -114,6 +115,7 @@ class Residency:
             plan=plan, done=done, dirty=own.dirty or loses or (own.strays > 0 and plan.epoch > own.plan.epoch),
             surveys=own.surveys or (is_new and plan.active and (bool(plan.old) or plan.phase >= Phase.NARROW)),
             undrained=own.undrained or (loses and done < Phase.DRAIN),
+            applied=self._store.applied_dict() if plan.phase is Phase.PREPARE else own.applied,
         )  # fmt: skip
         if unheld != before:
             mark_unheld(self._store, unheld)
@@ -143,6 +145,18 @@ class Residency:
         """The entry of each node's newest store, by REGION/NODE."""
         entries = sorted(_entries(self._store).values(), key=lambda each: each.at_ms)
         return {each.node: each for each in (*entries, self.own)}
+
+    def drained(self, nodes: Iterable[str]) -> tuple[set[int], dict[int, int]] | None:
+        """Whose writes are known to obey the finished plan: the ids of stores, and a vector of the earlier writes.
+
+        None while one of the data `nodes`, as REGION/NODE, may have the only copy of keys that it does not hold.
+        """
+        entries = {name: each for name, each in _entries(self._store).items() if each.plan.is_same_change(self.plan)}
+        newest = {each.node: each for each in sorted(entries.values(), key=lambda each: each.at_ms)}
+        if any(node not in newest or newest[node].undrained for node in nodes):
+            return None
+        stores = {int(name.removeprefix(_ENTRIES), 16) for name, each in entries.items() if not each.undrained}
+        return stores, merge(*(each.applied for each in entries.values()))
 
     @property
     def _store(self) -> Database:
@@ -197,7 +211,7 @@ class Residency:
         if answers(hello, ELSEWHERE):
             self._send(link, [link.session.encode(ResidencyNews(self.greeting()))])
         if isinstance(link, Sender):
-            link.screen = self.screen(hello.region)
+            link.screen, link.withheld = self.screen(hello.region), self.withheld(hello.region)
 
     def handle(self, _now: float, link: Link, message: Message) -> bool:
         """Take a `ResidencyNews`; returns False for any other message. Raises PeerError and StorageError."""

@@ -37,6 +37,7 @@ cdef class Sender:
     cdef object near_node               # the peer's name if it is of this region; set by `DataPath`
 
     cdef public object screen           # filters each batch; None without residency rules
+    cdef public object withheld         # the KeyFilter of the keys that it removes, or None
     cdef public object gate             # a `CommitGate`; None where the node has no leases
     cdef public object committed_states  # a `CommittedStates`; None unless the peer is of this region
     cdef public ReplyLog replies        # None unless the peer is of this region

@@ -33,6 +33,7 @@ class Sender:
     asks_served: int
     gate: object
     screen: object
+    withheld: object
     committed_states: CommittedStates | None
     replies: object
     committed_only: bool

@@ -497,7 +497,7 @@ cdef class Sender:
             return frames
         self._waiting_since = INFINITY if since is None else since
         try:
-            self._stream = self._store.open_stream(self._since(), content[0], *_filter(content[1]))
+            self._stream = self._store.open_stream(self._since(), content[0], *_filter(content[1]), **self._screened())
             self._stream.set_eager(self._eager)
             self._counted = self._stream.changes
         except LogCutError as error:
@@ -519,6 +519,10 @@ cdef class Sender:
         held = sum([figures.get(name, 0) for name in ("memtable_bytes", "frozen_bytes", "table_bytes")])
         return lacking >= self.settings.coalesce_bytes and lacking > COALESCE_FACTOR * held
 
+    def _screened(self):
+        # A peer that is behind only the horizon of keys that it does not store needs no resync.
+        return {"withheld": self.withheld} if self.withheld else {}
+
     def _since(self):
         # What the peer writes now it has; without this, all of it would come back to it as an echo.
         hello = self.session.hello
@@ -534,7 +538,8 @@ cdef class Sender:
         if self.committed_states is not None and self.committed_states.for_resync:
             source = self.committed_states.new_view(self._selection.partitions)
         self._resync = source.resync_batches(
-            self._since(), self._selection.store_ids, *_filter(self._selection.partitions), progress=self._looked_at
+            self._since(), self._selection.store_ids, *_filter(self._selection.partitions), progress=self._looked_at,
+            **self._screened(),
         )
         self._resync_keys = 0
         self.flush_at = now
@@ -595,7 +600,7 @@ cdef class Sender:
 
     def _log_reaches(self, store_ids, partitions):
         try:
-            self._store.open_stream(self._since(), store_ids, *_filter(partitions)).close()
+            self._store.open_stream(self._since(), store_ids, *_filter(partitions), **self._screened()).close()
         except LogCutError:
             return False
         return True

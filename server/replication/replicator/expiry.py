@@ -8,6 +8,7 @@ cannot have do not wait for it (absence.py), nor do those that a residency rule 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 import msgspec
 
@@ -62,7 +63,7 @@ class Expiry:
         self._interval = interval
         self._next_at = self._rewind_at = -math.inf
         self._read_for: dict[int, int] = {}
-        self._reports: list[_Clocks] = []
+        self._reports: dict[int, _Clocks] = {}  # by store id
         self._bound: ExpiryBound | None = None
         self._delay_ms = 0
         self._repairs = 0
@@ -132,7 +133,7 @@ class Expiry:
         before, self._restricted = self._restricted, {}
         if now >= self._rewind_at:
             before, self._rewind_at = {}, now + _REWIND_SECONDS
-        for keys, stores in self.collection.restricted_members() if self._delay_ms >= _OVERDUE_MS else ():
+        for _, keys, stores in self.collection.restricted_members() if self._delay_ms >= _OVERDUE_MS else ():
             written, now_ms = {store: database.system_write(report_name(store)) for store in stores}, database.wall_ms()
             if (bound := expiry_bound(database.origin, database.applied_dict(), now_ms, written)) is not None:
                 name = keys.encode()
@@ -151,7 +152,9 @@ class Expiry:
 
     def _absent_to_report(self) -> dict[str, int]:
         return (
-            self._absence.current() if self._reporter.wanted_ms or any(each.wanted_ms for each in self._reports) else {}
+            self._absence.current()
+            if self._reporter.wanted_ms or any(each.wanted_ms for each in self._reports.values())
+            else {}
         )
 
     def _follow_absence(self, database: Database) -> None:
@@ -177,8 +180,8 @@ class Expiry:
         # Requests are answered also while this node's own bound is unknown.
         stores = {origin >> 16 for origin in applied} - {database.store_id} if members is None else members
         written = {store: database.system_write(report_name(store)) for store in stores}
-        decoded = (_decode_clocks(report[2]) for report in written.values() if report is not None)
-        self._reports = [report for report in decoded if report is not None]
+        decoded = {store: _decode_clocks(report[2]) for store, report in written.items() if report is not None}
+        self._reports = {store: report for store, report in decoded.items() if report is not None}
         # Its cost is quadratic in the number of nodes.
         needed = members is not None and (not members or due or database.may_have_ttls)
         self._bound = expiry_bound(database.origin, applied, database.wall_ms(), written) if needed else None
@@ -190,21 +193,21 @@ class Expiry:
             reporter.report_clock(wanted_ms=now_ms)
         # A clock that has been set back invalidates what was reported and asked.
         reported_ms = reporter.clock_ms if reporter.clock_ms <= now_ms else 0
-        if any(reported_ms < report.wanted_ms <= now_ms for report in self._reports):
+        if any(reported_ms < report.wanted_ms <= now_ms for report in self._reports.values()):
             reporter.report_clock()
-        if self.collection.wants_reports and self._ask_for_reports(now_ms):
-            self.collection.wants_reports = False
+        if any(self._ask_for_reports(now_ms, stores) for stores in self.collection.awaited):
+            self.collection.awaited.clear()
         oldest_ms = database.next_expiry_ms(0) if waiting else None
         if oldest_ms is None or oldest_ms > now_ms:
             self._delay_ms = 0
             return
         self._delay_ms = now_ms - oldest_ms
-        self._ask_for_reports(now_ms)
+        self._ask_for_reports(now_ms, self._reports)
 
-    def _ask_for_reports(self, now_ms: int) -> bool:
+    def _ask_for_reports(self, now_ms: int, stores: Iterable[int]) -> bool:
         reporter = self._reporter
         # One request at a time, so that a member that is away does not cause a report every second.
-        answered = all(report.clock_ms >= reporter.wanted_ms for report in self._reports)
+        answered = all(self._reports[each].clock_ms >= reporter.wanted_ms for each in stores if each in self._reports)
         if asks := bool(self._reports) and (answered or reporter.wanted_ms > now_ms):
             reporter.report_clock(wanted_ms=now_ms)
         return asks

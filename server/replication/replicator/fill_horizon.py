@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from everwrite.crdt.clock import merge
+from everwrite.crdt.horizons import Horizon, as_horizon
 from everwrite.crdt.selection import drop_covered
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 
@@ -27,20 +27,25 @@ class FillHorizon:
 
     def __init__(self, store: ReplicatedStore) -> None:
         self._store = store
-        self.highest: dict[int, int] = {}
+        self.highest = Horizon()
         self._name = b"fill-horizon/%012x" % store.store_id
-        stored = store.system_get(self._name)
-        self.ahead = msgspec.msgpack.decode(stored, type=dict[int, int]) if stored else {}
+        self._scopes_name = b"fill-scopes/%012x" % store.store_id
+        stored = map(store.system_get, (self._name, self._scopes_name))
+        common, scopes = (msgspec.msgpack.decode(each) if each else None for each in stored)
+        self.ahead = Horizon(common) | Horizon(None, scopes)
 
-    def raise_to(self, horizon: Mapping[int, int]) -> None:
+    def raise_to(self, horizon: Horizon | Mapping[int, int]) -> None:
         """Add a source's horizon before its partitions are compared. Raises ReadOnlyError when the disk is full.
 
         The comparison removes what the logs have brought until now. The entry precedes the fill in the WAL.
         """
-        raised = self._beyond_applied(merge(self.ahead, horizon))
+        horizon = as_horizon(horizon)
+        raised = self._beyond_applied(self.ahead | horizon)
         if raised != self._beyond_applied(self.ahead):
-            self._store.system_set(self._name, msgspec.msgpack.encode(raised))
-        self.ahead, self.highest = raised, merge(self.highest, horizon)
+            self._store.system_set(self._name, msgspec.msgpack.encode(raised.common))
+            if raised.scopes:
+                self._store.system_set(self._scopes_name, msgspec.msgpack.encode(raised.scopes))
+        self.ahead, self.highest = raised, self.highest | horizon
 
     def screen(self, batch: bytes) -> bytes:
         """A batch of a peer's log without the user changes behind the horizon. Raises ProtocolError if malformed."""
@@ -48,6 +53,6 @@ class FillHorizon:
             self.ahead = self._beyond_applied(self.ahead)
         return drop_covered(batch, self.ahead) if self.ahead else batch
 
-    def _beyond_applied(self, horizon: Mapping[int, int]) -> dict[int, int]:
+    def _beyond_applied(self, horizon: Horizon) -> Horizon:
         applied = self._store.applied
-        return {origin: stamp for origin, stamp in horizon.items() if applied.get(origin, 0) < stamp}
+        return horizon.map(lambda vector: {origin: at for origin, at in vector.items() if applied.get(origin, 0) < at})

@@ -7,20 +7,30 @@ by none as long as its writer may lack something (see survey.py): one of before 
 A node that doesn't hold everything may be given a partition at any time. Who has it then may have forgotten a delete,
 and what was written before its author knew of that delete must not come after it. So nothing is forgotten before
 such nodes have applied every log as far as the reports that it was stable by.
+
+While the horizon of all keys is overdue, the keys of residency rules get theirs from the members in their own regions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection as Members
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
 
 import msgspec
 
 from everwrite.api.database import Database
-from everwrite.crdt.clock import covers
+from everwrite.api.garbage_collection import collect
+from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.key_filter import KeyFilter
-from everwrite.crdt.stability import Stability, announcement_name, encode_announcement, report_name
+from everwrite.crdt.stability import (
+    Stability,
+    announcement_name,
+    encode_announcement,
+    report_name,
+    scoped_announcement_name,
+)
 from everwrite.server.common.placement.residency import Phase, restricted_keys
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.membership import Membership
@@ -30,14 +40,34 @@ from everwrite.server.replication.protocol.reports import origin_names
 
 __all__ = ["Collection"]
 
+# With all members present, a write is stable sooner.
+OVERDUE_INTERVALS: Final = 3
+
+
+class _Group(NamedTuple):
+    """The other member `stores` in the `regions` of some `keys` (None: all), whose horizon stays within `limit`."""
+
+    regions: frozenset[str]
+    stores: Members[int]
+    keys: KeyFilter | None = None
+    limit: Mapping[int, int] | None = None
+
 
 @dataclass(frozen=True, slots=True)
 class _Candidate:
-    """What was stable by the rings of `epochs`, and how far logs had come in the reports that say so."""
+    """What was stable by the rings of `epochs` and a residency `plan`, and the log positions of those reports."""
 
     epochs: Mapping[str, int]
+    plan: int
     horizon: Mapping[int, int]
     positions: Mapping[int, int]
+
+
+_Candidates = dict[frozenset[str], _Candidate]  # by the regions of a group
+
+
+def _lower(vector: Mapping[int, int], limit: Mapping[int, int]) -> dict[int, int]:
+    return {origin: min(at, limit[origin]) for origin, at in vector.items() if limit.get(origin)}
 
 
 class _Rings(msgspec.Struct):
@@ -56,16 +86,17 @@ class Collection:
         self._interval = interval
         self._next_at = float("-inf")
         self._seen: tuple[Mapping[int, int], Mapping[int, int]] = {}, {}
-        self._candidate: _Candidate | None = None
+        self._candidates: _Candidates = {}
         # A raised horizon is in the log. Senders pass it after a commit, and report it as lag until then.
         self.uncommitted = False
         # A member reports by itself only after a change to its own keys. `Expiry` asks for the other reports.
-        self.wants_reports = False
+        self.awaited: list[Members[int]] = []
         self._last_write: tuple[int, Mapping[int, int]] = -1, {}  # `user_changes`, and a vector that covers them
+        self._unstable: tuple[float, Mapping[int, int]] | None = None  # when a write is overdue, and its vector
         self._raised = 0
         self._lacking = 0
         self._behind_ms = 0
-        self._announcement = b""
+        self._announcements: dict[bytes, bytes] = {}  # by the name of their system entry
         self._announced_by: Mapping[str, Ring] | None = None
         self._epochs_of: tuple[Mapping[str, Ring], dict[str, int]] = {}, {}
 
@@ -105,17 +136,26 @@ class Collection:
             if store != self._store.store_id
         }
 
-    def restricted_members(self) -> Iterator[tuple[KeyFilter, list[int]]]:
-        """The keys of residency rules, with the `other_members` in their regions if all of these have reported."""
-        residency = self._membership.residency
-        # No other region serves them before this node has taken part in the next change.
-        if not (residency.active and residency.plan.phase is Phase.DONE and self.epochs()):
+    def restricted_members(self) -> Iterator[tuple[frozenset[str], KeyFilter, list[int]]]:
+        """The regions and keys of residency rules, with the `other_members` there if all of these have reported."""
+        if not ((restricted := self._restricted()) and (epochs := self.epochs())):
             return
-        reporters, regions = self.reporters(), frozenset(self._membership.rings())
-        for allowed, keys in restricted_keys(residency.plan.new, residency.region, regions).items():
-            stores = [store for node, store in reporters.items() if node.partition("/")[0] in allowed]
-            if None not in stores:
-                yield keys, [store for store in stores if store is not None]
+        members = self._members()
+        for allowed, keys in restricted.items():
+            stores = [store for place, store in members.items() if place[0] in allowed]
+            if all(store is not None and self._counts(store, epochs, allowed) for store in stores):
+                yield allowed, keys, [store for store in stores if store is not None and store != self._store.store_id]
+
+    def has_keys_outside(self, regions: set[str]) -> bool:
+        """Whether this region may store keys that none of these regions may."""
+        return any(map(regions.isdisjoint, self._restricted()))
+
+    def _restricted(self) -> Mapping[frozenset[str], KeyFilter]:
+        residency = self._membership.residency
+        # No other region gets them before this node has taken part in the next change.
+        if not (residency.active and residency.plan.phase is Phase.DONE):
+            return {}
+        return restricted_keys(residency.plan.new, residency.region, frozenset(self._membership.rings()))
 
     def look_soon(self) -> None:
         """Make the next `tick` collect, whatever the interval."""
@@ -132,7 +172,7 @@ class Collection:
             return
         if now >= self._next_at:
             self._next_at = now + self._interval
-            self._look(database)
+            self._look(now, database)
         elif self._announced_by is self._membership.rings():
             return
         self._announce()
@@ -141,13 +181,13 @@ class Collection:
         """Log the horizon ahead of the changes whose guards repeat it; see engine/replica/stable_guards.pxd."""
         self._announced_by = rings = self._membership.rings()
         # Only the stores of rings that are or were sharded, and those that follow them, read it.
-        if self._announcement and any(ring.sharded or ring.epoch > 1 for ring in rings.values()):
-            name = announcement_name(self._store.store_id)
-            if self._announcement != self._store.system_get(name):
-                self._store.system_set(name, self._announcement, wait=False)
-                self.uncommitted = True
+        if any(ring.sharded or ring.epoch > 1 for ring in rings.values()):
+            for name, announcement in self._announcements.items():
+                if announcement != self._store.system_get(name):
+                    self._store.system_set(name, announcement, wait=False)
+                    self.uncommitted = True
 
-    def _look(self, database: Database) -> None:
+    def _look(self, now: float, database: Database) -> None:
         if any(peer.sender is not None and peer.sender.resyncing for peer in self._peers):
             # Whole states are under way, and would have to be sent anew.
             return
@@ -157,56 +197,99 @@ class Collection:
             # This node is one that keeps it where it is.
             self._lacking, self._seen = 1, ({}, {})
             return
-        if seen == self._seen and self._candidate is None:
+        if seen == self._seen and not (self._candidates or self._unstable):
             return
-        if self._membership.anywhere_sharded and not self._membership.quiet():
-            return
-        self._seen = seen
-        members = self._members()
-        counted = {store for store in members.values() if store is not None and self._counts(store, epochs)}
-        self._lacking = len(members) - len(counted)
-        if self._lacking:
-            return
-        before = database.horizon
-        stability = self._collect(database, counted, epochs)
-        if stability.horizon:
-            self._announcement = encode_announcement({*counted, self._store.store_id}, stability.horizon)
         if self._last_write[0] != self._store.user_changes:
             self._last_write = self._store.user_changes, seen[0]
-        is_partial = self._membership.anywhere_sharded or self._membership.residency.plan.epoch > 0
-        self.wants_reports = is_partial and not covers(stability.horizon, self._last_write[1])
-        self._lacking = len(stability.silent)
-        self._behind_ms = max(stability.behind_ms.values(), default=0)
-        if database.horizon != before:
+        before, candidates, self._candidates, self.awaited = database.key_horizons(), self._candidates, {}, []
+        stable: Mapping[int, int] = {}
+        if self._is_quiet():
+            self._seen, stable = seen, self._collect_all(database, epochs, candidates)
+        else:
+            self._seen = {}, {}
+        if self._is_overdue(now, merge(stable, before.common)):
+            self._collect_restricted(database, epochs, candidates)
+        if database.key_horizons() != before:
             self._raised += 1
             self.uncommitted = True
 
-    def _collect(self, database: Database, counted: Members[int], epochs: Mapping[str, int]) -> Stability:
-        others = self._partial()
-        if not others:
-            self._candidate = None
-            return database.collect(counted, wait=False)
-        before = self._candidate
-        if before is not None and before.epochs == epochs and not all(covers(o, before.positions) for o in others):
-            return database.collect(counted, wait=False, upto={})
-        positions = {self._store.origin: self._store.applied.get(self._store.origin, 0)}
-        for store in counted:
-            written = database.system_write(report_name(store))
-            if written is not None and store != self._store.store_id:
-                positions[written[0]] = written[1]
-        upto = before.horizon if before is not None and before.epochs == epochs else {}
-        stability = database.collect(counted, wait=False, upto=upto)
-        done = stability.silent or covers(database.horizon, stability.horizon)
-        self._candidate = None if done else _Candidate(epochs, stability.horizon, positions)
+    def _is_quiet(self, regions: Members[str] = ()) -> bool:
+        return not self._membership.anywhere_sharded or self._membership.quiet(regions)
+
+    def _is_overdue(self, now: float, stable: Mapping[int, int]) -> bool:
+        """Whether there are residency rules, and a write has waited too long to become stable in all regions."""
+        if not self._restricted() or covers(stable, self._last_write[1]):
+            self._unstable = None
+        elif self._unstable is None or covers(stable, self._unstable[1]):
+            self._unstable = now + OVERDUE_INTERVALS * self._interval, self._last_write[1]
+        return self._unstable is not None and now >= self._unstable[0]
+
+    def _collect_all(self, database: Database, epochs: Mapping[str, int], earlier: _Candidates) -> Mapping[int, int]:
+        """Raise the horizon of all keys, and return what is stable."""
+        members, own = self._members(), self._store.store_id
+        counted = {store for store in members.values() if store is not None and self._counts(store, epochs)}
+        self._lacking = len(members) - len(counted)
+        if self._lacking:
+            return {}
+        stability = self._collect(database, _Group(frozenset(epochs), counted - {own}), epochs, earlier)
+        if stability.horizon:
+            self._announcements[announcement_name(own)] = encode_announcement({*counted, own}, stability.horizon)
+        is_partial = self._membership.anywhere_sharded or self._membership.residency.plan.epoch > 0
+        if is_partial and not covers(stability.horizon, self._last_write[1]):
+            self.awaited.append(counted)
+        self._lacking = len(stability.silent)
+        self._behind_ms = max(stability.behind_ms.values(), default=0)
+        return stability.horizon
+
+    def _collect_restricted(self, database: Database, epochs: Mapping[str, int], earlier: _Candidates) -> None:
+        residency, own = self._membership.residency, self._store.store_id
+        if residency.missing or (drained := residency.drained(map("/".join, self._members()))) is None:
+            return
+        # A placeholder of any other write may stand for a key that only an excluded region has.
+        obeying, past = drained
+        limit = merge(past, {origin: at for origin, at in self._store.applied.items() if origin >> 16 in obeying})
+        announced = {}
+        for regions, keys, stores in self.restricted_members():
+            if not self._is_quiet(regions):
+                continue
+            members = {*stores, own}
+            stable = self._collect(database, _Group(regions, stores, keys, limit), epochs, earlier).horizon
+            written = {origin: at for origin, at in self._last_write[1].items() if origin >> 16 in members}
+            if stores and not covers(stable, _lower(merge(written, past), self._store.applied)):
+                self.awaited.append(stores)
+            if stores and stable:
+                announced[keys.encode()] = encode_announcement(members, stable)
+        if announced:
+            self._announcements[scoped_announcement_name(own)] = msgspec.msgpack.encode(announced)
+
+    def _collect(self, database: Database, group: _Group, epochs: Mapping[str, int], earlier: _Candidates) -> Stability:
+        others, before, upto = self._partial(group.regions), earlier.get(group.regions), group.limit
+        if before is not None and (before.epochs, before.plan) != (epochs, self._membership.residency.plan.epoch):
+            before = None
+        waits = before is not None and not all(covers(each, before.positions) for each in others)
+        if others:
+            upto = {} if before is None or waits else before.horizon
+        stability = collect(database, group.stores, False, upto, group.keys)
+        if group.limit is not None:
+            stability = replace(stability, horizon=_lower(stability.horizon, group.limit))
+        if before is not None and waits:
+            self._candidates[group.regions] = before
+        elif others and not (stability.silent or covers(merge(database.horizon, upto or {}), stability.horizon)):
+            positions = {self._store.origin: self._store.applied.get(self._store.origin, 0)}
+            reports = (database.system_write(report_name(store)) for store in group.stores)
+            positions |= {each[0]: each[1] for each in reports if each is not None}
+            plan = self._membership.residency.plan.epoch
+            self._candidates[group.regions] = _Candidate(epochs, plan, stability.horizon, positions)
         return stability
 
-    def _partial(self) -> list[Mapping[int, int]]:
+    def _partial(self, regions: Members[str]) -> list[Mapping[int, int]]:
         """How far the nodes have come that don't hold everything: of those that aren't in a ring, who is connected."""
         rings = self._membership.rings()
         return [
             {**peer.acked, **(peer.sender.acked if peer.sender is not None else {}), peer.origin or 0: (1 << 64) - 1}
             for peer in self._peers
-            if (ring := rings.get(peer.region)) is not None
+            if peer.region in regions
+            and (ring := rings.get(peer.region)) is not None
             and (ring.sharded if peer.node in ring.data_nodes() else peer.sender is not None)
         ]
 
@@ -223,12 +306,16 @@ class Collection:
             stores = {place: origin >> 16 for origin, place in named} | stores
         return {place: stores.get(place) for place in places}
 
-    def _counts(self, store_id: int, epochs: Mapping[str, int]) -> bool:
-        """Whether a store's newest report was written by the rings of `epochs`; this node's own needs none."""
+    def _counts(self, store_id: int, epochs: Mapping[str, int], regions: Members[str] = ()) -> bool:
+        """Whether a store's newest report was written by the rings of `epochs`; this node's own needs none.
+
+        With `regions`, only their rings have to match. A region that is unknown here may be a further one of them.
+        """
         if store_id == self._store.store_id:
             return True
         written = self._store.system_get(report_name(store_id))
         try:
-            return written is not None and msgspec.msgpack.decode(written, type=_Rings).rings == epochs
+            rings = msgspec.msgpack.decode(written or b"", type=_Rings).rings
         except msgspec.DecodeError:
-            return False  # of a later release
+            return False  # there is none, or it is of a later release
+        return rings.keys() <= epochs.keys() and all(rings.get(each) == epochs[each] for each in regions or epochs)

@@ -29,7 +29,7 @@ class HorizonTrust:
         Returns the partitions to mark as filled in the store. Marking makes the store's horizon apply to them.
         """
         filled, before = set(partitions), self._membership.unverified
-        has_horizon = self._database is not None and bool(self._database.horizon)
+        has_horizon = self._database is not None and bool(self._database.key_horizons())
         if has_horizon:
             # This store has kept its disk. A crash loses only the end of the log, which no horizon covers.
             verified = verified | (filled - gained - before)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from everwrite.bindings.committed_view import CommittedView
+from everwrite.crdt.horizons import Horizon
 from everwrite.errors import LogCutError, PeerError, StorageError, TooLargeError
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
 from everwrite.server.common.placement.residency import name_keys
@@ -38,6 +39,13 @@ def ask_to_rebuild() -> Generator[Refetch, Message, str]:
     return _expected((yield Refetch(b"", b"", b"", b""))).refused
 
 
+def _horizon_of(answer: Refetched) -> Horizon:
+    try:
+        return Horizon(answer.horizon, answer.scopes)
+    except ValueError as error:
+        raise PeerError(f"the peer's horizon is malformed: {error}", cause="illegal_message") from None
+
+
 def _expected(answer: Message) -> Refetched:
     if not isinstance(answer, Refetched):
         text = answer.message if isinstance(answer, Goodbye) else "it sent an unexpected message"
@@ -59,7 +67,7 @@ def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
                 break
             if answer.more and not answer.batch:
                 continue
-            copy = Copy(int.from_bytes(answer.leaves, "little") & leaves, answer.applied, answer.horizon)
+            copy = Copy(int.from_bytes(answer.leaves, "little") & leaves, answer.applied, _horizon_of(answer))
             if not repair.accepts(copy, user_keys=keys[1] > _FIRST_USER_KEY):
                 return LOG_TOO_SHORT
             repair.add_states(answer.batch, copy)
@@ -170,9 +178,10 @@ class RefetchSource:
         batches = transfer.view.range_batches(request.first, request.stop, bitmap)
         batch = next(batches)
         for following in batches:
-            yield Refetched(True, batch, bitmap, applied, horizon)
+            yield Refetched(True, batch, bitmap, applied, horizon.common, scopes=horizon.scopes)
             batch = following
-        yield Refetched(False, batch, bitmap, applied, horizon, "", "/".join(self._membership.identity[1:]), shared)
+        source = "/".join(self._membership.identity[1:])
+        yield Refetched(False, batch, bitmap, applied, horizon.common, "", source, shared, horizon.scopes)
 
     def link_lost(self, connection: int) -> None:
         """Release the view of a connection."""

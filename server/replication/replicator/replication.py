@@ -161,6 +161,7 @@ class Replicator:
         # The total cost of reports is cubic in the number of nodes.
         report_interval = self.settings.report_interval * (2 if self.peers.many else 1)
         self._reporter = Reporter(store, report_interval, self._collection.epochs)
+        self._reporter.may_omit = self._collection.has_keys_outside
         self._absence = Absence(self.membership, self.peers)
         self.expiry = Expiry(self._reporter, self._collection, self._absence, self.settings.report_interval / 4)
         self.forwards = Forwards(identity.region, self.peers, path.links, self._emit)
@@ -646,7 +647,7 @@ class Replicator:
         self.waits.advance()
 
     def _check_recovered(self, now: float) -> None:
-        self._reporter.check_recovered([peer.held_of_ours for peer in self.peers])
+        self._reporter.check_recovered((peer.region, peer.held_of_ours) for peer in self.peers)
         if self._guard(now, None, self.region.check, self.path.committed):
             self.path.wake_senders(now)
             self.driver.announce_complete(now)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from everwrite.api.reconciled import Reconciled
+from everwrite.crdt.horizons import Horizon
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import Peer, called
@@ -37,7 +38,7 @@ class Job:
 
     on_done: Callable[[Reconciled], None] = lambda result: None
     on_failure: Callable[[], None] = lambda: None
-    on_horizon: Callable[[Mapping[int, int]], None] | None = None
+    on_horizon: Callable[[Horizon | Mapping[int, int]], None] | None = None
     after: Mapping[int, int] = field(default_factory=dict)
     thorough: bool = False
     dry_run: bool = False

@@ -64,7 +64,7 @@ cdef bint _look(Store store, Slice key, Vector* seen) noexcept nogil:
         failed |= vector_raise(seen, dot.origin, dot.timestamp) < 0
     for i in range(store.keyspace.head.size):
         row = &store.keyspace.head.rows[i]
-        if row.seen and not vector_covers(&store.keyspace.horizon, row.origin, row.seen):
+        if row.seen and not vector_covers(&store.keyspace.horizon.base, row.origin, row.seen):
             # Whether the rest can still come is a question of membership.
             failed |= not vector_covers(&store.keyspace.applied, row.origin, row.seen)
             failed |= vector_raise(seen, row.origin, row.seen) < 0
@@ -80,7 +80,7 @@ cdef bint session_learn(Store store, Connection* c, const Vector* seen) noexcept
         if not (
             i + 1 < token.size
             and token.dots[i + 1].origin >> INCARNATION_BITS == token.dots[i].origin >> INCARNATION_BITS
-            and vector_covers(&store.keyspace.horizon, token.dots[i].origin, token.dots[i].timestamp)
+            and vector_covers(&store.keyspace.horizon.base, token.dots[i].origin, token.dots[i].timestamp)
         ):
             token.dots[kept] = token.dots[i]
             kept += 1

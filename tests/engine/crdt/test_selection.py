@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 import everwrite
 from everwrite.crdt.batch import CHANGES, SELECTED, STATES, decode_batch, encode_batch
 from everwrite.crdt.digest import partition_of
+from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.selection import drop_covered, select_changes
 from everwrite.errors import GapError, ProtocolError
 from everwrite.fs.memory_files import MemoryFiles
@@ -133,8 +134,8 @@ def test_covered_user_changes_are_dropped_and_passed_over() -> None:
         author[b"later"] = b"v"
         author.commit()
         batch = author.open_stream({}, {1}).next_batch() or b""
-        assert drop_covered(batch, {receiver.origin: 1 << 60}) is batch
-        receiver.apply(drop_covered(batch, covered))
+        assert drop_covered(batch, Horizon({receiver.origin: 1 << 60})) is batch
+        receiver.apply(drop_covered(batch, Horizon(covered)))
         assert list(receiver) == [b"later"]
         assert receiver.system_get(b"name") == b"value"
         assert receiver.applied[author.origin] == author.last_timestamp

@@ -13,6 +13,7 @@ import pytest
 import everwrite
 from everwrite.bindings import access
 from everwrite.bindings.committed_view import CommittedView
+from everwrite.crdt.horizons import Horizon
 from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
@@ -225,10 +226,10 @@ def test_unverified_copies_count_only_together(files, peer):
         repair.diagnose()
         repair.plan()
         [keys], half = repair.missing(), leaves_of([0], 1)
-        repair.add_copy(keys, Copy(ALL_LEAVES, {}, {}, "a", (("b", half), ("c", half))))
-        repair.add_copy(keys, Copy(half, {}, {}, "b", (("a", half), ("c", half))))
+        repair.add_copy(keys, Copy(ALL_LEAVES, {}, Horizon(), "a", (("b", half), ("c", half))))
+        repair.add_copy(keys, Copy(half, {}, Horizon(), "b", (("a", half), ("c", half))))
         assert repair.missing() == {keys: half}
-        repair.add_copy(keys, Copy(half, {}, {}, "c", (("a", half), ("b", half))))
+        repair.add_copy(keys, Copy(half, {}, Horizon(), "c", (("a", half), ("b", half))))
         assert repair.missing() == {}
 
 
