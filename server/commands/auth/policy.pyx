@@ -127,6 +127,10 @@ cdef class Policy:
         finally:
             free(args)
 
+    def knows(self, bytes user not None):
+        """Whether a user exists at this node."""
+        return self._find(bytes_slice(user)) != NULL
+
     def limits_databases(self, bytes user not None):
         """Whether some of a user's rights apply only in some databases. An empty name is that of `default`."""
         cdef const Account* account = self._find(bytes_slice(user if user else <bytes>DEFAULT))

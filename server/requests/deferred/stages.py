@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import trio
 from msgspec.structs import replace
 
-from everwrite.errors import EverwriteError, TokenError
+from everwrite.errors import EverwriteError, TokenError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Stages"]
 
+USER_POLL_SECONDS: Final = 0.02
 CROSSES_REGIONS: Final = b"-CROSSSLOT a script at its home region cannot write a regional key; nothing was done\r\n"
 BARRED: Final = b"-RESIDENCY the command uses keys that the client's region may not store; nothing was done\r\n"
 
@@ -78,11 +80,29 @@ class Stages:
         """Run a command by a deadline in trio time. None: it was not run, because the reactor routes it elsewhere."""
         keys = keys_of(command.words)
         try:
+            if command.user and not self.frontend.policy.knows(command.user):
+                await self._await_user(command, deadline)
             if not await read_repaired(partial(self._runs_here, command, keys), deadline):
                 return None
             return await self._run(command, keys, deadline)
         except EverwriteError as error:
             return failed(command, error)
+
+    async def _await_user(self, command: Command, deadline: float) -> None:
+        """A request can overtake its new user, whose rules the commands of a script or transaction need."""
+        commands = command.words, *command.following
+        if not any(has_flag(words, flag) for words in commands for flag in ("routed", "wraps")):
+            return
+        # The error must reach the client before its own timeout.
+        until = deadline - seconds_until(deadline) / 4
+        while not self.frontend.policy.knows(command.user):
+            if trio.current_time() >= until:
+                raise Unavailable(
+                    f"the user has not replicated to {self.coordination.node} yet, or was deleted; nothing was done: "
+                    "try again (required 1, alive 0)",
+                    required=1, alive=0,
+                )  # fmt: skip
+            await trio.sleep(USER_POLL_SECONDS)
 
     def _runs_here(self, command: Command, keys: list[bytes]) -> bool:
         level = self.routed_as(command)

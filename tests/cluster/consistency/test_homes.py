@@ -184,6 +184,19 @@ def test_a_pipeline_to_a_home_obeys_the_rules_of_its_user(regions: tuple[Region,
         assert there.keys() == [b"orders:own:n"]
 
 
+def test_a_script_at_a_home_waits_for_its_new_user(regions: tuple[Region, Region]) -> None:
+    node, script = regions[1].nodes[1], "return redis.call('INCR', KEYS[1])"
+    with closing(node.client()) as admin, Peer(node.redis_port) as peer:
+        admin.execute_command("ACL", "SETUSER", "new", "on", "nopass", "~orders:*", "+@all")
+        assert peer.ask("AUTH", "new", "x") == b"+OK\r\n"
+
+        def answered() -> bytes:
+            reply = peer.ask("EVAL", script, 1, "orders:by-new-user")
+            return b"" if reply.startswith(b"-UNAVAILABLE") else reply
+
+        assert eventually(answered) == b":1\r\n"
+
+
 def test_a_limit_to_databases_holds_at_leaders_and_homes(regions: tuple[Region, Region]) -> None:
     home, away = regions
     script = "redis.call('get', KEYS[1]) return redis.call('select', ARGV[1])"
