@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import signal
 import subprocess
 import threading
 from contextlib import closing
@@ -12,7 +13,8 @@ import pytest
 
 from everwrite.errors import BackupError
 from everwrite.server.services.backup.destinations import open_destination
-from tests.cluster.processes import HOST, http_get, lacks
+from tests.cluster.processes import HOST, Background, http_get, lacks
+from tests.server.services.backup.conftest import moment
 from tests.server.services.backup.test_backup import fill
 from tests.support import eventually, free_port
 
@@ -104,6 +106,30 @@ def test_encrypted_tables_and_logs_need_their_key(ew, server, encrypted):
     assert (bucket.sizes("").keys(), server.redis.dbsize()) == (objects.keys(), 0)
     ew.json("restore", url, node, *options)
     assert server.redis.mget(values) == [*values.values()]
+
+
+@pytest.mark.parametrize("encrypted", [True, False])
+def test_an_encrypted_archive_restores_a_point_in_time(ew, server, encrypted):
+    url, node = f"s3://backups/archive-{encrypted}", f"--node={server.address}"
+    (ew.folder / "key").write_text(os.urandom(32).hex())
+    value, options = os.urandom(20_000), ["--key-file=key"] * encrypted
+    bucket = open_destination(url)
+    service = Background(["backup", node, url, "--archive-log", *options], ew.folder, "backup")
+    try:
+        eventually(lambda: bucket.sizes("backups"), what="the first backup")
+        server.redis.set("archived", value)
+        restore = "restore", url, node, f"--at={moment()}"
+        server.redis.flushall()
+        eventually(lambda: ew.run(*restore, *options)[0] == 0, what="the archive reaches that time")
+        assert service.stop(signal.SIGTERM) == 0, service.output()
+    finally:
+        service.end()
+    assert server.redis.getdel("archived") == value
+    assert any(value[:64] in bytes(bucket.get(name)) for name in bucket.sizes("")) != encrypted
+    assert ew.run("backups", "verify", url, *options)[0] == 0
+    if encrypted:
+        assert "give its key" in ew.refusal(1, *restore)
+        assert server.redis.dbsize() == 0
 
 
 def test_errors_name_the_cause_and_no_secret(monkeypatch):
