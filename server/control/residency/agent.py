@@ -38,6 +38,7 @@ BUSY_SECONDS: Final = 0.1
 IDLE_SECONDS: Final = 1.0
 NOTE_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 5.0
+SILENT: Final = "not reporting"
 
 
 class ResidencyAgent:
@@ -254,6 +255,8 @@ class ResidencyAgent:
         if not (plan.active or rules):
             return None
         pending = {name: text for name, each in self._members().items() if (text := self._pending(each))}
+        if plan.phase is Phase.PREPARE:  # the other nodes only wait for these
+            pending = {name: text for name, text in pending.items() if text == SILENT} or pending
         pending |= {peer.region: "unreachable" for peer in self._peers if peer.region not in self._membership.rings()}
         if rules != plan.new and self._is_unintended(document):
             pending["the configuration"] = f"from elsewhere: set these rules again: {'; '.join(map(str, plan.new))}"
@@ -268,7 +271,7 @@ class ResidencyAgent:
     def _pending(self, progress: Progress | None) -> str:
         plan = self._residency.plan
         if progress is None or not progress.plan.is_same_change(plan):
-            return "not reporting"
+            return SILENT
         if progress.dirty if plan.phase is Phase.DONE else progress.done < plan.phase:
             return progress.note or "working"
         if progress.strays and plan.phase is Phase.DONE:
