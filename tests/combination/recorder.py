@@ -30,6 +30,10 @@ class Recorder:
     def __init__(self):
         self.received = defaultdict(list)  # messages, by region
 
+    def take(self, region):
+        """The messages that a region has received since the last call."""
+        return self.received.pop(region, [])
+
     def attach(self, near, far, dialler, target):
         """Shake hands with both nodes. Returns, for each sender, a function that records and re-encrypts its bytes."""
         if dialler.region == target.region:

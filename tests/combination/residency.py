@@ -57,7 +57,7 @@ class Markers:
 
     def in_traffic(self):
         """The starts of the messages with the marker since the last call, newest first."""
-        messages = self.cluster.network.recorder.received.pop(self.outside, [])
+        messages = self.cluster.network.recorder.take(self.outside)
         return (message[:40] for message in reversed(messages) if contains(message, self.marker))
 
     def in_sink(self, region):
@@ -127,8 +127,7 @@ def restrict_and_release(run, rng, fault):
         cluster.must("config", "set", f"replication.topology=hub: {markers.allowed[0]}", at=FIRST_REGION)
     markers.write("before")
     until(markers.in_files, "the control: without a rule, the search finds the marker in files")
-    if run.plan.transport != "kafka":  # whose TLS records bypass the proxy
-        until(lambda: any(markers.in_traffic()), "the control: without a rule, the search finds the marker in traffic")
+    until(lambda: any(markers.in_traffic()), "the control: without a rule, the search finds the marker in traffic")
     run.load.resume()
     with faults[0]:
         markers.restrict(markers.allowed)

@@ -14,6 +14,7 @@ from tests.combination.cluster import FIRST_REGION, Cluster
 from tests.combination.connection import Failed
 from tests.combination.contents import string
 from tests.combination.findings import Finding, Stuck
+from tests.combination.kafka_recorder import KafkaRecorder
 from tests.combination.ledger import Ledger, OneOf
 from tests.combination.load import Load
 from tests.combination.network import WIDE_AREA, Network
@@ -125,6 +126,8 @@ class Run:
         options = ["--notify-keyspace-events=E$", "--moves-at-once=64"]
         options += [f"--kafka-brokers={broker.address}"] if plan.transport == "kafka" else []
         recorder = Recorder() if any(step.operation == "residency" for step in plan.steps) else None
+        if recorder and plan.transport == "kafka":
+            recorder = KafkaRecorder(broker, self._folder)
         network = stack.enter_context(closing(Network(WIDE_AREA if plan.transport == "wide area" else None, recorder)))
         cluster = self.cluster = stack.enter_context(
             closing(Cluster(self._folder, self._python, network, options, plan.policies))
