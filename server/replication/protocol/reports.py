@@ -73,7 +73,8 @@ class Reporter:
         self.absent: Callable[[], dict[str, int]] = dict
         self.may_omit: Callable[[set[str]], bool] = lambda _unheard: False
         self._unheard: set[str] | None = None  # the regions that its reports do not count for; None: it writes none
-        self._clock_owed = False
+        self.routine_delay = 0.0  # seconds on top of `interval` for a report that nobody has asked for
+        self._clock_owed = self._requested = False
         self._store = store
         self._interval = interval
         self._next_at = float("-inf")
@@ -99,14 +100,16 @@ class Reporter:
 
     def report_soon(self) -> None:
         """Report the applied vector, although no key has changed."""
-        self._owed = dict(self._store.applied)
+        self._owed, self._requested = dict(self._store.applied), True
 
     def due_at(self) -> float | None:
         """When `tick` has something to do; None: not before something changes."""
         if self._unheard is None or self.paused:
             return None
-        owed = self._owed is not None or self._clock_owed or self._store.user_changes != self._seen_changes
-        return self._next_at if owed or self._rings() != self._told_rings else None
+        if self._clock_owed or self._requested or self._rings() != self._told_rings:
+            return self._next_at
+        owed = self._owed is not None or self._store.user_changes != self._seen_changes
+        return self._next_at + self.routine_delay if owed else None
 
     def _rings(self) -> dict[str, int]:
         epochs = self._epochs()
@@ -155,7 +158,7 @@ class Reporter:
             store.system_set(name, msgspec.msgpack.encode(report), wait=False)
             self.clock_ms, self._clock_owed = report.clock_ms, False
         self.uncommitted |= syncs and (written or bool(unsynced))
-        self._told_rings = report.rings
+        self._told_rings, self._requested = report.rings, False
         # Only now: on a full disk the report is still owed.
         if self._owed is not None and all(durable.get(origin, 0) >= ts for origin, ts in self._owed.items()):
             self._owed = None
