@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 import random
+from functools import partial
 
 import pytest
 
+from everwrite.crdt.stability import report_name
 from everwrite.server.control.region_health.health import State
 from everwrite.server.control.region_health.local_health import LocalHealth
 from everwrite.server.control.region_health.polling import Polling
@@ -141,12 +143,12 @@ def test_only_lasting_delays_slow_failure_detection() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("overloaded", "least", "most"), [(1, 1, 3), (5, 6, 15)])
-def test_overload_delays_failover_only_where_most_regions_have_it(monkeypatch, overloaded, least, most) -> None:
+@pytest.mark.parametrize(("overloaded", "least", "most"), [((2, 3), 1, 3), (range(5), 6, 15)])
+def test_overload_delays_failover_only_where_most_nodes_have_it(monkeypatch, overloaded, least, most) -> None:
     with settled(5, 1) as cluster:
         monkeypatch.setattr(PeerTable, "many", True)
-        for node in cluster.nodes[:overloaded]:
-            node.timer_delay = 1.0
+        for number in overloaded:
+            cluster.nodes[number].timer_delay = 1.0
         cluster.run(20.0)
         assert cluster.write_everywhere(1)[0] < 1
         assert not any(node.agent.events or "timeout" in node.errors for node in cluster.nodes)
@@ -164,3 +166,21 @@ def test_lag_ends_when_a_hub_has_brought_the_changes() -> None:
             writer.write(key := b"%d" % number)
         cluster.seconds_until(lambda: key in reader.replica)
         assert link.lag_seconds() == 0
+
+
+def test_a_large_cluster_reports_rarely_unless_it_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PeerTable, "many", True)
+    with settled(2, 1) as cluster:
+        node = cluster.nodes[0]
+        read = partial(node.replica.system_get, report_name(node.store.store_id))
+
+        def seconds_to_report(*, asked):
+            before = read()
+            node.write(b"key")
+            if asked:
+                node.replicator.report_soon()
+            return cluster.seconds_until(lambda: read() != before)
+
+        seconds_to_report(asked=False)
+        assert 9 < seconds_to_report(asked=False) < 11
+        assert seconds_to_report(asked=True) < 5.5

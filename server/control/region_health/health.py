@@ -116,7 +116,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     as that for it; `comparing`: it is yet to compare what it holds with the others, as its own region does for them.
     `bootstrapping`: its store is new and still copying other regions' data. `fsync_seconds`: its typical fsync latency.
     `rosters`: with Sentinel's region failover, the regions that it can describe. `alarms`: it raises and
-    heeds the alarms of polling.py.
+    heeds the alarms of polling.py. `overload`: the multiplier of its `LocalHealth`, rounded up.
     Earlier versions omit trailing fields."""
 
     region: str
@@ -139,6 +139,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     fsync_seconds: float | None = None
     rosters: dict[str, Roster] = {}
     alarms: bool = False
+    overload: int = 1
 
     @property
     def awaits(self) -> str:

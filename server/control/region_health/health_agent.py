@@ -312,8 +312,7 @@ class HealthAgent:
     def _beat(self, delay: float = 0.0) -> None:
         now = trio.current_time()
         self._local.note_delay(delay)
-        multiplier = self._local.multiplier
-        self.health.multiplier = multiplier = multiplier if multiplier > 1 and self._evidence.has_many_peers() else 1.0
+        self.health.multiplier = multiplier = self._multiplier()
         if now - self._beat_at < (multiplier - 1) * LOOK_SECONDS and self._disk.finding()[0] is not Finding.DOWN:
             self.lull.update(idle=self._idle and self._unchanged and self._evidence.is_quiet())
             return
@@ -330,6 +329,12 @@ class HealthAgent:
         self.health.heard(now, report)
         for name in self._polling.due(now):
             self._ask(now, name)
+
+    def _multiplier(self) -> float:
+        if (own := self._local.multiplier) == 1 or not self._evidence.has_many_peers():
+            return 1.0
+        # A region votes as its most patient node does, so a few overloaded nodes would delay every failover.
+        return min(own, median([own, *(report.overload for _, report in self._known.values())]))
 
     def _inputs_changed(self) -> bool:
         published = self._made[1] is not None and self._made[1].rosters == self.rosters(False)
@@ -423,7 +428,7 @@ class HealthAgent:
             self.health.sees(now), self.health.verdicts(now), self.addresses.own, behind,
             self._evidence.away(), {}, self._lacks,
             self.health.returning(now), self.health.recovering(), self._comparing, self.bootstrapping(now),
-            self._disk.fsync_seconds(), self.rosters(False), alarms=True,
+            self._disk.fsync_seconds(), self.rosters(False), alarms=True, overload=math.ceil(self._local.multiplier),
         )  # fmt: skip
 
     def _far(self, now: float, behind: Mapping[str, tuple[float, int]]) -> list[str]:
@@ -631,7 +636,7 @@ class HealthAgent:
 
 
 def _findings(report: Report) -> Report:
-    return replace(report, lag_seconds=0.0, behind={}, fsync_seconds=None)
+    return replace(report, lag_seconds=0.0, behind={}, fsync_seconds=None, overload=1)
 
 
 def _digest(answer: bytes) -> bytes:
