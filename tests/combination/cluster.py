@@ -238,6 +238,7 @@ class Cluster:
                 stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace",
             )  # fmt: skip
         except subprocess.TimeoutExpired as error:
+            self.note(f"timed out: {(error.output or b'').decode(errors='replace')}")
             raise Stuck(f"`{' '.join(words)}` hangs: {(error.output or b'')[-500:]}") from None
         self.note(f"exit status {done.returncode}: {done.stdout[-2000:].strip()}")
         if "Traceback (most recent call last)" in done.stdout:

@@ -158,9 +158,9 @@ class Replicator:
         self._own_log = OwnLog(store, setup.database, self._emit)
         self.membership.start()
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
+        self._reporter = Reporter(store, self.settings.report_interval * (1 + self.peers.many), self._collection.epochs)
         # The total cost of reports is cubic in the number of nodes.
-        report_interval = self.settings.report_interval * (2 if self.peers.many else 1)
-        self._reporter = Reporter(store, report_interval, self._collection.epochs)
+        self._reporter.routine_delay = 0.8 * self.settings.collection_interval * self.peers.many
         self._reporter.may_omit = self._collection.has_keys_outside
         self._absence = Absence(self.membership, self.peers)
         self.expiry = Expiry(self._reporter, self._collection, self._absence, self.settings.report_interval / 4)
@@ -236,6 +236,8 @@ class Replicator:
         self._stirred = True  # anything may have changed but positions since `finish` has looked
         # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last.
         self._beat_at = -math.inf
+        # Among many heartbeats some are always late, and each would start another beat.
+        self._beat_part = 0.9 if self.peers.many else 0.5
         self._featured_rings: object = None  # by which the features were computed
         self._stopping = False
         path.attach(self, self._reporter)
@@ -603,7 +605,7 @@ class Replicator:
         return same and (isinstance(link, Sender) or link.complete == message.complete)
 
     def _is_beat_near(self, now: float) -> bool:
-        return now >= self._beat_at + self.links.near_settings.heartbeat_interval / 2
+        return now >= self._beat_at + self.links.near_settings.heartbeat_interval * self._beat_part
 
     def _offer(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         return any(handle(now, link, message) for handle in (*self._part_handlers, *self.handlers))
