@@ -73,6 +73,10 @@ cdef class Horizon:
         """The maximum of all its vectors."""
         return vector_dict(&self.top)
 
+    def scope_items(self):
+        """The `KeyFilter` and the vector of each scope."""
+        return list(zip(self.filters, self.scopes.values()))
+
     def of(self, bytes key not None):
         """The vector of a stored key."""
         return vector_dict(self.of_key(bytes_slice(key)))

@@ -2,6 +2,7 @@
 
 import pytest
 
+from everwrite.crdt.clock import covers
 from everwrite.server.common.placement.residency import Phase, Plan
 from everwrite.server.replication.replicator.garbage_collection import Collection
 from tests.simulation.disks import EngineDisk
@@ -93,6 +94,27 @@ def test_an_added_region_gets_no_write_whose_tombstone_is_gone(monkeypatch, prep
     assert bool(seen) != prepares
     three.settle()
     assert three.call(2, b"MGET a:key a:kept") == [None, b"value"]
+
+
+@pytest.mark.soak
+def test_a_collected_delete_defeats_no_write_of_an_added_region(monkeypatch):
+    three = outage(monkeypatch, 1, 1, 1)
+    # Only the second region gets past the delete.
+    monkeypatch.setattr(Collection, "_collect_all", lambda *_: {})
+    three.nodes[0].replicator.expiry.collection._collect_restricted = lambda *_: None
+    for node in three.nodes:
+        node.store.set_policies({b"a:": "delete-wins"})
+    three.call(0, b"SET a:key old", b"DEL a:key", b"SET a:key again")
+    three.wait(10.0)
+    three.tombstones(three.nodes[1])
+    collected = three.nodes[1].store.key_horizons().of(b"a:key")
+    assert [covers(node.store.key_horizons().of(b"a:key"), collected) for node in three.nodes] == [False, True, False]
+    three.settle()
+    three.restrict([])
+    assert all(covers(node.store.key_horizons().of(b"a:key"), collected) for node in three.nodes)
+    assert three.call(2, b"SET a:key new") == b"OK"
+    three.wait(1.0)
+    assert {node.store.get(b"a:key") for node in three.nodes} == {b"new"}
 
 
 @pytest.mark.soak

@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import covers
+from everwrite.crdt.horizons import Horizon
 from everwrite.errors import StorageError
 from everwrite.replica.shredding import purge_keys
 from everwrite.server.common.placement.residency import Phase, excluded, stored_nowhere
@@ -151,11 +152,20 @@ class ResidencyAgent:
             if obstacle := self._obstacle(plan.phase):
                 self._note(obstacle)
                 return
+            if plan.phase is Phase.BACKFILL:
+                self._adopt_scopes()
             keeps = plan.phase not in (Phase.SWITCH, Phase.NARROW)
             applied = residency.own.applied if keeps else self._store.applied_dict()
             residency.record(done=int(plan.phase), applied=applied, note="")
         if self._membership.quiet() and all(self._has_finished(each) for each in self._members().values()):
             residency.adopt(replace(plan, phase=Phase(plan.phase + 1)))
+
+    def _adopt_scopes(self) -> None:
+        """Copies lack the deletes behind their source's horizon, which would defeat this node's writes elsewhere."""
+        unsent = self._residency.plan.unsent(self._residency.region)
+        for progress in filter(None, self._members().values()):
+            for keys, vector in Horizon(None, progress.scopes).without(unsent).scope_items():
+                self._store.raise_horizon(vector, keys=keys, wait=False)
 
     def _has_finished(self, progress: Progress | None) -> bool:
         plan = self._residency.plan
@@ -175,7 +185,9 @@ class ResidencyAgent:
             return "waiting for requests at GLOBAL_QUORUM and SERIAL to end"
         if phase is Phase.SWITCH and self._released_epoch != residency.plan.epoch:
             return "waiting for all nodes to switch, to hand over the rights of bounded counters"
-        if phase in (Phase.PREPARE, Phase.DRAIN, Phase.PURGE) and not self._has_drained():
+        # A store that is newer than PREPARE has yet to pass the scopes that it adopts.
+        adopts = phase is Phase.BACKFILL and bool(residency.plan.old)
+        if (adopts or phase in (Phase.PREPARE, Phase.DRAIN, Phase.PURGE)) and not self._has_drained():
             return "waiting for earlier writes to replicate"
         return "purging" if phase is Phase.PURGE and residency.own.dirty else ""
 

@@ -45,6 +45,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     plan: Plan = NO_PLAN
     done: int = 0  # the last phase that it has finished
     applied: dict[int, int] = {}  # its vector at the start of PREPARE, or at the end of SWITCH or NARROW
+    scopes: dict[bytes, dict[int, int]] = {}  # of its horizon, until SWITCH
     surveys: bool = False  # a new store, which the logs of other regions may not fill
     dirty: bool = False  # its files may have keys that it does not hold, or placeholders for keys that it holds
     undrained: bool = False  # it may have the only copy of keys that it does not hold
@@ -116,6 +117,7 @@ class Residency:
             surveys=own.surveys or (is_new and plan.active and (bool(plan.old) or plan.phase >= Phase.NARROW)),
             undrained=own.undrained or (loses and done < Phase.DRAIN),
             applied=self._store.applied_dict() if plan.phase is Phase.PREPARE else own.applied,
+            scopes=self._store.key_horizons().scopes if plan.old and plan.phase < Phase.SWITCH else {},
         )  # fmt: skip
         if unheld != before:
             mark_unheld(self._store, unheld)
