@@ -76,6 +76,26 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
     assert first.get(KEY) == MARKER
 
 
+def test_tokens_and_quorums_need_no_excluded_region(lab):
+    def connect(region, *words):
+        client = redis.Redis(HOST, lab.port(region), single_connection_client=True)
+        client.execute_command(*words)
+        return client
+
+    configure(lab, f"buckets.eu:.regions={FIRST},{SECOND}", f"buckets.one:.regions={FIRST}")
+    lab.control("kill", OUTSIDE)
+    with connect(FIRST, "EW.TOKEN", "") as writer:
+        writer.mset({KEY: 1, "one:key": 1})
+        token = writer.execute_command("EW.TOKEN")
+    with connect(SECOND, "EW.TOKEN", token) as reader:
+        assert reader.get(KEY) == b"1"
+    lab.control("kill", SECOND)
+    with connect(FIRST, "EW.CONSISTENCY", "GLOBAL_QUORUM") as writer:
+        assert writer.set("one:key", 2)
+        with pytest.raises(redis.ResponseError):
+            writer.set(KEY, 2)
+
+
 def test_only_a_standby_takes_an_instance_over(lab):
     tool(lab, FIRST, "config", "set", "databases.1.scope=regional")
     configure(lab, f"databases.1.standby={FIRST}:{SECOND}")
