@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,15 +16,17 @@ from everwrite.errors import ClockDriftError, StorageError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.healing.closed_store import ASK_AGAIN_SECONDS
 from everwrite.server.control.healing.quarantine import needs_new_store
+from everwrite.server.control.healing.rebuild_progress import RebuildProgress
 from everwrite.server.control.healing.scrubber import heal_state_files
 from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from everwrite.server.replication.protocol.effects import SendFrame
 from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.ring_setup import check_ring_file
 from everwrite.server.replication.replicator.refetch import ask_to_rebuild
+from everwrite.server.runtime.subsystems.rebuild import POLL_SECONDS
 from tests.reference.vocabulary import Dot
 from tests.simulation.disks import DATA, Disk, EngineDisk
-from tests.simulation.leases import LeaseNode, LeaseScenario
+from tests.simulation.leases import LeaseNode, LeaseScenario, SealedHolder
 from tests.simulation.node import Node
 from tests.simulation.quorum import REGION
 from tests.simulation.scenario import Plan
@@ -73,7 +76,7 @@ class StorageNode(LeaseNode):
     def __init__(self, scenario: LeaseScenario, disk: Disk) -> None:
         super().__init__(scenario, disk)
         self.disk.boots = 1
-        self.bad_disk = False
+        self.bad_disk = self.rebuilding = False
         self._closed_since: float | None = None
         self.journal: list[Discarded] = []
         self._has_agent_files = False
@@ -102,6 +105,20 @@ class StorageNode(LeaseNode):
         self._closed_since = None
         self.tenures.void_writes.keep = self._keep
         self.world.count("damaged tails", self.store.damaged_origin == self.store.origin - 1)
+        if self.rebuilding:
+            willing = self.replicator.leases.willing
+            self.replicator.leases.willing = lambda: not self.rebuilding and willing()
+            progress = RebuildProgress(self.store.database, self.replicator, lambda: False)
+            self.later(POLL_SECONDS, partial(self._follow_rebuild, progress))
+
+    def _follow_rebuild(self, progress: RebuildProgress) -> None:
+        self.rebuilding = not progress.has_caught_up()
+        if self.rebuilding:
+            self.later(POLL_SECONDS, partial(self._follow_rebuild, progress))
+
+    def serves(self, key: bytes) -> bool:
+        """As behind `RebuildGate`, a rebuilding node runs no commands at ONE."""
+        return not self.rebuilding and super().serves(key)
 
     def expects(self, code: str) -> bool:
         return super().expects(code) or any(node.bad_disk for node in self.scenario.nodes)
@@ -130,6 +147,7 @@ class StorageNode(LeaseNode):
         if needs_new_store(Path(DATA), error) and not all(converse(self, peer, ask_to_rebuild()) for peer in peers):
             self.world.count("rebuilt stores")
             self._replace_disk(NODE_FILES)
+            self.rebuilding = True
         elif self.world.now > self._closed_since + OPERATOR_SECONDS:
             self.world.count("emptied directories")
             self._replace_disk(())
@@ -219,14 +237,41 @@ class StorageScenario(LeaseScenario):
         super()._strike(what, key, holders, leader)
         self.damage_stopped([leader, *holders * 3])
 
+    def agree(self) -> bool:
+        return super().agree() and not any(node.up and node.rebuilding for node in self.nodes)
+
     def check(self) -> None:
         super().check()
         assert not [note for node in self.nodes for note in node.journal if note.rule == LOST]
         self.world.count("doubts", sum(note.rule == DOUBTFUL for node in self.nodes for note in node.journal))
 
 
+class SurvivingHolder(SealedHolder):
+    """A store whose vector may cover orphans: a node without their partition passes them, and a survey claims that."""
+
+    node: StorageTransactionNode
+
+    def seen(self, key: bytes) -> list[Any]:
+        self.node.scenario.find_orphans(self.node)
+        return [effect for effect in super().seen(key) if effect.dot not in self.node.scenario.orphans]
+
+
 class StorageTransactionNode(StorageNode, TransactionNode):
     """Runs transactions."""
+
+    scenario: StorageTransactionScenario
+
+    def make_replica(self) -> Any:
+        self.scenario.find_orphans(self)
+        return SurvivingHolder(self)
+
+    def _replace_disk(self, kept: Iterable[str]) -> None:
+        for key, effects in self.history.effects.items():
+            if key.startswith(b"one-"):
+                self.scenario.orphans |= {dot: key for dot in effects if dot.origin >> 16 == self.disk.number}
+        for peer in self.peers:
+            self.scenario.find_orphans(peer)
+        super()._replace_disk(kept)
 
 
 class StorageTransactionScenario(StorageScenario, TransactionScenario):
@@ -234,12 +279,20 @@ class StorageTransactionScenario(StorageScenario, TransactionScenario):
 
     def begin(self) -> None:
         """With features, the second region looks for lost writes too."""
+        self.orphans: dict[Dot, bytes] = {}  # increments at ONE whose only copy was in a replaced store, and their keys
         [far], setup, features = self.far, self.far[0].ring_setup, RingMemory()
         far.ring_setup = lambda: replace(setup(), features=features)
         super().begin()
 
     def make_node(self, disk: Disk) -> Node:
         return StorageTransactionNode(self, disk)
+
+    def find_orphans(self, node: Node) -> None:
+        """An increment that `node` has is no orphan, so it must survive."""
+        for dot, key in list(self.orphans.items()) if node.up else ():
+            row = node.store.kept_context(key) and node.store.key_model(key).counter.rows.get(dot.origin)
+            if row and row.total[0] >= dot.timestamp:
+                del self.orphans[dot]
 
     def check(self) -> None:
         super().check()

@@ -15,11 +15,11 @@ from typing import Final
 
 import trio
 
-from everwrite.crdt.clock import covers, merge
 from everwrite.server.common.process.ports import trio_listeners
 from everwrite.server.common.util.accepting import serve
 from everwrite.server.control.config_sync.config_agent import newest_in
 from everwrite.server.control.healing.quarantine import Quarantine
+from everwrite.server.control.healing.rebuild_progress import RebuildProgress
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.failover import Failover
 from everwrite.server.runtime.subsystems.web import Web
@@ -43,16 +43,18 @@ class RebuildGate:
         self.closed = self._quarantine.rebuilding
         web.guard.loading = REASON if self.closed else ""
         failover.readiness.add(lambda: [REASON] if self.closed else [])
-        self._target: dict[int, int] | None = None  # what the neighbours had when this node became complete
         if self.closed:
             willing = core.replicator.leases.willing
             core.replicator.leases.willing = lambda: not self.closed and willing()
 
     async def run(self, sockets: list[socket.socket], tls: _Tls | None, admit: Callable[[], object]) -> None:
         """Answer the Redis listeners until the store has caught up, and then call `admit`."""
+        progress = RebuildProgress(
+            self._core.store, self._core.replicator, lambda: bool(self._sync.reasons(trio.current_time()))
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, partial(_turn_away, tls), trio_listeners([sock.dup() for sock in sockets]))
-            while not self._has_caught_up():  # noqa: ASYNC110
+            while not progress.has_caught_up():  # noqa: ASYNC110
                 await trio.sleep(POLL_SECONDS)
             await trio.to_thread.run_sync(self._quarantine.note_rebuilt)
             nursery.cancel_scope.cancel()
@@ -61,18 +63,6 @@ class RebuildGate:
         self.closed, self._web.guard.loading = False, ""
         admit()
         logger.warning("the store is rebuilt [event=store_rebuilt]")
-
-    def _has_caught_up(self) -> bool:
-        membership = self._core.membership
-        if membership.ring is None or not self._core.replicator.region.complete:
-            return False
-        if self._target is None:
-            self._target = merge(*(peer.acked for peer in membership.members()))
-        if covers(self._core.store.applied_dict(), self._target):
-            return True
-        # With shards no neighbour relays the log of a node that is gone, so the target may be out of reach.
-        unrelayed = membership.anywhere_sharded or not membership.stores
-        return unrelayed and not self._sync.reasons(trio.current_time())
 
 
 async def _turn_away(tls: _Tls | None, plain: trio.SocketStream) -> None:
