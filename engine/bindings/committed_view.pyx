@@ -17,8 +17,9 @@ from everwrite.replica.frames cimport Pieces, pieces_free, pieces_init, replay_f
 from everwrite.replica.log_reader cimport LogReader, changes_in, read_log
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of
+from everwrite.util.status cimport check
 
-from everwrite.errors import LogCutError
+from everwrite.errors import LogCutError, StorageError
 from everwrite.replica.resync import range_batches
 
 __all__ = ["CommittedView"]
@@ -30,7 +31,7 @@ cdef enum:
 cdef class CommittedView:
     """The committed state of `store`, in the `partitions` of a bitmap (empty: all). Call `close` at the end.
 
-    Methods raise StorageError. Thread safety: none.
+    Methods raise StorageError and LogDamageError. Thread safety: none.
     """
 
     cdef Store store
@@ -105,7 +106,18 @@ cdef class CommittedView:
         if (checkpoint := flushed_checkpoint(keys)) is not None:
             restore_checkpoint(keys, {**checkpoint, "reserved_keys": source.reserved_keys})
         keys.placement = source.placement
-        self.reader = read_log(source, source.log.wal.start if checkpoint is None else checkpoint["position"])
+        position = source.log.wal.start if checkpoint is None else checkpoint["position"]
+        try:
+            self.reader = read_log(source, position)
+        except (LogCutError, StorageError) as error:
+            self._fail(position, error)
+
+    cdef _fail(self, uint64_t position, error):
+        """Raise for a failed read of the log. After damage, a view can start from the next flush."""
+        self.close()
+        if self.checkpoint is self.store.keyspace.lsm.checkpoint or not isinstance(error, LogCutError):
+            self.store.maintenance.bypass_log_damage(position, error)
+        raise error
 
     cdef bint _advance(self) except -1:
         """Replay a portion of the log. Returns whether more can be replayed now."""
@@ -143,12 +155,12 @@ cdef class CommittedView:
         cdef uint64_t end = keys.log.wal.written, pause_at = self.reader.position + PORTION_BYTES
         cdef Slice frame
         cdef bint blocked = False
-        cdef int status
+        cdef int read, status = 0
         with nogil:
             keys.lock()
             while True:
-                status = self.reader.next(end, &frame)
-                if status != 1:
+                read = self.reader.next(end, &frame)
+                if read != 1:
                     break
                 blocked = uncommitted.touches(keys.placement, changes_in(frame))
                 if blocked:
@@ -159,6 +171,10 @@ cdef class CommittedView:
                     break
             keys.unlock()
         keys.errors.check(status)
+        try:
+            check(read)
+        except (LogCutError, StorageError) as error:
+            self._fail(self.reader.position, error)
         self.blocked_at = _dots(changes_in(frame)) if blocked else set()
         return not blocked and self.reader.position < end
 

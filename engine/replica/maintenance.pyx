@@ -24,6 +24,7 @@ from everwrite.replica.background import new_worker, start_tending
 from everwrite.replica.checkpoint import flushed_horizon
 from everwrite.storage.checked_table import is_damage
 from everwrite.util.waiting import Alarm, end_threads, pause
+from everwrite.wal.damage import LogDamageError
 
 cdef enum MaintenanceTuning:
     SYNC_INTERVAL_MS = 1000      # durability `interval`
@@ -176,7 +177,7 @@ cdef class Maintenance:
             self._cut_log(self.log_keep_bytes)
 
     def bypass_log_damage(self, uint64_t position, error):
-        """If `error` shows damage of the retained log at `position`, checkpoint past it and raise LogCutError.
+        """If `error` shows damage of the retained log at `position`, checkpoint past it and raise LogDamageError.
 
         A reader can then resync and go on from the checkpoint. Once that is flushed, recovery starts there too.
         """
@@ -194,7 +195,7 @@ cdef class Maintenance:
         if self.frozen_at <= next((end for _, end in segments if position < end), position):
             self._begin_segment()
             self.freeze()
-        raise LogCutError(f"the sender's log is damaged at position {position}") from error
+        raise LogDamageError(f"the sender's log is damaged at position {position}", position=position) from error
 
     def _cut_log(self, uint64_t keep_bytes):
         """Delete the segments that neither recovery nor the retention needs."""

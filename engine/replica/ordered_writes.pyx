@@ -59,6 +59,11 @@ cdef class OrderedWrites:
         return self.store.maintenance.flush_waits
 
     @property
+    def flushed_position(self):
+        """The log position at which a replay begins."""
+        return flushed_position(self.keys)
+
+    @property
     def overfull(self):
         """Whether so many memtables wait for a commit that clients stall."""
         return self.flush_waits and self.store.maintenance.crowded()

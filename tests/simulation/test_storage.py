@@ -8,6 +8,7 @@ from everwrite.bindings.discarded import DOUBTFUL, LOST, ROLLBACK, Discarded
 from everwrite.errors import ReadOnlyError
 from everwrite.fs.files import PosixFiles
 from everwrite.server.common.placement.file import encode_rings
+from everwrite.server.replication.leadership.log_damage import STOP_AFTER_SECONDS
 from everwrite.server.replication.leadership.replica_sets import encode_mask
 from everwrite.server.requests.conflicts.journal import Journal
 from tests.simulation.disks import DATA
@@ -157,6 +158,58 @@ def test_a_follower_catches_up_past_damage_in_the_retained_log(fault):
     third.start()
     region.wait(3.0)
     assert region.incr(third) == 3
+
+
+def damage_an_uncommitted_log(fault, members=3):
+    """The followers go down with a count of 1. Only the leader's damaged log has the next increment."""
+    region, leader, *followers = started(members)
+    isolate(region, leader)
+    region.scenario.send(KEY, leader, (b"INCR",))
+    region.wait(0.02)
+    leader.store.system_set(b"padding", b"x" * 100)
+    leader.damage("log", fault, tail=True)
+    for node in followers:
+        node.end("kill")
+    for node in leader.peers:
+        region.network.heal(leader, node)
+    return region, leader, *followers
+
+
+@SHAPES
+@pytest.mark.parametrize(
+    "fault", [f if f == "missing file" else pytest.param(f, marks=pytest.mark.soak) for f in FAULTS]
+)
+def test_a_region_goes_on_when_damage_keeps_a_write_from_all_followers(fault, members):
+    region, _, second, third = damage_an_uncommitted_log(fault, members)
+    second.start()
+    third.start()
+    region.wait(STOP_AFTER_SECONDS + 3.0)
+    assert region.incr(third) == 2
+    assert_intact(region, 2)
+    assert "emptied directories" not in region.world.counts
+
+
+@pytest.mark.slow
+def test_a_node_with_a_damaged_log_keeps_its_memtables_while_a_replica_is_down():
+    region, leader, second, _ = damage_an_uncommitted_log("missing file")
+    second.start()
+    region.wait(2 * STOP_AFTER_SECONDS)
+    assert leader.tenures.gate.log_damage.blocks_replay()
+    assert "failures" not in region.world.counts
+    assert_intact(region, 1)
+
+
+@SHAPES
+def test_a_rebuilt_store_serves_no_key_before_it_has_caught_up(members):
+    region, _, second, _ = started(members)
+    second.end("kill")
+    second.damage("identity", "bit flip", tail=True)
+    second.start()
+    while not (second.up and second.serves(KEY)):
+        assert region.world.now < 15.0
+        region.wait(0.001)
+    assert region.world.counts["rebuilt stores"] == 1
+    assert second.store.get_many([KEY]) == [b"1"]
 
 
 def test_a_leader_that_has_lost_its_features_file_flushes_no_uncommitted_write():

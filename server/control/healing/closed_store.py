@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from everwrite.errors import CorruptionError, StorageError
+from everwrite.errors import CorruptionError, LogCutError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.integrity.table_repair import TableRepair
 from everwrite.server.common.placement.file import RingFile, decode_rings
@@ -43,6 +43,7 @@ class ClosedStoreRepair:
         self.record = HealingRecord()
         self._config, self._faults = config, TableFaults(config.data)
         self._failed_to_open = False  # at the last start
+        self._reopened_for = ""  # the damage that last stopped the running node
         self._unrepaired_at = -1  # `repaired_files` when the node last started with damage
 
     async def recover(self, error: Exception, *, opened: bool) -> bool:
@@ -55,6 +56,11 @@ class ClosedStoreRepair:
         again, self._failed_to_open = self._failed_to_open, not opened and needs_new_store(self._config.data, error)
         if self._failed_to_open:
             return await self._replace_store(error, again=again)
+        if opened and (damage := self._damage_behind(error)) and damage != self._reopened_for:
+            # Recovery cuts the damage off, or refuses the store.
+            logger.error("the node cannot go on: %s [event=log_damaged]", damage)
+            self._reopened_for = damage
+            return True
         missing = isinstance(error, CorruptionError) and error.path.endswith(".table")
         if not (self._faults.take() or missing) or ExceptionGroup("", [error]).subgroup(StorageError) is None:
             return False
@@ -93,6 +99,15 @@ class ClosedStoreRepair:
         self._faults.take()
         self.record.repaired_files += len(repaired or ())
         return repaired != []
+
+    def _damage_behind(self, error: BaseException | None) -> str:
+        """The damage outside the tables that has caused `error`; empty if none has."""
+        if error is None:
+            return ""
+        if isinstance(error, BaseExceptionGroup):
+            return next(filter(None, map(self._damage_behind, error.exceptions)), "")
+        found = isinstance(error, LogCutError) or needs_new_store(self._config.data, error)
+        return self._damage_behind(error.__cause__) or (str(error) if found else "")
 
     async def _replace_store(self, error: Exception, *, again: bool) -> bool:
         """Set the store aside once a neighbour confirms that the region has its acknowledged writes."""

@@ -15,6 +15,7 @@ from typing import Final
 from everwrite.errors import EverwriteError
 from everwrite.replica.ordered_writes import OrderedWrites
 from everwrite.server.replication.leadership.ledger import Writes
+from everwrite.server.replication.leadership.log_damage import LogDamage
 from everwrite.server.replication.protocol.committed_states import Substitute
 from everwrite.server.replication.protocol.effects import Effect, SendFrame
 from everwrite.server.replication.protocol.membership import Link
@@ -64,6 +65,7 @@ class CommitGate:
         close: Callable[[float, Link], None],
     ) -> None:
         self.uncommitted: list[Writes] = []
+        self.log_damage = LogDamage(writes)
         self.due_at = math.inf
         self.refresh, self._refreshed_at = refresh, -math.inf
         self._writes, self._emit, self._ask, self._wake, self._close = writes, emit, ask, wake, close

@@ -217,6 +217,7 @@ class Tenures:
                     self._send(link, message)
         if self.writes.flush_waits:
             self._ask(now, {each.origin for each in self.gate.uncommitted})
+        self._host.guarded(now, self.gate.log_damage.check, now)
         self._share_silent_log(now)
         self._throttle()
         self._limit_replay()

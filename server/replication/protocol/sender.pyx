@@ -25,6 +25,7 @@ from everwrite.server.replication.protocol.messages import (
     Answer, Ask, Heartbeat, KeyState, Pull, Reroute, Resync, ResyncEnd, Route, Want,
 )
 from everwrite.server.replication.protocol.protocol import Local, State, check_clock
+from everwrite.wal.damage import LogDamageError
 
 __all__ = ["REPAIRS_SHARE", "Sender"]
 
@@ -302,7 +303,7 @@ cdef class Sender:
                 limits.raw_batch_bytes,
             )
         except LogCutError as error:
-            return self._begin_resync(now, str(error))
+            return self._resync_after(now, error)
         if self.committed_only and stream.blocked:
             wait = min(max((now - self._waiting_since) / 4, COMMIT_WAIT_MIN), COMMIT_WAIT_MAX)
             self._paced_until = now + (wait if data is None else COMMIT_WAIT)
@@ -439,7 +440,13 @@ cdef class Sender:
                 raise
 
     def _committed_state(self, pull, number, double now):
-        state = self.committed_states.answer(now, pull, number, self.wanted)
+        if self.gate.log_damage.blocks_replay():
+            return None
+        try:
+            state = self.committed_states.answer(now, pull, number, self.wanted)
+        except LogDamageError as error:
+            self.gate.log_damage.note(error)
+            return None
         return None if state is None else self._state_frames(pull, state)
 
     def _state_frames(self, pull, state):
@@ -501,7 +508,7 @@ cdef class Sender:
             self._stream.set_eager(self._eager)
             self._counted = self._stream.changes
         except LogCutError as error:
-            frames += self._begin_resync(now, str(error))
+            frames += self._resync_after(now, error)
             self._log_may_do = True
             return frames
         return frames + self.flush(now)
@@ -529,12 +536,19 @@ cdef class Sender:
         assert hello is not None
         return {**self.acked, hello.origin: TIMESTAMP_MAX}
 
+    def _resync_after(self, double now, error):
+        if self.gate is not None:
+            self.gate.log_damage.note(error)
+        return self._begin_resync(now, str(error))
+
     def _begin_resync(self, double now, reason):
         self.session.step(Local.LOG_CUT)
         self.close()
         self.resyncs += 1
         self._log_may_do = False
         source = self._store
+        if self.committed_states is not None and self.gate.log_damage.blocks_replay():
+            self.committed_states.for_resync = False
         if self.committed_states is not None and self.committed_states.for_resync:
             source = self.committed_states.new_view(self._selection.partitions)
         self._resync = source.resync_batches(
@@ -552,8 +566,10 @@ cdef class Sender:
         assert self._resync is not None
         try:
             data = next(self._resync, None) if not self._log_does(now) else None
-        except StorageError as error:
-            if not awaits_repair(error, self._store.failed_with):
+        except (LogDamageError, StorageError) as error:
+            if isinstance(error, LogDamageError):
+                self.gate.log_damage.note(error)
+            elif not awaits_repair(error, self._store.failed_with):
                 raise
             # It ends without a claim, so another resync follows.
             self._resync = iter(())

@@ -125,12 +125,17 @@ class RefetchSource:
             self.link_lost(session.connection)
             return Refetched(False, refused=f"it cannot read them either ({str(error).partition(';')[0][:900]})")
 
+    def is_dispensable(self, now: float) -> bool:
+        """Whether the region can do without this node's own store."""
+        ring = self._membership.ring
+        return ring is not None and not self._need_for(now, self._membership.identity, ring)
+
     def _need_for(self, now: float, peer: Identity, ring: Ring) -> str:
         """Why the region may need the store of `peer`. Empty if every quorum has a complete replica that is up."""
         membership = self._membership
         if peer.region != membership.identity.region:
             return "it is in another region"
-        if self.is_damaged():
+        if peer != membership.identity and self.is_damaged():
             return DAMAGED_TOO
         # A link stays open for seconds after its peer has fallen silent.
         silent = {

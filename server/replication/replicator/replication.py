@@ -191,6 +191,7 @@ class Replicator:
             reconciliations.unsealable = self.tenures.unsealable
             reconciliations.admit_states = self.tenures.void_writes.admit_states
             self.tenures.void_writes.refill = self.filling.refill
+            self.tenures.gate.log_damage.is_dispensable = self.refetches.is_dispensable
         self.leases = Leases(
             store, self.membership, self.features, self.settings, self._emit, rng,
             alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: path.committed,

@@ -322,6 +322,34 @@ def test_a_store_is_rebuilt_if_its_truncated_log_keeps_every_copy_from_fitting(r
 
 
 @pytest.mark.soak
+def test_a_leader_whose_uncommitted_log_is_damaged_rebuilds_itself(region):
+    def strand_a_write():
+        """On a busy machine the lease may end first."""
+        for each in region.nodes:
+            each.process.resume()
+        leader = leader_of(region, "pending")
+        followers = [each for each in region.nodes if each is not leader]
+        with leader.client() as client:
+            client.set("pending", "old")
+            for each in followers:
+                each.process.suspend()
+            client.pipeline(transaction=False).set("pending", "never committed").execute(raise_on_error=False)
+        log = max(leader.folder.glob("data/wal/*.log"))
+        return b"never committed" in log.read_bytes() and (leader, followers, log)
+
+    leader, followers, log = eventually(strand_a_write, seconds=60)
+    flip(log, b"never committed")
+    for each in followers:
+        each.end()
+    for each in followers:
+        each.launch()
+    eventually(lambda: "event=store_rebuilt" in leader.background.output(), seconds=120)
+    assert_whole(leader.wait_ready())
+    with leader.client() as client:
+        assert client.get("pending") == b"old"
+
+
+@pytest.mark.soak
 def test_a_node_serves_no_client_until_it_is_rebuilt(region):
     node, *others = region.nodes
     region.end()

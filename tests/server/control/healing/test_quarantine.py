@@ -1,6 +1,7 @@
 """A store that cannot be opened is set aside whole, also across a crash."""
 
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +10,7 @@ from everwrite.errors import CorruptionError, LockedError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.healing import quarantine
+from everwrite.server.control.healing.closed_store import ClosedStoreRepair
 from everwrite.server.control.healing.quarantine import Quarantine, needs_new_store
 
 
@@ -42,6 +44,16 @@ def test_an_open_store_stays(tmp_path):
     with everwrite.open(tmp_path), pytest.raises(LockedError):
         Quarantine(tmp_path).set_aside()
     assert not list(tmp_path.glob("damaged*"))
+
+
+@pytest.mark.trio
+async def test_log_damage_restarts_a_running_node_once(tmp_path):
+    repair, stopped = ClosedStoreRepair(SimpleNamespace(data=tmp_path)), StorageError("the store has failed")
+    log, error = str(tmp_path / "wal" / "0.log"), ExceptionGroup("", [stopped])
+    stopped.__cause__ = StorageError(5, "syncing a file", log)
+    assert not await repair.recover(error, opened=True)
+    stopped.__cause__ = CorruptionError("no frame begins here", path=log)
+    assert [await repair.recover(error, opened=True) for _ in range(2)] == [True, False]
 
 
 def test_only_lost_data_calls_for_a_new_store(tmp_path):

@@ -1,0 +1,53 @@
+"""Ends the deadlock of a node whose unflushed log is damaged. Sans-I/O.
+
+A flush gets past the damage, but waits for a commit. The commit may wait for a replica that needs the damaged log, or
+committed states, which come from a replay of that log. The node then stops, so that its region goes on without it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from everwrite.errors import LogCutError, StorageError
+from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.wal.damage import LogDamageError
+
+__all__ = ["STOP_AFTER_SECONDS", "LogDamage"]
+
+# Longer than an election, because a flush saves the store and its unreplicated writes at ONE.
+STOP_AFTER_SECONDS: Final = 5.0
+
+
+class LogDamage:
+    """The last damage that senders have met in the log.
+
+    The node sets `is_dispensable(now)`: whether the other replicas have every acknowledged write. Until then the
+    memtables may be the last copy of some, so the node keeps running.
+    """
+
+    def __init__(self, writes: OrderedWrites) -> None:
+        self.is_dispensable: Callable[[float], bool] = lambda now: False
+        self._writes = writes
+        self._error: LogDamageError | None = None
+        self._stop_at = math.inf
+
+    def note(self, error: LogCutError) -> None:
+        """Take the reason why the log cannot serve a peer."""
+        if isinstance(error, LogDamageError) and (self._error is None or error.position > self._error.position):
+            self._error = error
+
+    def blocks_replay(self) -> bool:
+        """Whether no flush has passed the damage yet."""
+        if self._error is not None and self._error.position < self._writes.flushed_position:
+            self._error = None
+        return self._error is not None
+
+    def check(self, now: float) -> None:
+        """Call it periodically. Raises StorageError when the node has to stop."""
+        stuck = self.blocks_replay() and self._writes.flush_waits and self.is_dispensable(now)
+        self._stop_at = min(self._stop_at, now + STOP_AFTER_SECONDS) if stuck else math.inf
+        if self._error is not None and self._stop_at <= now:
+            text = f"damage to the log keeps its last writes from being committed: {self._error.__cause__}"
+            raise StorageError(text) from self._error
