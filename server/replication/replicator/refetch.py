@@ -116,7 +116,7 @@ class RefetchSource:
             view = CommittedView(membership.database, b"")
             transfer = self._transfers[session.connection] = self._begin(view, peer, membership.ring)
         if transfer.answers is None or transfer.request != request:
-            transfer.request, transfer.answers = request, self._answers(transfer, request)
+            transfer.request, transfer.answers = request, self._answers(transfer, request, peer.region)
         try:
             answer = next(transfer.answers, Refetched(False, refused="it has sent that range already"))
             screen = membership.residency.screen(peer.region)
@@ -167,10 +167,12 @@ class RefetchSource:
         }
         return _Transfer(view, view.catch_up(), filled, unverified, shared)
 
-    def _answers(self, transfer: _Transfer, request: Refetch) -> Iterator[Refetched]:
+    def _answers(self, transfer: _Transfer, request: Refetch, region: str) -> Iterator[Refetched]:
         for _ in transfer.replay:
             yield Refetched(True)
         applied, horizon, unfilled = transfer.view.extent()
+        # The peer would have to pass these scopes, which it cannot while its store is closed.
+        horizon = horizon.without(self._membership.residency.withheld(region))
         leaves = int.from_bytes(request.leaves, "little")
         shared = {}
         if request.stop > _FIRST_USER_KEY:
