@@ -27,6 +27,20 @@ def _end(nodes):
         list(pool.map(Node.end, nodes))
 
 
+def _output_of(process):
+    """What a tool prints until it exits or hangs. It gets more time twice, if it has printed new lines."""
+    seen = set()
+    for _ in range(3):
+        try:
+            return process.communicate(timeout=1.5 * HANG_SECONDS)[0]
+        except subprocess.TimeoutExpired as error:
+            output = error.output or b""
+        if seen.issuperset(lines := output.splitlines()) or lines[-1] in lines[:-1]:
+            break
+        seen.update(lines)
+    return output
+
+
 class Cluster:
     """`nodes` are the members. `reference` is a separate single node that suffers no fault.
 
@@ -232,18 +246,18 @@ class Cluster:
         node = self.first_up(at) if isinstance(at, str) else at
         words = [*map(str, arguments), *([f"--node={HOST}:{node.http_port}"] if node else [])]
         self.note(f"everwrite {' '.join(words)}  # {node.name if node else ''}")
-        try:
-            done = subprocess.run(
-                [self.python, *EVERWRITE[1:], *words], cwd=self.folder, env=environment(), timeout=1.5 * HANG_SECONDS,
-                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace",
-            )  # fmt: skip
-        except subprocess.TimeoutExpired as error:
-            self.note(f"timed out: {(error.output or b'').decode(errors='replace')}")
-            raise Stuck(f"`{' '.join(words)}` hangs: {(error.output or b'')[-500:]}") from None
-        self.note(f"exit status {done.returncode}: {done.stdout[-2000:].strip()}")
-        if "Traceback (most recent call last)" in done.stdout:
-            raise Stuck(f"`{' '.join(words)}` crashed: {done.stdout[-900:]}")
-        return done.returncode, done.stdout
+        with subprocess.Popen(
+            [self.python, *EVERWRITE[1:], *words], cwd=self.folder, env=environment(),
+            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        ) as process:  # fmt: skip
+            output, status = _output_of(process).decode(errors="replace"), process.poll()
+            process.kill()
+        self.note(f"exit status {status}: {output[-2000:].strip()}")
+        if status is None:
+            raise Stuck(f"`{' '.join(words)}` hangs: {output[-500:]}")
+        if "Traceback (most recent call last)" in output:
+            raise Stuck(f"`{' '.join(words)}` crashed: {output[-900:]}")
+        return status, output
 
     def must(self, *arguments, at=None, done=lambda: False, seconds=HANG_SECONDS):
         """Repeat a tool until it succeeds, or a failed attempt has `done` the job. Returns its last output."""
