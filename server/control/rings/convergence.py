@@ -109,7 +109,7 @@ class Convergence:
         self._reason = ""
         self._proven: tuple[str, ...] = ()
         self._keys = 0
-        self._ended = 0
+        self._ended = self._round = 0
 
     async def run(self) -> None:
         """Prove when asked to, and at intervals if that is this node's task, until cancelled."""
@@ -119,7 +119,7 @@ class Convergence:
             wanted, self._wanted = self._wanted.is_set(), trio.Event()
             if wanted or self._leads():
                 await self._prove()
-                self._ended += 1
+                self._ended, self._round = self._ended + 1, 0
             self._running = self._wanted.is_set()
 
     def start(self) -> None:
@@ -136,6 +136,7 @@ class Convergence:
             "regions": list(self._proven),
             "keys_differed": self._keys,
             "ended": self._ended,
+            **({"round": self._round} if self._round else {}),
             **({"left_out": left_out} if (left_out := self.residency.left_out()) else {}),
         }
 
@@ -175,6 +176,7 @@ class Convergence:
     async def _compare(self, cut: Mapping[int, int], names: Collection[str]) -> int:
         """Have all nodes of this region compare what they hold; how many keys differed. Raises `Unavailable`."""
         nodes = [*([self._node] if self._stores() else ()), *self._regions().get(self._region, ())]
+        self._round += 1
         parts: list[_Part] = []
         failures: list[str] = []
 

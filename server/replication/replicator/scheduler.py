@@ -3,7 +3,7 @@
 Its callers know what has to be reconciled and why: fills, hand-offs, surveys, repairs (which include convergence proofs
 and catch-ups) and anti-entropy. The scheduler decides when, and reconciliations.py runs the conversations.
 
-Invariants: at most one job per peer, and at most one per partition. A job covers at most `PARTITIONS_PER_JOB`.
+Invariants: at most one job per peer, and at most one per partition.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
 
-__all__ = ["Caller", "Job", "Queue", "Scheduler", "connected_peers", "holdings_by_node"]
+__all__ = ["PARTITIONS_PER_JOB", "Caller", "Job", "Queue", "Scheduler", "connected_peers", "holdings_by_node"]
 
 # Bounds the keys that are in memory at once, and the work that a lost connection wastes.
 PARTITIONS_PER_JOB: Final = 16
@@ -69,6 +69,7 @@ class Queue:
         on_done: Callable[[str, frozenset[int], Reconciled], None] = lambda name, partitions, result: None,
     ) -> None:
         self.template = Job()
+        self.partitions_per_job = PARTITIONS_PER_JOB
         self._eligible = eligible
         self._on_done = on_done
         self._pending: dict[str, set[int]] = {}
@@ -167,7 +168,8 @@ class Scheduler:
     def _next(self, now: float, name: str) -> tuple[frozenset[int], Job] | None:
         for caller in self._callers:
             if due := caller.due(now, name) - self.busy:
-                partitions = frozenset(sorted(due)[:PARTITIONS_PER_JOB])
+                size = caller.partitions_per_job if isinstance(caller, Queue) else PARTITIONS_PER_JOB
+                partitions = frozenset(sorted(due)[:size])
                 return partitions, caller.job(name, partitions)
         return None
 

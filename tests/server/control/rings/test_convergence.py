@@ -275,6 +275,7 @@ def test_the_nodes_of_a_region_compare_at_the_same_time() -> None:
     class Meeting(Region):
         def result(self):
             assert trio.current_time() < 10
+            assert self.convergence.status()["round"] == 1
             return super().result() if len(self.begun) == 2 else None
 
     region = Meeting()
