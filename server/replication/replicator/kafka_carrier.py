@@ -26,7 +26,7 @@ READY_SECONDS: Final = 4.0  # less than the dial timeout, so that the dial fails
 # Live connections carry a heartbeat every second. A new consumer cures a deleted topic and whatever else stalls one.
 SILENCE_SECONDS: Final = 15.0
 LOG_SECONDS: Final = 60.0
-BATCH_RECORDS: Final = 32
+BATCH_RECORDS: Final = 1024  # for each turn of the event loop; `queued.max.messages.kbytes` bounds their size
 # Kafka deletes only whole segments, and by default closes one after a week or 1 GiB.
 TOPIC_CONFIG: Final = {"retention.ms": "600000", "segment.ms": "600000"}
 KAFKA_DESCRIPTORS: Final = 256  # broker connections, and the inner ends of socket pairs

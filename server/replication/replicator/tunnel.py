@@ -120,8 +120,12 @@ class TunnelConnection:
         with suppress(trio.BrokenResourceError):  # the transport has closed its end, which `run` reads
             while self._inbox or not self._peer_closed:
                 if self._inbox:
-                    await self._inner.send_all(self._inbox[0])
-                    self._inbox_bytes -= len(self._inbox.popleft())
+                    # All at once: on a busy node, small records arrive faster than the event loop turns.
+                    data = b"".join(self._inbox)
+                    self._inbox.clear()
+                    for at in range(0, len(data), CHUNK_BYTES):
+                        await self._inner.send_all(chunk := data[at : at + CHUNK_BYTES])
+                        self._inbox_bytes -= len(chunk)
                 else:
                     self._arrived = trio.Event()
                     await self._arrived.wait()

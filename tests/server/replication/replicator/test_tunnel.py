@@ -249,3 +249,17 @@ def test_the_settings_are_checked(authority):
     ]:
         with pytest.raises(ConfigError, match=text):
             load(flags=wrong)
+
+
+def test_waiting_records_are_delivered_in_one_turn_of_the_loop():
+    async def main():
+        name = bytes(16)
+        connection, sequencer = tunnel.TunnelConnection(name, EU, verified=True), Sequencer(name)
+        for number in range(200):
+            connection.receive(decode_record(sequencer.encode(Kind.DATA, bytes([number]))))
+        connection.receive(decode_record(sequencer.encode(Kind.CLOSE)))
+        async with trio.open_nursery() as nursery, connection.stream:
+            nursery.start_soon(connection.run, None, None)
+            assert await connection.stream.receive_some() == bytes(range(200))
+
+    trio.run(main)
