@@ -1,9 +1,12 @@
 """Residency as an operator and a Redis client meet it."""
 
+from contextlib import ExitStack, suppress
+from random import Random
+
 import pytest
 import redis
 
-from tests.cluster.processes import HOST, REGIONS, everwrite, running_lab
+from tests.cluster.processes import HOST, REGIONS, Region, everwrite, running_lab, running_node
 from tests.support import eventually
 from tests.support.markers import files_with
 
@@ -111,3 +114,97 @@ def test_only_a_standby_takes_an_instance_over(lab):
     lab.control("start", FIRST)
     eventually(lambda: "residency holds" in tool(lab, OUTSIDE, "status", check=False))
     assert marked_files(lab, OUTSIDE) == []
+
+
+def write_large_keys(client, prefix):
+    random = Random(prefix)
+    members = [b"member%d" % number for number in range(10_000)]
+    client.set(prefix + b"string", random.randbytes(2 << 20))
+    client.hset(prefix + b"hash", mapping={member: random.randbytes(50) for member in members})
+    client.sadd(prefix + b"set", *members)
+    client.zadd(prefix + b"zset", {member: random.random() for member in members})
+    client.rpush(prefix + b"list", *members)
+    return [prefix + kind for kind in (b"string", b"hash", b"set", b"zset", b"list")]
+
+
+def contents(node):
+    """All keys and values; None while the node refuses reads."""
+    with node.client() as client, suppress(redis.ResponseError):
+        readers = {
+            b"string": client.get,
+            b"hash": client.hgetall,
+            b"set": client.smembers,
+            b"zset": lambda key: client.zrange(key, 0, -1, withscores=True),
+            b"list": lambda key: client.lrange(key, 0, -1),
+        }
+        return {key: readers.get(client.type(key), client.get)(key) for key in client.scan_iter()}
+    return None
+
+
+def stored_after_compaction(node, markers):
+    with node.client() as client:
+        client.execute_command("EW.COMPACT")
+    return [marker for marker in markers if files_with(node.folder / "data" / "tables", marker)]
+
+
+def test_tombstones_are_collected_while_an_excluded_region_is_down(tmp_path):
+    def run(node, *words, check=True):
+        return everwrite(*words, f"--node={HOST}:{node.http_port}", cwd=tmp_path, check=check).stdout
+
+    with ExitStack() as stack:
+        allowed = Region(tmp_path, 3, name=FIRST)
+        excluded = Region(tmp_path, 1, name=OUTSIDE, beside=[allowed])
+        stack.callback(allowed.end)
+        stack.callback(excluded.end)
+        (outside,) = excluded.nodes
+        outside.launch()
+        allowed.start().wait_leaders()
+        outside.wait_ready()
+        with allowed.nodes[0].client() as client:
+            doomed = write_large_keys(client, b"eu:early-" + MARKER)
+            eventually(lambda: len(contents(outside) or ()) == len(doomed), seconds=60)
+            run(allowed.nodes[0], "config", "set", f"buckets.eu:.regions={FIRST}")
+            eventually(lambda: "residency holds" in run(outside, "status", check=False), seconds=60)
+            outside.end()
+            doomed += write_large_keys(client, b"eu:late-" + MARKER)
+            kept = write_large_keys(client, b"eu:kept-")
+            client.mset({"global": 1, "waiting-tombstone": 1})
+            written = contents(allowed.nodes[0])
+            expected = {key: written[key] for key in [*kept, b"global"]}
+            assert stored_after_compaction(allowed.nodes[0], [MARKER])
+            assert client.delete("waiting-tombstone", *doomed[::2]) == 6
+
+        name = eventually(lambda: allowed.leadership()[0]["leader"])
+        leader, survivor, _ = sorted(allowed.nodes, key=lambda node: node.name != name)
+        leader.end()
+
+        def delete_rest():
+            with survivor.client() as client, suppress(redis.ResponseError):
+                return client.delete(*doomed) == 0
+            return False
+
+        eventually(delete_rest, seconds=60)
+        leader.start().wait_ready()
+        allowed.wait_whole()
+        run(survivor, "backup", "before")
+        names = [MARKER, b"waiting-tombstone"]
+        eventually(
+            lambda: all(stored_after_compaction(node, names) == names[1:] for node in allowed.nodes),
+            seconds=120,
+            what="only the global tombstone is left",
+        )
+        run(survivor, "backup", "after")
+
+        nodes = [outside.start().wait_ready(), *allowed.nodes]
+        eventually(lambda: contents(outside) == {b"global": b"1"}, seconds=60)
+        run(survivor, "config", "set", "buckets.eu:.regions=")
+        eventually(lambda: contents(outside) == expected, seconds=60)
+        run(outside, "repair", "--thorough")
+        eventually(lambda: not any(stored_after_compaction(node, names) for node in nodes), seconds=60)
+        assert [node.name for node in nodes if contents(node) != expected] == []
+
+    for backup in ("before", "after"):
+        (folder := tmp_path / f"restored-{backup}").mkdir()
+        with running_node(folder, f"--region={FIRST}") as node:
+            run(node.wait_ready(), "restore", backup)
+            assert contents(node) == expected
