@@ -341,6 +341,8 @@ class Initiator:
                 raise ProtocolError("malformed answer: it lacks the horizon")
             if self._on_horizon is not None:
                 self._on_horizon(answer.horizon if answer.horizon.scopes else answer.horizon.common)
+            if not self._dry_run and exchange.raise_basis_floor(self._store, answer.horizon.without(self._withheld)):
+                self._store.commit_log()
             yield from self._contents.sum_up(partitions, bits, horizon | answer.horizon)
             root = self._contents.root(partitions, bits)
         else:

@@ -5,6 +5,8 @@ So a client that writes again and again leaves one value, however late it is, an
 (Preguica et al., *Dotted version vectors*, 2012: a vector and the write's own dot tell both apart).
 """
 
+from libc.stdint cimport uint64_t
+
 from typing import NamedTuple
 
 from everwrite.crdt.buckets cimport Buckets
@@ -54,8 +56,9 @@ def set_policies(Store store not None, policies):
     with nogil:
         store.lock()
     store.keyspace.policies = buckets
-    if not store.keyspace.has_policies:
-        store.keyspace.policies_since = max(store.keyspace.clock.now_ms() - 1, 0) << 16
+    if not store.keyspace.has_policies and store.keyspace.horizon.base.size == 0:
+        opened = <uint64_t>max(store.keyspace.clock.now_ms() - 1, 0)
+        store.keyspace.policies_since = max(store.keyspace.policies_since, opened << 16)
     store.keyspace.has_policies = True
     store.unlock()
 

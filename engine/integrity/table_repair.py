@@ -301,6 +301,9 @@ class TableRepair:
         checkpoint = {name: value for name, value in self._checkpoint.items() if name != "reserved_keys"}
         checkpoint |= {name: summary[name] for name in ("digest", "live_keys", "reserved_keys") if name in summary}
         checkpoint["clock"] = max(checkpoint["clock"], summary["clock"])
+        # The copies lack the winning deletes behind their horizons.
+        if stable := merge(*(copy.horizon.highest for copies in self._copies.values() for copy in copies)):
+            checkpoint["basis_floor"] = max(checkpoint.get("basis_floor", 0), *stable.values())
         if "placement" in checkpoint:
             checkpoint["placement"] = [self.placement, checkpoint["placement"][1] or summary["placement"][1]]
         self._patch.rehearse(self._patch.frames(checkpoint["position"], self._tail.end), checkpoint)

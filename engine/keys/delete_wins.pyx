@@ -48,16 +48,20 @@ cdef uint64_t stamp_basis(Keyspace keys, Slice entry_key, bint creates) noexcept
     # Every member has reported after any stable update, so all older deletes have arrived, collected ones included.
     for i in range(horizon.size):
         basis = max(basis, horizon.dots[i].timestamp)
-    # The deletes from before a new store was opened are not concurrent with the keys that it creates.
-    return max(basis, keys.policies_since) if creates and horizon.size == 0 else basis
+    # The basis floor: older deletes precede this store, or were collected by a replica that it has copied.
+    return max(basis, keys.policies_since) if creates else basis
 
 
 cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil:
     cdef Dot deleted = keys.head.deleted
     cdef uint64_t basis = max(deleted.timestamp, stamp_basis(keys, buffer_slice(&keys.key), keys.head.size == 0))
     cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
+    cdef size_t i
     if own != NULL:
         basis = max(basis, own.basis)
+    # A copied state has its source's horizon in its rows, which bound the floor for this key.
+    for i in range(keys.head.size):
+        basis = max(basis, min(keys.policies_since, keys.head.rows[i].basis or keys.head.rows[i].context))
     # A takeover could void an uncommitted delete, and keep an unordered update that spreads it.
     if not _has_unstable_delete(keys) or (
         not keys.clock.ordering and keys.uncommitted.has(keys.placement, deleted, buffer_slice(&keys.key))

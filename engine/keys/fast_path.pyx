@@ -282,6 +282,7 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
 
 
 cdef inline void _stamp_plain(Keyspace keys, Plain* plain) noexcept nogil:
+    plain.basis = plain.basis or min(keys.policies_since, plain.dot.timestamp)  # as `stamp_delta`
     plain.basis = max(plain.basis, stamp_basis(keys, plain.name, plain.form == 0))
 
 

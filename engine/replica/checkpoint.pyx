@@ -35,6 +35,9 @@ cdef object encode_checkpoint(Keyspace keys, position):
     partitions, holders = {}, current_holders(keys)
     if keys.horizon.scopes:
         partitions["scoped_horizon"], partitions["scoped_holders"] = keys.horizon.scopes, holders.scopes
+    # Without a horizon, the time of the next opening is the floor.
+    if keys.horizon.base.size and keys.policies_since > max(keys.horizon.common.values()):
+        partitions["basis_floor"] = keys.policies_since
     if keys.selective:
         partitions["partitions"] = [leaf_set_bytes(&keys.unfilled), leaf_set_bytes(&keys.left)]
     if keys.unheld is not None:
@@ -72,6 +75,7 @@ cdef int restore_checkpoint(Keyspace keys, dict checkpoint) except -1:
     keys.horizon = _checkpoint_vectors(checkpoint, "horizon")
     keys.held_by = {name: (each, checkpoint["scoped_holders"][name]) for name, each in keys.horizon.scopes.items()}
     keys.held_by[b""] = checkpoint["horizon"], checkpoint["holders"]
+    keys.policies_since = max(keys.policies_since, checkpoint.get("basis_floor", 0))
     keys.live_keys = checkpoint["live_keys"]
     if "reserved_keys" in checkpoint:
         keys.reserved_keys = checkpoint["reserved_keys"]

@@ -27,6 +27,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status, check
 
 from everwrite.errors import ClockDriftError, ProtocolError
+from everwrite.replica.frames import log_basis_floor
 
 
 def contexts(Store store not None, list keys):
@@ -87,6 +88,20 @@ def collect_states(Store store not None, list keys, size_t limit):
         return states, looked
     finally:
         buffer_free(&state)
+
+
+def raise_basis_floor(Store store not None, source not None):
+    """Keep the deletes behind the `Horizon` of a replica that is being copied from defeating later local writes.
+
+    Returns whether the floor has risen, which is durable after `Store.commit_log`. Raises StorageError.
+    """
+    with nogil:
+        store.lock()
+    try:
+        store.errors.check_usable()
+        return log_basis_floor(store.keyspace, source)
+    finally:
+        store.unlock()
 
 
 def keys_of(bytes body not None, size_t limit):

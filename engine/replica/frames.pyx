@@ -2,6 +2,8 @@
 
 from libc.stdint cimport uint8_t, uint64_t
 
+import struct
+
 from everwrite.crdt.change cimport Change, change_check, change_parse
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_raise
 from everwrite.crdt.horizons cimport Horizon
@@ -101,7 +103,12 @@ cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nog
             return fault_corrupt(b"log", 0, b"keys that were purged can't be decoded in the log")
     elif kind == FRAME_HORIZON:
         count = get_varint(&r)
-        status = Status.ERR_DECODE if r.failed else _replay_horizon(keys, count, slice_of(r.at, reader_left(&r)))
+        if r.failed:
+            status = Status.ERR_DECODE
+        elif count == 0 and reader_left(&r) == 8:
+            keys.policies_since = max(keys.policies_since, get_u64(&r))
+        else:
+            status = _replay_horizon(keys, count, slice_of(r.at, reader_left(&r)))
         if status == Status.ERR_DECODE:
             return fault_corrupt(b"log", 0, b"a claim or horizon in the log can't be decoded")
     elif kind == FRAME_CLAIM:
@@ -226,11 +233,28 @@ cdef int log_horizon(Keyspace keys, Horizon horizon) except -1:
     cdef Horizon raised = keys.horizon | horizon
     head[0] = FRAME_HORIZON
     cdef size_t size = 1 + store_varint(head + 1, horizon.base.size)
-    cdef bytes frame = head[:size] + horizon.encode()
+    _log_frame(keys, head[:size] + horizon.encode())
+    keys.horizon = raised
+    return 0
+
+
+def log_basis_floor(Keyspace keys not None, Horizon source not None):
+    """Raise the basis floor over the deletes that copies from a replica with this horizon lack.
+
+    Needs the lock. Returns whether it has logged a frame.
+    """
+    cdef uint64_t floor = max(source.highest.values(), default=0)
+    if floor <= keys.policies_since or keys.horizon | source == keys.horizon or keys.clock.observe(floor) < 0:
+        return False
+    _log_frame(keys, struct.pack("<BBQ", FRAME_HORIZON, 0, floor))
+    keys.policies_since = floor
+    return True
+
+
+cdef int _log_frame(Keyspace keys, bytes frame) except -1:
     keys.errors.check(keys.log.reserve(len(frame)))
     if keys.log.wal.append(bytes_slice(frame)):
         keys.errors.check(keys.errors.fail(Status.ERR_MEMORY))
-    keys.horizon = raised
     return 0
 
 

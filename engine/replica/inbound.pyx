@@ -44,6 +44,7 @@ from everwrite.crdt.horizons import decode_horizon
 from everwrite.crdt.need import Need
 from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, TooLargeError
 from everwrite.replica.fences import FENCED
+from everwrite.replica.frames import log_basis_floor
 from everwrite.replica.staging import STATE_BYTES_MAX
 from everwrite.replica.whole_writes import edits_as_writes
 
@@ -241,6 +242,8 @@ cdef class Receiver:
         while self.settler.settle_portion(envelope.resync, horizon, scope):
             pass
         self.settler.end_settling(envelope.resync)
+        if scope is not None and horizon:
+            log_basis_floor(self.keys, horizon)
         self.keys.log.transactions.assume(self._beyond(envelope))
         log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, {span.origin: span.upto for span in envelope.spans})
         if scope is not None:

@@ -115,6 +115,7 @@ cdef class Restamper:
         self.keys.horizon = self.keys.horizon.map(self._dots)
         self.keys.held_by = {}
         self.store.clock.last = max(replacements.values(), default=min(self.newest, self.cutoff))
+        self.keys.policies_since = min(self.keys.policies_since, self.store.clock.last)
 
     def commit(self):
         """Make the rewritten state durable. Raises StorageError."""

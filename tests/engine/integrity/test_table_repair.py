@@ -412,3 +412,23 @@ def test_a_rollback_does_not_wait_for_the_merge_of_a_repair(tmp_path):
             assert b"key" in pool.submit(writes.keys_written, void, 3, flushed=False).result(10)
             assert pool.submit(writes.set_void, [void], 3).result(10)
         assert db.get(b"key") is None
+
+
+@pytest.mark.parametrize("rewritten", [False, True])
+def test_a_delete_that_the_source_has_collected_defeats_no_later_write(files, peer, rewritten):
+    with open_store(files, 1) as db, open_store(MemoryFiles(), 3) as twin:
+        for store in (db, peer, twin):
+            store.set_policies({b"key": "delete-wins"})
+        db[b"a"] = db[b"z"] = marker = Random(0).randbytes(100)
+        db[b"key"] = b"old"
+        del db[b"key"]
+        if rewritten:
+            db[b"key"] = b"again"
+        follow(peer, db)
+        collect(peer, twin)
+        db.compact_all()
+        flip_at(files, table_paths(files)[0], marker)
+        assert heal(files, db, peer)
+        db[b"key"] = b"new"
+        follow(twin, db)
+        assert twin.get(b"key") == b"new"

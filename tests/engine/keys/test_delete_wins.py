@@ -7,6 +7,8 @@ import pytest
 
 from everwrite.bindings import contents, discarded, siblings
 from everwrite.errors import WrongTypeError
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.reconcile import Initiator, Responder
 from tests.support.kinds import SAMPLES
 from tests.support.mirror import Mirror
 from tests.support.sampling import seeds
@@ -230,3 +232,69 @@ def test_an_old_delete_spares_the_write_of_a_new_store(three, send):
         assert len({store.digest() for store in three}) == 1
         converge([new, *three], send_state)
     assert [store.get(KEY) for store in three] == [b"second"] * 3
+
+
+def fill(source, target):
+    asking, answering = Initiator(target, thorough=True), Responder(source)
+    message = asking.start()
+    while message is not None:
+        message = asking.receive(answering.receive(message))
+
+
+def resync_partitions(source, target):
+    for batch in source.resync_batches(target.applied, None, b"\x03", 1):
+        target.apply(batch)
+
+
+def collect_delete_in(east, west, rewritten):
+    """Only `west` keeps the delete."""
+    east[KEY] = b"old"
+    east.delete(KEY)
+    if rewritten:
+        east[KEY] = b"again"
+    exchange(east, west)
+    west.report()
+    exchange(east, west)
+    east.collect([1, 2])
+    east.compact_all(keep_log=True)
+
+
+@pytest.mark.parametrize("history", ["new", "old", "crashed", "flushed"])
+@pytest.mark.parametrize("rewritten", [False, True])
+@pytest.mark.parametrize("copy", [fill, resync_partitions])
+def test_a_delete_that_its_source_has_collected_spares_the_writes_of_a_filled_store(three, copy, rewritten, history):
+    east, west, _ = three
+    files = MemoryFiles()
+    filled = open_store(4, files=files, policies=POLICY, now_ms=east.now_ms())
+    if history != "new":
+        filled[b"other"] = b"value"
+        filled.collect([4])
+    tick([*three, filled])
+    collect_delete_in(east, west, rewritten)
+    copy(east, filled)
+    if history == "flushed":
+        filled.compact_all(keep_log=True)
+    if history in ("crashed", "flushed"):
+        filled.durable_vector_now()
+        files.crash("all")
+        filled = open_store(4, files=files, policies=POLICY, now_ms=east.now_ms())
+    with filled:
+        tick([filled])
+        filled[KEY] = b"new"
+        send_state(filled, west)
+        assert west.get(KEY) == b"new"
+        assert filled.verify().ok
+
+
+@pytest.mark.parametrize("rewritten", [False, True])
+def test_a_concurrent_delete_defeats_the_write_of_a_filled_store(three, rewritten):
+    east, west, filled = three
+    collect_delete_in(east, west, rewritten)
+    tick(three)
+    west[KEY] = b"last"
+    west.delete(KEY)
+    tick(three)
+    fill(east, filled)
+    filled[KEY] = b"new"
+    converge(three, send_state)
+    assert [store.get(KEY) for store in three] == [None] * 3
