@@ -5,18 +5,18 @@ from __future__ import annotations
 import os
 import platform
 import shutil
-import signal
 import socket
 import ssl
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+import psutil
 import redis
 import trustme
 
@@ -96,7 +96,12 @@ def peer_server(command_name: str, folder: Path, *options: str) -> Iterator[Serv
             eventually(lambda: _answers(port), what=f"{command_name} answers")
             yield Server(name, port, process.pid)
         finally:
-            process.send_signal(signal.SIGTERM)
+            # Redis ignores SIGTERM while its child writes the first append-only file, as after a replica's sync.
+            children = psutil.Process(process.pid).children()
+            process.kill()
+            for child in children:
+                with suppress(psutil.NoSuchProcess):
+                    child.kill()
 
 
 @contextmanager

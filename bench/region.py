@@ -325,10 +325,10 @@ def sessions(bench: Bench) -> Iterator[Row]:
 
 def jobs(bench: Bench) -> Iterator[Row]:
     """CPU of three nodes per job of a queue library, with clients at the leader, against the three Redis servers."""
+    commands = {library: LIBRARIES[library](bench.directory()) for library in bench.arguments.libraries}
     nodes = leader_first(bench.region(3))
     targets = [bench.redis(), Target("3 nodes", [server_of(nodes[0])], pids(nodes))]
-    for library in bench.arguments.libraries:
-        command = LIBRARIES[library](bench.directory())
+    for library, command in commands.items():
         rounds = [
             [cpu_us_per_job(command, target, bench.arguments.jobs) for target in targets]
             for _ in range(bench.arguments.rounds)
