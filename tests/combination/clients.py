@@ -15,13 +15,23 @@ from tests.combination.tables.data import DAY_MS, GLOBAL_LEVELS, MOVE_DATABASE, 
 from tests.combination.worker import Worker
 
 CHANNEL = "committed"
-SCRIPT = "return redis.call(unpack(ARGV))"
+SCRIPT = """
+    local first = 1
+    for at, word in ipairs(ARGV) do
+        if word == '&' then
+            redis.call(unpack(ARGV, first, at - 1))
+            first = at + 1
+        end
+    end
+    return redis.call(unpack(ARGV, first))
+"""
 TOUCH_LOGIN = """
     if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('HSET', KEYS[1], 'user', ARGV[1]) end
     redis.call('HSET', KEYS[1], 'seen', ARGV[1])
     redis.call('PEXPIRE', KEYS[1], ARGV[2])
 """
 LOGINS = 20
+MEMBER_BYTES = 200  # so that a shared set spills from its pack within a step
 EXPIRE_SOON = "PEXPIRE A 200"
 UNWRAPPED = ("EW.ONCE", "EW.GROUP", "EW.CAS", "EW.SIBLINGS", "EW.RESOLVE", "DUMP")
 
@@ -44,6 +54,8 @@ def words_of(command, lane, keys, last_reply=None):
 
 
 def _send(connection, form, words, keys):
+    if "&" in words and form != "script":
+        words = ["EVAL", SCRIPT, len(keys), *keys, *words]
     if form == "command" or words[0] in UNWRAPPED:
         return connection.call(*words)
     if form == "script":
@@ -205,7 +217,7 @@ class Writer(Client):
         if lane.level == "SERIAL":
             return
         key = lane.key(f"set.{self._index}")
-        self._update(GrowingSet, "SADD", key, name)
+        self._update(GrowingSet, "SADD", key, name.ljust(MEMBER_BYTES))
         if lane.level != "ONE":
             self._read_set(key)
 

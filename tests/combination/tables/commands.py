@@ -2,10 +2,16 @@
 
 A case first creates the key A with its type's command. B is a second key, and M an element's name. The expected replies
 and values come from a single node without faults, so a case must be deterministic, with TTLs of whole days. The reply
-of a command that starts with ~ is not compared. `words_of` has the other placeholders.
+of a command that starts with ~ is not compared. Commands joined by & run in one script. `words_of` has the other
+placeholders.
 """
 
 from typing import NamedTuple
+
+
+def many(words, count):
+    return " ".join(words.replace("#", str(number)) for number in range(count))
+
 
 # fmt: off
 TYPES = {
@@ -59,6 +65,25 @@ TYPES = {
     "min": ("EW.SETMIN A 5", ["EW.SETMIN A 3; EW.SETMIN A 4"]),
     "bounded counter": ("~EW.BCOUNTER A MIN 0 ADD 100", ["INCRBY A 5; DECRBY A 2", "~EW.QUOTA B 1000 31536000"]),
 }
+# Each grows A beyond a limit of packed collections.
+SPILLING = {
+    "map": [
+        f"HSET A {many('g# #', 62)}; HINCRBY A h 1; HDEL A f g0 g1; RENAME A B",
+        f"HSET A {many('g# #', 61)}; HSET A h 1 & HINCRBY A i 2 & HSET A j 3",
+        f"HEXPIRE A 86400 FIELDS 1 f; HSET A g {'x' * 3100}; DEL A; HSET A f 2",
+    ],
+    "set": [f"SADD A {many('#', 61)}; SADD A a & SADD A b & SADD A c; SREM A x M a b c {many('#', 61)}; SADD A y"],
+    "sequence": [f"RPUSH A {many('#', 29)}; LINSERT A BEFORE 9 y; LTRIM A 8 14"],
+    "sorted set": [f"ZADD A {many('# n#', 12)}; ZADD A 5 a & ZINCRBY A 6 b & ZADD A 0 z & ZRANK A b; ZPOPMIN A 9"],
+    "json": [f"JSON.ARRAPPEND A $.a {many('#', 40)}; JSON.ARRINSERT A $.a 1 {many('#', 90)}; JSON.ARRTRIM A $.a 9 30"],
+}
+# Scripts whose updates of a key share a change.
+COALESCING = {
+    "map": ["HSET A g 1 & HSET B f 1 & HINCRBY A f 2 & HINCRBY A h 3 & HSET A g 2; HDEL A g & HDEL A M; HINCRBY A h 1"],
+    "set": ["SADD A y & SADD A z & SREM A x & SREM A y; SREM A M & SADD A M & SADD A y"],
+    "sorted set": ["ZADD A 4 y & ZINCRBY A 2 x & ZREM A z & ZREM A M; ZINCRBY A 1 y & ZADD A 1 z"],
+    "stream": ["XADD A 2-1 f y & XADD A 3-1 f z & XADD A 4-1 f w; XDEL A 3-1"],
+}
 FOR_EVERY_TYPE = [
     "COPY A B", "RENAME A B", "RENAMENX A B", "MOVE A DATABASE", "DEL A", "UNLINK A B", "EXPIRE A 86400; PERSIST A",
     "PEXPIRE A 86400000", "EXPIREAT A TOMORROW", "PEXPIREAT A TOMORROW_MS",
@@ -76,11 +101,13 @@ class Case(NamedTuple):
 
     @property
     def names(self):
-        return {command.lstrip("~").split()[0] for command in self.commands}
+        return {each.split()[0] for command in self.commands for each in command.lstrip("~").split(" & ")}
 
 
 CASES = [
-    Case(name, (create, *rest.split("; "))) for name, (create, own) in TYPES.items() for rest in own + FOR_EVERY_TYPE
+    Case(name, (create, *rest.split("; ")))
+    for name, (create, own) in TYPES.items()
+    for rest in own + SPILLING.get(name, []) + COALESCING.get(name, []) + FOR_EVERY_TYPE
 ]
 
 
