@@ -368,6 +368,9 @@ cdef int _insert_sorted(Memtable* t, const Sortable* items, size_t count) noexce
     cdef size_t left
     path.leaf = NULL
     for i in range(count):
+        if i + AHEAD < count:
+            prefetch_line(items[i + AHEAD].entry)
+            prefetch_line(<const char*>items[i + AHEAD].entry + sizeof(Entry) + 16)
         if _tree_insert(t, &path, items[i].entry) < 0:
             for left in range(count - i):
                 t.pending[left] = items[i + left].entry
