@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain, groupby, islice
 from operator import itemgetter
@@ -121,8 +122,10 @@ class KeyWriter:
         """Write the image's keys. With "replace", then delete the other keys of the scope."""
         scope = self._scope
         self._total = sum(1 for _ in self.keys(image))
-        for database in scope.databases:
-            self._write_database(image, database, keep=existing == "keep")
+        with ThreadPoolExecutor(1) as reader:
+            for database in scope.databases:
+                keys, keep = self._keys(image, database), existing == "keep"
+                self._write_keys(database, keys if keep else self._write_strings(database, keys, reader), keep=keep)
         if existing == "replace":
             for database in scope.databases:
                 self._delete_others(image, database)
@@ -149,11 +152,10 @@ class KeyWriter:
 
         return had
 
-    def _write_database(self, image: Image, database: int, *, keep: bool) -> None:
+    def _write_keys(self, database: int, keys: Iterator[_Found], *, keep: bool) -> None:
         batch: list[Words] = []
         size = 0
-        keys = self._keys(image, database)
-        for store, stored, _ in keys if keep else self._write_strings(database, keys):
+        for store, stored, _ in keys:
             key, expiry_ms = client_key(stored), access.deadline(store, stored)
             expired = expiry_ms is not None and expiry_ms <= time.time() * 1000
             commands = [] if expired else commands_for(store, stored, key, keep=keep)
@@ -170,25 +172,24 @@ class KeyWriter:
                 batch, size = [], 0
         self._flush(database, batch)
 
-    def _write_strings(self, database: int, keys: Iterator[_Found]) -> Iterator[_Found]:
-        """Write the small strings without a TTL, and yield the other keys."""
-        for store, of_store in groupby(keys, itemgetter(0)):
-            while page := list(islice(of_store, 2 * BATCH_COMMANDS)):
-                values = contents.plain_strings(store, [each[1] for each in page], GROUPED_VALUE_BYTES)
-                pairs = [(client_key(each[1]), v) for each, v in zip(page, values, strict=True) if v is not None]
-                groups = [(b"MSET", *chain(*pairs[at : at + GROUP_KEYS])) for at in range(0, len(pairs), GROUP_KEYS)]
-                try:
-                    if groups:
-                        run_retried(self._client_of(database), groups)
-                except BackupError as error:
-                    if _is_transient(error.__cause__):
-                        raise
-                    # Some keys cannot share a command, such as those of a SERIAL bucket.
-                    yield from page
-                    continue
-                self.counts.restored += len(pairs)
-                self._flush(database, [])
-                yield from (each for each, value in zip(page, values, strict=True) if value is None)
+    def _write_strings(self, database: int, keys: Iterator[_Found], reader: Executor) -> Iterator[_Found]:
+        """Write the small strings without a TTL, and yield the other keys. `reader` prepares one page ahead."""
+        pages = _pages(keys)
+        following = reader.submit(lambda: next(pages, None))
+        while prepared := following.result():
+            page, groups, others = prepared
+            following = reader.submit(lambda: next(pages, None))
+            try:
+                if groups:
+                    run_retried(self._client_of(database), groups)
+            except BackupError as error:
+                if _is_transient(error.__cause__):
+                    raise
+                # Some keys cannot share a command, such as those of a SERIAL bucket.
+                others = page
+            self.counts.restored += len(page) - len(others)
+            self._flush(database, [])
+            yield from others
 
     def _flush(self, database: int, batch: list[Words]) -> None:
         counts = self.counts
@@ -223,6 +224,18 @@ class KeyWriter:
         others = (key for key in self._existing(database) if not had(key))
         for keys in _batched(others):
             self.counts.deleted += sum(run_retried(client, [("DEL", key) for key in keys]))
+
+
+def _pages(keys: Iterator[_Found]) -> Iterator[tuple[list[_Found], list[Words], list[_Found]]]:
+    """Pages of keys, each with the MSETs of its small strings, and its other keys."""
+    for store, of_store in groupby(keys, itemgetter(0)):
+        while page := list(islice(of_store, 2 * BATCH_COMMANDS)):
+            values = contents.plain_strings(store, [each[1] for each in page], GROUPED_VALUE_BYTES)
+            pairs = [(client_key(each[1]), v) for each, v in zip(page, values, strict=True) if v is not None]
+            groups: list[Words] = [
+                (b"MSET", *chain(*pairs[at : at + GROUP_KEYS])) for at in range(0, len(pairs), GROUP_KEYS)
+            ]
+            yield page, groups, [each for each, value in zip(page, values, strict=True) if value is None]
 
 
 def _is_live(store: Database, key: bytes) -> bool:
