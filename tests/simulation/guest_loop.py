@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator
@@ -11,6 +12,8 @@ from typing import Any
 
 import trio
 from trio._core import _run
+
+CLOSING_TICKS = 100_000
 
 
 async def _run_inline(function: Callable[..., Any], *arguments: Any, **_options: Any) -> Any:
@@ -76,7 +79,15 @@ class GuestLoop(trio.abc.Clock):
         return state.seconds_to_next_deadline
 
     def close(self) -> None:
-        """Cancel all tasks."""
+        """Cancel all tasks. Time passes for shielded ones, which must end by themselves."""
         self._nursery.cancel_scope.cancel()
-        while self._ticks:
+        now = self._now()
+        self._now = lambda: now
+        for _ in range(CLOSING_TICKS):
+            if not self._ticks:
+                return
+            state = trio.lowlevel.current_statistics()
+            if not state.tasks_runnable and 0 < state.seconds_to_next_deadline < math.inf:
+                now += state.seconds_to_next_deadline
             self._ticks.pop()()
+        raise AssertionError("a shielded task keeps the process from stopping")

@@ -55,6 +55,8 @@ LOOK_SOON_SECONDS: Final = 0.05
 ARRIVAL_SECONDS: Final = 0.25
 # For all nodes of a region to hear of a move.
 MOVE_SECONDS: Final = 10.0
+# An undo outlives its request. It needs its own limit, because calls no longer time out once the node stops.
+UNDO_SECONDS: Final = 3 * MOVE_SECONDS
 
 _POSITIONS: Final = msgspec.msgpack.Decoder(dict[int, int])
 
@@ -416,7 +418,7 @@ class Homes:
             # old home has written these keys. That isn't known when somebody else's move wasn't finished.
             if before.cut is not None:
                 undone = replace(before, epoch=move.epoch, by=move.by, acknowledged=False)
-                with trio.CancelScope(shield=True):
+                with trio.move_on_after(UNDO_SECONDS, shield=True):
                     await self._tell_all(undone, known, force=True)
             raise
         # Only this step has voters: no election may begin while a node can still write under a manual move.
@@ -525,7 +527,7 @@ class Homes:
             if to is not None and to in self.table.drained():
                 raise _refused(f"{to} was drained concurrently")
         except EverwriteError:
-            with trio.CancelScope(shield=True):
+            with trio.move_on_after(UNDO_SECONDS, shield=True):
                 undone = replace(move, epoch=take_timestamp(self._store), region=before)
                 await self._tell_all(undone, [region], force=True)
             raise
