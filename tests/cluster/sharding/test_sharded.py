@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -101,10 +102,16 @@ def test_a_session_goes_from_node_to_node(region: Region, clients: list[redis.Re
     assert ahead == b"OK"
     # Of a node that is asked, and busy, no answer may come in time either.
     refused = r"^(BEHIND .*\(origin 00000000abcd0001, wanted 1, held 0\)|READTIMEOUT .*)$"
-    for key in KEYS[:4]:
+
+    def error_of(key: str) -> str | None:
+        """None while the key has no leader: a new region still hands partitions over."""
         clients[0].execute_command("EW.DEADLINE", 200)
-        with pytest.raises(redis.ResponseError, match=refused):
+        with pytest.raises(redis.ResponseError) as raised:
             clients[0].get(key)
+        return None if "no node has taken on the key yet" in str(raised.value) else str(raised.value)
+
+    for key in KEYS[:4]:
+        assert re.match(refused, eventually(partial(error_of, key)))
     clients[0].execute_command("EW.TOKEN", "NONE")
 
 
