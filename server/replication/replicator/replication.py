@@ -221,6 +221,7 @@ class Replicator:
             self._link_lost,
         )  # fmt: skip
         self.rests = Rests(store, identity.region)
+        self._gateways.overloaded = self.rests.is_overloaded
         self.driver = LinkDriver(
             self.settings, path, self.links, self.region, self._gateways, self._backfills, self._relays, self.rests,
             self.tenures, clock, self._guard,

@@ -36,6 +36,10 @@ class Rests:
         self.changed |= (allowed, int(least * 1000)) != (self._allowed, self._least)
         self._allowed, self._least = allowed, int(least * 1000)
 
+    def is_overloaded(self) -> bool:
+        """Whether busy links are offered rests too, as they are while most nodes are short of CPU time."""
+        return self._least > 0
+
     def seconds(self, link: Receiver | Sender) -> float:
         """The rest on which both sides have agreed."""
         return self.agreed.get(link.session.connection, 0.0)
