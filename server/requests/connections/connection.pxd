@@ -36,7 +36,7 @@ cdef enum:
     RECEIVE_BYTES = 64 << 10
     OUTPUT_SOFT_BYTES_MAX = 1 << 20     # above it a client's commands wait until it has read
     KEPT_BUFFER_BYTES = 16 << 10        # larger buffers are given back when they are empty
-    LINGER_BYTES_MAX = 1 << 20
+    LINGER_BYTES_MAX = 64 << 20  # more than the sockets can hold of what the client has already sent
     ADDRESS_BYTES = 64
 
 

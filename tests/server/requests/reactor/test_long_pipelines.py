@@ -52,3 +52,10 @@ def test_a_pipeline_over_the_limit_is_refused_from_the_first_command_that_did_no
         count = answered.count(b":")
         assert answered.removesuffix(b"$1000\r\n%s\r\n" % VALUE) == replies(count)
         assert other.ask("INCR", "n") == b":%d\r\n" % (count + 1)
+
+
+def test_input_that_follows_the_last_reply_does_not_reset_the_connection(tmp_path: Path) -> None:
+    with served(tmp_path) as host, host.connect() as client:
+        client.send(request("QUIT") + PIPELINE)
+        with client.sock.makefile("rb") as stream:
+            assert stream.read() == b"+OK\r\n"
