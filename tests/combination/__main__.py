@@ -8,7 +8,6 @@ import sys
 import tempfile
 import time
 from dataclasses import replace
-from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -18,18 +17,19 @@ from tests.combination.findings import summary
 from tests.combination.plan import STEPS, Plan, draw
 from tests.combination.run import Run
 from tests.combination.shrink import shrink
+from tests.combination.steering import steer
 from tests.compat.rolling_upgrade import RELEASES, build_release
 from tests.support import ROOT
 from tests.support.kafka import JARS
 from tests.support.sampling import FIRST_SEED
 
-CANDIDATES, SEARCH_SEEDS = 100, 20_000
+SEARCH_SEEDS = 20_000
 
 
 def parse():
     parser = argparse.ArgumentParser(prog="python -m tests.combination", description=__doc__)
     add = parser.add_argument
-    add("plans", nargs="*", metavar="SEED|FILE", help="seeds or saved plans; by default, new seeds with many new pairs")
+    add("plans", nargs="*", metavar="SEED|FILE", help="seeds or saved plans; by default, new seeds")
     add("--runs", type=int, default=1, help="how many new seeds to run")
     add("--start", type=int, default=FIRST_SEED, help="the lowest new seed")
     add(
@@ -41,6 +41,7 @@ def parse():
         help="only seeds with this row or pair",
     )
     add("--without", action="append", default=[], metavar="ROW", help="only seeds without this row, as in fault=kill")
+    add("--steer", action="store_true", help="change the plans of new seeds to reach pairs that have not run")
     add("--steps", type=int, default=STEPS)
     add("--no-final", action="store_true", help="skip the checks after the last step")
     add("--busy", action="store_true", help="skip the check that needs spare CPU")
@@ -66,6 +67,8 @@ def new_plans(options):
         print("Kafka is not installed: leaving out the seeds that need it")
 
     def is_wanted(plan):
+        if plan.needs_kafka and not has_kafka:
+            return False
         planned = pairs.pairs_of(plan)
         rows = {row for pair in planned for row in pair}
         known = rows | {"+".join(order) for pair in planned for order in (pair, pair[::-1])}
@@ -75,14 +78,11 @@ def new_plans(options):
     for _ in range(options.runs):
         seeds, covered = history(options)
         unused = sorted(set(range(options.start, options.start + SEARCH_SEEDS)) - seeds - chosen)
-        plans = (draw(seed, options.steps) for seed in unused)
-        plans = (plan for plan in plans if (has_kafka or not plan.needs_kafka) and is_wanted(plan))
-        if not (candidates := list(islice(plans, 1 if options.wanted else CANDIDATES))):
+        plan = next(filter(is_wanted, (draw(seed, options.steps) for seed in unused)), None)
+        if plan is None:
             sys.exit("no seed has these rows")
-        # A run costs about as much for its clients and tools as for four nodes.
-        plan = max(candidates, key=lambda plan: len(pairs.pairs_of(plan) - covered) / (4 + sum(plan.sizes)))
         chosen.add(plan.seed)
-        yield plan
+        yield steer(plan.seed, covered, options.steps, is_wanted) if options.steer else plan
 
 
 def execute(plan, options, *, final):

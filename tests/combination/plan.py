@@ -40,9 +40,10 @@ class Plan:
     consumer: str
     lanes: tuple[Lane, ...] = ()
     steps: tuple[Step, ...] = ()
+    steered: bool = False  # the seed alone draws another plan
 
     def __str__(self):
-        head = f"seed {self.seed}: {', '.join(self.cluster_rows)}"
+        head = f"seed {self.seed}{', steered' * self.steered}: {', '.join(self.cluster_rows)}"
         return "\n  ".join([head, *(f"lane: {lane}" for lane in self.lanes), *map(str, self.steps)])
 
     @property
@@ -87,12 +88,18 @@ class Plan:
         return shape
 
 
+def picker(seed):
+    """Rendezvous hashing: a new row changes only the draws that it wins."""
+    return lambda slot, rows: min(rows, key=lambda row: hashlib.blake2s(f"{seed} {slot} {row}".encode()).digest())
+
+
 def draw(seed, steps=STEPS):
     """The plan of a seed. With fewer steps it is a prefix of the same plan."""
+    return build(seed, steps, picker(seed))
 
-    def pick(slot, rows):
-        """Rendezvous hashing: a new row changes only the draws that it wins."""
-        return min(rows, key=lambda row: hashlib.blake2s(f"{seed} {slot} {row}".encode()).digest())
+
+def build(seed, steps, pick):
+    """A valid plan in which `pick(slot, rows)` makes every choice."""
 
     def one_in(count, slot):
         return pick(slot, range(count)) == 0

@@ -9,6 +9,7 @@ from tests.combination.ledger import Contended, GrowingSet, Ledger, OneOf, Regis
 from tests.combination.pairs import pairs_of, report
 from tests.combination.plan import Plan, Step, draw
 from tests.combination.shrink import shrink
+from tests.combination.steering import steer
 from tests.combination.tables.data import Lane, Place
 
 LANES = Lane("global", "ALL", "lww", "plain", "ttl"), Lane("regional", "ONE", "custom", "long", "permanent")
@@ -46,6 +47,16 @@ def test_the_ledger_finds_lost_changed_and_invented_keys():
 
 def test_fewer_steps_are_a_prefix_of_the_plan():
     assert draw(7, 2) == replace(draw(7), steps=draw(7).steps[:2])
+
+
+def test_steering_finds_a_valid_plan_with_new_pairs(monkeypatch):
+    monkeypatch.setattr("tests.combination.steering.ATTEMPTS", 100)
+    covered = pairs_of(draw(7))
+    plan = steer(7, covered, is_wanted=lambda plan: plan.regions == draw(7).regions)
+    assert (plan.steered, plan.regions) == (True, draw(7).regions)
+    assert plan.final_shape()
+    assert len(pairs_of(plan) - covered) > len(covered) / 2
+    assert steer(7, covered, is_wanted=draw(7).__eq__) == draw(7)
 
 
 def test_shrinking_keeps_the_cause_and_its_precondition():
