@@ -55,7 +55,7 @@ def test_steering_finds_a_valid_plan_with_new_pairs(monkeypatch):
     plan = steer(7, covered, is_wanted=lambda plan: plan.regions == draw(7).regions)
     assert (plan.steered, plan.regions) == (True, draw(7).regions)
     assert plan.final_shape()
-    assert len(pairs_of(plan) - covered) > len(covered) / 2
+    assert len(pairs_of(plan) - covered) > 100
     assert steer(7, covered, is_wanted=draw(7).__eq__) == draw(7)
 
 
