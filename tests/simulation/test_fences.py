@@ -30,7 +30,7 @@ from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import complete
 from tests.support.kinds import SAMPLES
 from tests.support.sampling import seeds
-from tests.support.stores import join_state, open_store, replayed
+from tests.support.stores import collect_garbage, join_state, open_store, replayed
 
 PREFIX = b"jobs:"
 RECORDS = LATE_MARK + bytes(9)
@@ -318,6 +318,41 @@ def test_a_replica_that_has_missed_the_move_back_skips_only_the_late_writes(worl
     else:
         [*map(d.store.apply_batch, a.store.resync_batches(d.store.applied))]
     assert [*d.store] == [PREFIX + b"valid"]
+
+
+@pytest.mark.parametrize("has_marked", [False, True])
+def test_a_new_store_can_resync_after_the_horizon_has_passed_a_closed_fence(world, has_marked):
+    a, b, c, _ = world.regions
+    a.store[key := PREFIX + b"string"] = b"kept"
+    world.settle()
+    world.fail_over(b, [c])
+    a.store[b"global"] = b"beyond the cut"
+    [fence] = world.move.fences
+    b.table.mark(world.move, fence, "closed", dict(b.store.applied))
+    collect_garbage(*(each.store for each in world.regions))
+    world.regions.append(new := Region("e", 5))
+    # The states of system entries tell it of the fence long before the claim brings positions and horizon.
+    *states, _ = b.store.resync_batches({})
+    [*map(new.store.apply_batch, states)]
+    if has_marked:
+        new.table.mark(world.move, fence, "repaired", {}, new.store.store_id)
+    new.refresh()
+    assert not new.fences.is_tainted(key)
+    [*map(new.store.apply_batch, b.store.resync_batches({}))]
+    assert new.store[key] == b"kept"
+
+
+def test_a_store_that_took_part_keeps_a_fence_until_it_has_the_overrides(world):
+    _, b, c, d = world.regions
+    world.fail_over(b, [c])
+    [fence] = world.move.fences
+    d.table.mark(world.move, fence, "repaired", {}, d.store.store_id)
+    c.receive(d)
+    c.table.mark(world.move, fence, "closed", {b.store.origin: b.store.applied[b.store.origin]})
+    d.receive(c)
+    assert d.table.open_fences(world.move) == [fence]
+    d.receive(b)
+    assert d.table.open_fences(world.move) == []
 
 
 @pytest.mark.parametrize("policy", ["lww", "delete-wins"])

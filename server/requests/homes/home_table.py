@@ -245,7 +245,14 @@ class HomeTable:
 
     def open_fences(self, move: Move) -> list[Fence]:
         """The fences of a move from which late writes can still arrive here."""
-        return [fence for fence in move.fences if not self.has_reached(move, fence, "closed")]
+        return [fence for fence in move.fences if not self._is_closed(move, fence)]
+
+    def _is_closed(self, move: Move, fence: Fence) -> bool:
+        if self.has_reached(move, fence, "closed"):
+            return True
+        # A store that joined later has not held back the horizon, which makes every key state look tainted to it.
+        closed_at = self._marked_at(move, fence, "closed", 0)
+        return bool(closed_at) and not 0 < self._marked_at(move, fence, "repaired", self._store.store_id) < closed_at
 
     def lacks_seal(self, move: Move) -> bool:
         """Whether the owner has yet to adopt what the surviving regions hold beyond a fence."""
