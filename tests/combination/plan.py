@@ -24,8 +24,10 @@ class Step:
         return f"step {self.number}: {self.operation}" + (f" + {self.fault} ({self.target})" if self.fault else "")
 
     def is_possible(self, shape):
-        return OPERATIONS[self.operation].needs(shape) and (
-            not self.fault or (TARGETS[self.target].needs(shape) and FAULTS[self.fault].needs(shape, self.target))
+        operation = OPERATIONS[self.operation]
+        met = operation.during(shape)
+        return operation.needs(shape) and (
+            not self.fault or (TARGETS[self.target].needs(met) and FAULTS[self.fault].needs(met, self.target))
         )
 
 
@@ -137,6 +139,7 @@ def build(seed, steps, pick):
         possible = [name for name, row in OPERATIONS.items() if row.needs(shape)]
         step = Step(number, "none" if one_in(5, f"alone {number}") else pick(f"operation {number}", possible))
         if step.operation == "none" or not one_in(5, f"calm {number}"):
+            shape = OPERATIONS[step.operation].during(shape)
             target = pick(f"target {number}", [name for name, row in TARGETS.items() if row.needs(shape)])
             fault = pick(f"fault {number}", [name for name, row in FAULTS.items() if row.needs(shape, target)])
             step = replace(step, fault=fault, target=target)

@@ -26,14 +26,19 @@ class Operation(NamedTuple):
     needs: Callable  # (shape) -> bool
     leaves: Callable  # (shape) -> the shape afterwards
     quiet: bool
+    during: Callable  # (shape) -> the shape that its fault meets
 
 
 OPERATIONS = {}
 
 
-def operation(name, *commands, needs=lambda shape: True, leaves=lambda shape: shape, quiet=False, **arguments):
+def _same(shape):
+    return shape
+
+
+def operation(name, *commands, needs=lambda shape: True, leaves=_same, quiet=False, during=_same, **arguments):
     def register(function):
-        OPERATIONS[name] = Operation(partial(function, **arguments), commands, needs, leaves, quiet)
+        OPERATIONS[name] = Operation(partial(function, **arguments), commands, needs, leaves, quiet, during)
         return function
 
     return register
@@ -172,11 +177,16 @@ def add_region(run, rng, fault):
     run.follow_regions()
 
 
+def _without_region(shape):
+    return replace(shape, regions=shape.regions - 1)
+
+
 @operation(
     "expel region",
     "region expel",
     needs=lambda shape: shape.regions > (3 if shape.automatic else 1),
-    leaves=lambda shape: replace(shape, regions=shape.regions - 1),
+    leaves=_without_region,
+    during=_without_region,
     quiet=True,
 )
 def expel_region(run, rng, fault):
@@ -192,7 +202,7 @@ def expel_region(run, rng, fault):
     checks.abandoned_instances_are_reported(run, region, said)
 
 
-@operation("replace region", needs=_has_linked_regions, quiet=True)
+@operation("replace region", needs=_has_linked_regions, during=_without_region, quiet=True)
 def replace_region(run, rng, fault):
     expel_region(run, rng, run.no_fault)
     add_region(run, rng, fault)
