@@ -12,7 +12,7 @@ from everwrite.keys.keyspace cimport SetFlag
 from everwrite.keys.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command, command_of, reply_unknown, run_command
-from everwrite.server.commands.resp.replies cimport reply_status
+from everwrite.server.commands.resp.replies cimport damage_in, reply_status
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Reply
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes
@@ -112,7 +112,7 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
     What it writes comes to one whole write, of value and deadline: so what is newer leaves nothing of it. Returns
     (reply, whether it has written), or None when it would have written too late: nothing was done then. With `again`
     what the key shows is written even if the command writes nothing. Durable on return, as any write. Raises what a
-    write raises that can't be made durable.
+    write raises that can't be made durable, and the `StorageError` of a damaged table.
     """
     cdef Call call
     cdef Reply reply
@@ -151,7 +151,7 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
                         status = _write_again(store, args[1], &scratch)
                     wrote = store.keyspace.last_timestamp() != before
                     late = wrote and store.keyspace.last_timestamp() >= end
-                    if late or status < 0 or reply.failed:
+                    if late or status < 0 or reply.failed or call.aborted:
                         atomic_rollback(store.keyspace)
                     else:
                         status = atomic_end(store.keyspace)
@@ -160,6 +160,7 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
                     output.size = 0
                     reply_status(&reply, status)
             store.unlock()
+        store.errors.check(damage_in(buffer_slice(&output)))
         store.committer.checked_commit(Status.OK)
         if late:
             return None

@@ -7,6 +7,7 @@ from everwrite.util.coding cimport Slice
 
 
 cdef void reply_status(Reply* reply, int status) noexcept nogil          # for a negative Status
+cdef int damage_in(Slice reply) noexcept nogil  # the Status of a reply about a failed read, or else OK
 
 cdef inline void reply_count(Reply* reply, int status, int64_t count) noexcept nogil:
     """An integer, or, for a negative Status, its error."""

@@ -1,7 +1,7 @@
 """Error replies that more than one command gives, in Redis's words."""
 
 from libc.stdio cimport snprintf
-from libc.string cimport strerror, strlen
+from libc.string cimport memcmp, strerror, strlen
 
 from everwrite.server.commands.resp.resp cimport Reply, reply_error, reply_raw, reply_room
 from everwrite.util.coding cimport Slice
@@ -25,6 +25,16 @@ cdef void _reply_fault(Reply* reply, int status) noexcept nogil:
         if text[i] == c'\r' or text[i] == c'\n':
             text[i] = c' '
     reply_error(reply, text)
+
+
+cdef inline bint _is_reply(Slice reply, const char* start) noexcept nogil:
+    return reply.size >= strlen(start) and memcmp(reply.data, start, strlen(start)) == 0
+
+
+cdef int damage_in(Slice reply) noexcept nogil:
+    if _is_reply(reply, b"-ERR stored data is damaged"):
+        return Status.ERR_CORRUPT
+    return Status.ERR_IO if _is_reply(reply, b"-ERR can't read stored data") else Status.OK
 
 
 cdef void reply_status(Reply* reply, int status) noexcept nogil:

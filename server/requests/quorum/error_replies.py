@@ -19,7 +19,7 @@ from everwrite.errors import (
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.storage.checked_table import is_damage
 
-__all__ = ["ClockAhead", "Overloaded", "error_reply", "exception_of"]
+__all__ = ["ClockAhead", "Overloaded", "error_reply", "exception_of", "is_from_damage"]
 
 
 class ClockAhead(Unavailable):
@@ -52,11 +52,16 @@ def exception_of(text: str) -> EverwriteError:
     return error
 
 
+def is_from_damage(error: BaseException) -> bool:
+    """Whether a read has met damage, or the store has stopped because a write has. The node repairs both."""
+    return is_damage(error) or (type(error) is StorageError and is_damage(error.__cause__ or error))
+
+
 def error_reply(error: EverwriteError, *, writes: bool = True) -> bytes:
     """The error reply of Redis's protocol that tells of an exception, for a command that `writes` or not."""
-    if is_damage(error) and not writes:
+    if is_from_damage(error) and not writes:
         error = Recovering(f"a damaged table has yet to be repaired: {error}")
-    elif is_damage(error):
+    elif is_from_damage(error):
         # It may have come after a write. The node repairs itself, so a later attempt can succeed.
         error = WriteTimeout(f"the outcome is unknown, because of damaged data (received 0, required 1): {error}")
     codes: tuple[tuple[type[EverwriteError], str], ...] = (

@@ -25,11 +25,10 @@ from everwrite.server.commands.handlers.command_table import has_flag, is_write
 from everwrite.server.commands.handlers.windowed import run_windowed
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.replication.protocol.request_kinds import ACCEPTOR, OPERATE, SERIAL
-from everwrite.server.requests.quorum.error_replies import error_reply
+from everwrite.server.requests.quorum.error_replies import error_reply, is_from_damage
 from everwrite.server.requests.quorum.region_calls import Reach, RegionCalls, required_regions
 from everwrite.server.requests.quorum.rpc import Server, no_answer
 from everwrite.server.requests.quorum.serial_rounds import Replicas, Reserved, Rounds
-from everwrite.storage.checked_table import is_damage
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -246,9 +245,9 @@ class Serial:
                     done = await self._round(key, queue, attempts)
                 except Exception as error:
                     # The store has failed, or there is a defect: nothing can be told of what was under way.
-                    if not is_damage(error):
+                    if not is_from_damage(error):
                         logger.exception("operations at SERIAL have failed [event=internal]")
-                    done = not is_damage(error)
+                    done = not is_from_damage(error)
                     # Operations that have not run wait for the repair of a damaged table.
                     for operation in (each for each in queue if done or each.begun):
                         unknown = no_answer(writes=not operation.reads)

@@ -2,10 +2,10 @@
 
 cimport cython
 from libc.stdint cimport int64_t
-from libc.string cimport memcmp, strlen
 
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Command
+from everwrite.server.commands.resp.replies cimport damage_in
 from everwrite.server.requests.connections.connection cimport Connection, monotonic_ns
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.reactor.readahead cimport Readahead
@@ -54,10 +54,6 @@ cdef const char* repair_refusal(const Connection* c) noexcept nogil:
     return b"LOADING the node is repairing a damaged table that this command needs; nothing was done"
 
 
-cdef inline bint _is_reply(Slice reply, const char* start) noexcept nogil:
-    return reply.size >= strlen(start) and memcmp(reply.data, start, strlen(start)) == 0
-
-
 @cython.final
 cdef class DiskWaits:
     """The parked commands of `connections`, which run on `store`."""
@@ -87,9 +83,7 @@ cdef class DiskWaits:
         return waited <= DISK_WAIT_NS_MAX and _park_until(self, c, now + interval)
 
     cdef bint park_failed(self, Connection* c, Slice reply) noexcept nogil:
-        if _is_reply(reply, b"-ERR can't read stored data") or _is_reply(reply, b"-ERR stored data is damaged"):
-            return _park_for_repair(self, c)
-        return False
+        return damage_in(reply) < 0 and _park_for_repair(self, c)
 
     cdef void resume(self) noexcept nogil:
         cdef ParkedCommand* parked = <ParkedCommand*>self.parked.data

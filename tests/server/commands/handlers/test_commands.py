@@ -11,7 +11,9 @@ from hypothesis import strategies as st
 
 import everwrite
 from everwrite.server.commands.handlers.command_table import BY_NAME, TABLE
+from everwrite.server.commands.handlers.windowed import run_windowed
 from everwrite.server.commands.resp.glob import matches
+from everwrite.server.requests.quorum.error_replies import error_reply
 from tests.reference.resp_twin import children
 from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, served
@@ -296,6 +298,14 @@ def test_damage_is_an_error_and_not_an_absence(tmp_path: Path) -> None:
         for reply in (replies[damaged[0]], peer.ask("MGET", damaged[0], "key001999")):
             assert tables[0].name.encode() in reply
         assert {replies[key] for key in keys if key not in damaged} == {b"$100\r\n" + b"v" * 100 + b"\r\n"}
+    # At SERIAL the exception makes the command wait for the repair.
+    with everwrite.open(tmp_path, "os", background=False) as store:
+        for name, end in ((b"GET", 0), (b"INCR", 1 << 63)):
+            with pytest.raises(everwrite.CorruptionError, match=tables[0].name) as caught:
+                run_windowed(store, [name, damaged[0].encode()], 2, end)
+    stopped = everwrite.StorageError("the store stopped after a failure")
+    stopped.__cause__ = caught.value
+    assert [error_reply(stopped, writes=each).split()[0] for each in (True, False)] == [b"-WRITETIMEOUT", b"-LOADING"]
 
 
 def test_flags_of_keys_come_in_a_fixed_order(peer: Peer) -> None:
