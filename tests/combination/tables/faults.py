@@ -34,11 +34,15 @@ def _follower(cluster, rng):
     return [rng.choice([node for node in cluster.up(leader.region) if node is not leader])]
 
 
+def _home(cluster, rng):
+    return until(lambda: cluster.up(cluster.automatic_home()), "the automatic home is in a region that is up")
+
+
 TARGETS = {
     "leader": Target(lambda cluster, rng: [cluster.leader()], lambda shape: shape.nodes >= REPLICAS, 4),
     "follower": Target(_follower, lambda shape: shape.nodes >= REPLICAS, 2),
     "region": Target(lambda cluster, rng: cluster.up(rng.choice(cluster.up()).region), lambda shape: True, 3),
-    "home": Target(lambda cluster, rng: cluster.up(cluster.automatic_home()), lambda shape: shape.automatic, 11),
+    "home": Target(_home, lambda shape: shape.automatic, 11),
 }
 
 
