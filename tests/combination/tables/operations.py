@@ -235,7 +235,8 @@ def move_home(run, rng, fault, clear):
 
 
 def _can_take_over(shape):
-    return shape.regional and shape.regions > 1
+    # A partly upgraded region refuses to take over.
+    return shape.regional and shape.regions > 1 and not (shape.mixed and shape.nodes > 1)
 
 
 @operation("take over", "database take-over", "database discard", needs=_can_take_over, disturbed="take-over")
