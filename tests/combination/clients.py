@@ -133,6 +133,8 @@ class Writer(Client):
         """Run a case here and at the reference node, and compare replies and values."""
         lane, case, name, connection = self.lane, next(self._cases), self._new_name(), self.connection
         outside = self.rng.choice(["", "a", "b"])  # this key is not in the lane's bucket
+        if self.run.cluster.is_mixed:
+            outside = ""  # release 0.3 runs such a request before its region's earlier writes have reached the home
         keys = [lane.key(name + letter, in_bucket=letter != outside) for letter in "ab"]
         commands = list(case.commands)
         if lane.level != "ONE" and lane.lifetime == "ttl":

@@ -80,6 +80,10 @@ class Cluster:
     def regions(self):
         return sorted({node.region for node in self.nodes})
 
+    @property
+    def is_mixed(self):
+        return any(node.python != self.python for node in self.nodes)
+
     def unused_region(self):
         return f"r{len({node.region for node in self._options})}"
 
