@@ -170,7 +170,7 @@ def fail_region(run, rng, fault):
     leaves=lambda shape: replace(shape, regions=shape.regions + 1),
 )
 def add_region(run, rng, fault):
-    added = run.cluster.add(run.cluster.unused_region(), 1)
+    added = run.cluster.add(run.cluster.unused_region(), 1, "--join-cluster=true")
     with fault:
         run.cluster.start(added)
     run.cluster.wait_ready()
