@@ -10,8 +10,8 @@ ATTEMPTS = 3000
 
 
 def _cost(plan):
-    """In nodes. Clients and tools cost about as much as four, and Kafka as two."""
-    return 4 + sum(plan.sizes) + 2 * plan.needs_kafka
+    """In nodes. Clients and tools cost about as much as four, and a broker as two. Links through it double a node."""
+    return 4 + 2 * plan.needs_kafka + sum(plan.sizes) * (2 if plan.transport == "kafka" else 1)
 
 
 def steer(seed, covered, steps=STEPS, is_wanted=lambda plan: True):
