@@ -33,6 +33,7 @@ from everwrite.api.expiry import repair_all
 from everwrite.api.reconcile_messages import (
     Ask,
     Digests,
+    Entries,
     Message,
     Offer,
     Push,
@@ -44,6 +45,7 @@ from everwrite.api.reconcile_messages import (
     join_items,
 )
 from everwrite.api.reconciled import EXAMPLES_MAX, Reconciled
+from everwrite.bindings.access import system_items
 from everwrite.crdt.batch import STATES, decode_batch, encode_batch
 from everwrite.crdt.clock import compare, covers
 from everwrite.crdt.horizons import Horizon, as_horizon
@@ -81,6 +83,7 @@ WINDOW_LEAVES: Final = 1024
 STATES_BYTES: Final = 1 << 20
 """States go in messages of about this size; a single larger one goes alone."""
 _LISTED_BITS: Final = 58
+_SYSTEM_SPACE: Final = b"\1"
 
 
 def sums_of(items: NDArray[Any], first: Numbers, bits: int) -> NDArray[np.uint64]:
@@ -255,6 +258,7 @@ class Initiator:
     That is a version vector, or a `Horizon` if it has scopes.
     It ignores contexts behind `stable` too: the horizons of other stores whose states this one has joined.
     The `withheld` keys are neither compared, named nor sent.
+    With `entries_since` it compares no keys, and fetches the system entries of that `Entries` request instead.
 
     Not thread-safe; the store may be used by others meanwhile. After an exception it is of no further use.
     """
@@ -270,6 +274,7 @@ class Initiator:
         on_horizon: Callable[[Any], None] | None = None,
         stable: Horizon | Mapping[int, int] | None = None,
         withheld: KeyFilter = NO_KEYS,
+        entries_since: Mapping[int, int] | None = None,
     ) -> None:
         self._store = store
         self._on_horizon, self._withheld = on_horizon, withheld
@@ -280,7 +285,7 @@ class Initiator:
         self._bits = bits
         self._contents = Contents(store, store.placement if partitions else WHOLE_KEY, withheld)
         self._outbox = _Outbox(store)
-        self._conversation = self._converse()
+        self._conversation = self._converse() if entries_since is None else self._fetch_entries(entries_since)
         self._counts = Counter[str]()
         self._examples: list[bytes] = []
         self._others: list[bytes] = []  # of the other store alone
@@ -331,6 +336,14 @@ class Initiator:
         self._counts["messages"] += 1
         self._counts["bytes_sent"] += len(data)
         return data
+
+    def _fetch_entries(self, since: Mapping[int, int]) -> _Talk[None]:
+        left = [b""]
+        while left:
+            answer = _expect((yield Entries(since, left[0])), States)
+            if (left := answer.left) and not answer.batch:
+                raise ProtocolError("malformed answer: it brings nothing of what was asked for")
+            self._join(answer)
 
     def _converse(self) -> _Talk[None]:
         partitions, bits, placement = self._partitions, self._bits, self._contents.placement
@@ -471,7 +484,7 @@ class Responder:
     def __init__(self, store: Store, withheld: KeyFilter = NO_KEYS) -> None:
         self._store, self._withheld = store, withheld
         self._contents = Contents(store, WHOLE_KEY, withheld)
-        self._outbox = _Outbox(store)
+        self._outbox, self._entries_outbox = _Outbox(store), _Outbox(store, _collect_entries)
 
     def receive(self, data: bytes) -> bytes:
         """Take a message; the answer.
@@ -502,9 +515,22 @@ class Responder:
             case Push():
                 _join(self._store, message.batch, self)
                 answer = self._states([key for key in message.fetch if key not in self._withheld], [])
+            case Entries():
+                answer = yield from self._entries(message)
             case _:
                 raise ProtocolError(f"malformed message: a {type(message).__name__} is an answer, not a question")
         return encode_message(answer)
+
+    def _entries(self, asked: Entries) -> Portions[States]:
+        names = []
+        for at, name in enumerate([name for name, _ in system_items(self._store) if name >= asked.first], 1):
+            written = self._store.system_write(name)
+            if written and written[0] in asked.since and written[1] >= asked.since[written[0]]:
+                names.append(name)
+            if at % OFFERED_MAX == 0:
+                yield
+        batch, taken = self._entries_outbox.collect(names[:OFFERED_MAX])
+        return States(batch, [], names[taken : taken + 1])
 
     def _digests(self, ask: Ask) -> Portions[Digests]:
         if len(ask.prefixes) > NODES_MAX:
@@ -554,11 +580,24 @@ class Responder:
         return States(batch, wanted, keys[taken:])
 
 
+def _collect_entries(store: Store, names: list[bytes], limit: int) -> tuple[list[bytes], int]:
+    """`exchange.collect_states` for system entries."""
+    states: list[bytes] = []
+    for name in names:
+        state = store.key_state(_SYSTEM_SPACE + name)
+        if (limit := limit - len(state)) < 0 and states:
+            break
+        states.append(state)
+    return states, len(states)
+
+
 class _Outbox:
     """States on their way out, a message at a time; one that is large in parts, as it was when it began."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(
+        self, store: Store, read: Callable[[Store, list[bytes], int], tuple[list[bytes], int]] = exchange.collect_states
+    ) -> None:
+        self._store, self._read = store, read
         self._key: bytes | None = None
         self._parts: list[bytes] = []
 
@@ -567,7 +606,7 @@ class _Outbox:
         if not keys:
             return b"", 0
         if keys[0] != self._key:
-            states, taken = exchange.collect_states(self._store, keys, STATES_BYTES)
+            states, taken = self._read(self._store, keys, STATES_BYTES)
             if len(states) != 1 or len(states[0]) <= STATES_BYTES:
                 return self._pack(states), taken
             self._key, self._parts = keys[0], split_state(states[0])

@@ -21,6 +21,7 @@ __all__ = [
     "MESSAGE_BYTES_MAX",
     "Ask",
     "Digests",
+    "Entries",
     "Message",
     "Offer",
     "Push",
@@ -108,7 +109,15 @@ class Push:
     fetch: list[bytes]
 
 
-Message: TypeAlias = Root | Ask | Digests | Offer | States | Push
+@dataclass(frozen=True, slots=True)
+class Entries:
+    """A request for the system entries, from the name `first` on, that some origins last wrote at or after `since`."""
+
+    since: Mapping[int, int]
+    first: bytes
+
+
+Message: TypeAlias = Root | Ask | Digests | Offer | States | Push | Entries
 
 _SUMMED = 0xFFFFFFFF
 
@@ -163,6 +172,8 @@ def encode_message(message: Message) -> bytes:
             fields = [5, batch, wanted, left]
         case Push(batch, fetch):
             fields = [6, batch, fetch]
+        case Entries(since, first):
+            fields = [7, _pack_vector(since), first]
     packed: bytes = msgpack.packb([VERSION, *fields])
     return packed
 
@@ -306,4 +317,6 @@ def decode_message(data: bytes) -> Message:
             return States(_batch(batch), _keys(wanted), _keys(left))
         case [1, 6, batch, fetch]:
             return Push(_batch(batch), _keys(fetch))
+        case [1, 7, since, bytes() as first]:
+            return Entries(_vector(since, "the positions"), first)
     raise _refuse(f"version {fields[0]}, kind {fields[1]} with {plural(len(fields), 'field')}")

@@ -48,6 +48,7 @@ class Feature(enum.IntFlag):
     MERGE_RULES = 1 << 20  # winning deletes, bit writes, and conditions of scores and TTLs
     RESIDENCY = 1 << 24  # rules that keep keys in some regions
     REMOTE_USE = 1 << 22  # reports of the keys that clients use; subscriber counts through hubs
+    SYSTEM_ENTRIES = 1 << 25  # a survey can fetch the system entries of retired stores
 
 
 CLUSTER_WIDE: Final = int(

@@ -196,8 +196,8 @@ class Reconciliations:
         assert name not in self._asking, "one at a time"
         number, self._next_number = self._next_number, self._next_number + 1
         root = reconcile_messages.decode_message(question := initiator.start())
-        assert isinstance(root, reconcile_messages.Root)
-        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS, thorough, root.partitions)
+        partitions = root.partitions if isinstance(root, reconcile_messages.Root) else b""
+        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS, thorough, partitions)
         self._queue(now, link, Reconcile(number, question, dict(after)))
 
     def take_answer(self, now: float, link: Receiver, message: Reconciling) -> None:
@@ -328,6 +328,8 @@ class Reconciliations:
         prefixes = None
         if answering is None or answering.number != question.number:
             first = reconcile_messages.decode_message(question.payload)
+            if isinstance(first, reconcile_messages.Entries):
+                first = reconcile_messages.Root(b"")  # every node holds them
             if not isinstance(first, reconcile_messages.Root) or not self.holds(first.partitions):
                 self.refused += 1
                 self._queue(now, link, Reconciling(question.number, b""))

@@ -22,10 +22,12 @@ from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
 
-__all__ = ["PARTITIONS_PER_JOB", "Caller", "Job", "Queue", "Scheduler", "connected_peers", "holdings_by_node"]
+__all__ = ["PARTITIONS_PER_JOB", "SYSTEM", "Caller", "Job", "Queue", "Scheduler", "connected_peers", "holdings_by_node"]
 
 # Bounds the keys that are in memory at once, and the work that a lost connection wastes.
 PARTITIONS_PER_JOB: Final = 16
+# Stands for the system entries among the partitions that are due. It gets a job of its own.
+SYSTEM: Final = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +36,7 @@ class Job:
 
     The peer answers once it has applied the version vector `after`. `thorough`, `dry_run` and `on_horizon` are those of
     `Initiator`. A job that fails is not repeated by the scheduler: its partitions are still due with the caller.
+    `entries_since` applies to `SYSTEM` only.
     """
 
     on_done: Callable[[Reconciled], None] = lambda result: None
@@ -42,6 +45,7 @@ class Job:
     after: Mapping[int, int] = field(default_factory=dict)
     thorough: bool = False
     dry_run: bool = False
+    entries_since: Mapping[int, int] | None = None
 
 
 class Caller(Protocol):
@@ -152,9 +156,10 @@ class Scheduler:
             partitions, job = found
             self.busy |= partitions
             initiator = Initiator(
-                database, bitmap_of(partitions, ring.partitions), ring.bits,
+                database, bitmap_of(partitions - {SYSTEM}, ring.partitions), ring.bits,
                 thorough=job.thorough, dry_run=job.dry_run, on_horizon=job.on_horizon, stable=self._horizon.highest,
                 withheld=self._membership.residency.withheld(peer.region),
+                entries_since=job.entries_since if SYSTEM in partitions else None,
             )  # fmt: skip
             assert peer.receiver is not None, "a connected peer has a link"
             ended = partial(self._ended, name, partitions, job)
@@ -169,7 +174,7 @@ class Scheduler:
         for caller in self._callers:
             if due := caller.due(now, name) - self.busy:
                 size = caller.partitions_per_job if isinstance(caller, Queue) else PARTITIONS_PER_JOB
-                partitions = frozenset(sorted(due)[:size])
+                partitions = frozenset([SYSTEM] if SYSTEM in due else sorted(due)[:size])
                 return partitions, caller.job(name, partitions)
         return None
 

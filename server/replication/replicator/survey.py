@@ -3,7 +3,7 @@
 Sans-I/O; it feeds a queue of the scheduler. The vector passes over changes that streams skipped, and a fill guarantees
 only the acknowledged ones. So once no region is rebalancing, the node reconciles its partitions thoroughly with every
 other replica in every region. It then has every change below its vector that exists anywhere, and all changes of
-retired origins, whose logs nobody sends any more.
+retired origins, whose logs nobody sends any more. It fetches their system entries from every data node that is ahead.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from everwrite.server.common.placement.ring import Ring
+from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
-from everwrite.server.replication.replicator.scheduler import Job, Queue, connected_peers, holdings_by_node
+from everwrite.server.replication.replicator.scheduler import SYSTEM, Job, Queue, connected_peers, holdings_by_node
 
 __all__ = ["Survey"]
 
@@ -36,8 +37,7 @@ class Survey:
         self._patience = patience
         self._behind_since: float | None = None
         self._rings: Mapping[str, Ring] | None = None
-        self.queue = Queue(lambda name: membership.holdings())
-        self.queue.template = Job(thorough=True)
+        self.queue = Queue(self._eligible)
 
     def look(self, now: float, *, restricted: bool, filled: bool) -> bool:
         """Begin, go on or give up, as the rings say; whether everybody was asked.
@@ -59,6 +59,11 @@ class Survey:
                 self._follow(due)
                 return False
             self._rings, self.claims = rings, self.left_behind()
+            since = {origin: self._store.applied.get(origin, 0) + 1 for origin in self.claims}
+            for name, peer in connected_peers(membership).items():
+                if name in due and any(peer.acked.get(origin, 0) >= at for origin, at in since.items()):
+                    due[name] |= {SYSTEM}
+            self.queue.template = Job(thorough=True, entries_since=since)
             self.queue.reset(due)
         self._follow(self.queue.pending())
         return self._rings is not None and not self.queue
@@ -66,6 +71,13 @@ class Survey:
     def restart(self) -> None:
         """Ask everybody again, also if a survey is under way."""
         self.patched, self._rings = True, None
+
+    def _eligible(self, name: str) -> frozenset[int]:
+        """This node's partitions, and `SYSTEM` if a connected peer's release can send that."""
+        link, held = connected_peers(self._membership)[name].receiver, self._membership.holdings()
+        assert link is not None
+        assert link.session.hello is not None
+        return held | {SYSTEM} if link.session.hello.features & Feature.SYSTEM_ENTRIES else held
 
     def _follow(self, names: Iterable[str]) -> None:
         """Keep connections with these nodes, even if a neighbour relays their logs."""
