@@ -17,9 +17,11 @@ import msgpack
 from everwrite.crdt.clock import covers, physical_ms
 
 __all__ = [
+    "ANNOUNCEMENTS",
     "InStreamReport",
     "Stability",
     "announcement_name",
+    "decode_announcement",
     "decode_report",
     "encode_announcement",
     "encode_report",
@@ -30,6 +32,7 @@ __all__ = [
 ]
 
 INCARNATION_BITS = 16
+ANNOUNCEMENTS = b"horizon/"
 
 
 class InStreamReport(NamedTuple):
@@ -79,7 +82,7 @@ def decode_report(value: bytes) -> dict[int, int] | None:
 
 def announcement_name(store_id: int) -> bytes:
     """The name of the system register in which a store announces its horizon."""
-    return b"horizon/%012x" % store_id
+    return ANNOUNCEMENTS + b"%012x" % store_id
 
 
 def scoped_announcement_name(store_id: int) -> bytes:
@@ -91,6 +94,12 @@ def encode_announcement(members: Collection[int], horizon: Mapping[int, int]) ->
     """The value of that register. `members`: the ids of the stores whose reports cover `horizon`."""
     dots = [*((member << INCARNATION_BITS, 0) for member in sorted(members)), *sorted(horizon.items())]
     return b"".join(struct.pack("<QQ", *dot) for dot in dots)
+
+
+def decode_announcement(value: bytes) -> tuple[set[int], dict[int, int]]:
+    """The members and the horizon of an announcement; both are empty if it is malformed."""
+    dots = [] if len(value) % 16 else [*struct.iter_unpack("<QQ", value)]
+    return {origin >> INCARNATION_BITS for origin, at in dots if not at}, {origin: at for origin, at in dots if at}
 
 
 def stable_horizon(

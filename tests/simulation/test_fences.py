@@ -19,13 +19,16 @@ from everwrite.bindings.late_writes import written_after
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import LATE_MARK
 from everwrite.crdt.need import Need
+from everwrite.crdt.stability import announcement_name, encode_announcement
 from everwrite.errors import GapError, NotAnIntegerError, Unavailable, WrongTypeError
+from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.fences import Fences, refuse_late_states
 from everwrite.replica.updated_keys import logged_keys
 from everwrite.server.commands.handlers import overriding
 from everwrite.server.commands.handlers.overriding import Override, late_values, override_key, scratch_store
 from everwrite.server.control.database_moves.late_writes import LateWrites
 from everwrite.server.replication.protocol.reports import OriginEntry
+from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import complete
 from tests.support.kinds import SAMPLES
@@ -340,6 +343,84 @@ def test_a_new_store_can_resync_after_the_horizon_has_passed_a_closed_fence(worl
     assert not new.fences.is_tainted(key)
     [*map(new.store.apply_batch, b.store.resync_batches({}))]
     assert new.store[key] == b"kept"
+
+
+def collect_and_announce(*members):
+    collect_garbage(*(stores := [each.store for each in members]))
+    for store in stores:
+        announcement = encode_announcement([each.store_id for each in stores], store.horizon)
+        store.system_set(announcement_name(store.store_id), announcement)
+
+
+def copy_entries(source, target):
+    """Apply a resync of no partition, without its claim."""
+    *states, _ = source.store.resync_batches({}, None, bytes(2), 4)
+    [*map(target.store.apply_batch, states)]
+    target.refresh()
+
+
+def add_node(world, neighbour):
+    world.regions.append(new := Region(neighbour.name, 5))
+    new.store.mark_unfilled(b"\1", 0)
+    new.table.is_sharded = lambda _region: True
+    copy_entries(neighbour, new)
+    return new
+
+
+def fill(source, target):
+    asking = Initiator(target.store, thorough=True, on_horizon=FillHorizon(target.store).raise_to)
+    answering, message = Responder(source.store), asking.start()
+    while message is not None:
+        message = asking.receive(answering.receive(message))
+    target.refresh()
+
+
+@pytest.mark.parametrize("is_inherited", [False, True])
+def test_a_new_node_does_not_lower_a_cut_below_the_horizon(world, is_inherited):
+    a, b, c, _ = world.regions
+    a.store[key := PREFIX + b"string"] = b"kept"
+    collect_and_announce(*world.regions)
+    if is_inherited:
+        world.fail_over(b, [c])
+    new = add_node(world, b)
+    cut = new.table.cut_from("b", {"old": b.store.applied, "new": new.store.applied}, "b")
+    new.table.take(move := complete(new.table.begin(PREFIX, "b", 0, fenced=True), cut))
+    new.table.mark(move, move.fences[0], "adopted", {})
+    new.refresh()
+    fill(b, new)
+    assert (new.store.get(key), new.fences.is_tainted(key), new.table.home_of(key)) == (b"kept", False, None)
+
+
+@pytest.mark.parametrize("is_stable", [False, True])
+def test_a_filled_node_needs_no_log_for_the_stable_part_of_a_cut(world, is_stable):
+    _, b, _, d = world.regions
+    collect_and_announce(*world.regions)
+    d.store[b"global"] = b"of a region that goes down"
+    b.receive(d)
+    b.table.take(complete(b.table.begin(PREFIX, "b", 0, fenced=False), {d.store.origin: d.store.last_timestamp}))
+    if is_stable:
+        collect_and_announce(*world.regions)
+    # It has not counted the region.
+    b.store.system_set(announcement_name(d.store.store_id), encode_announcement([d.store.store_id], d.store.applied))
+    new = add_node(world, b)
+    assert new.table.home_of(PREFIX) == "b"
+    fill(b, new)
+    assert new.table.home_of(PREFIX) == (None if is_stable else "b")
+
+
+def test_a_repaired_store_can_resync_after_it_was_out_of_the_ring(world):
+    a, b, c, d = world.regions
+    world.fail_over(b, [c])
+    [fence] = world.move.fences
+    d.table.mark(world.move, fence, "repaired", {}, d.store.store_id)
+    world.replicate()
+    b.store[key := PREFIX + b"string"] = b"new"
+    b.table.mark(world.move, fence, "closed", dict(b.store.applied))
+    b.store.system_set(b"origin/%016x" % c.store.origin, msgspec.msgpack.encode(OriginEntry("d", "neighbour")))
+    collect_and_announce(a, b, c)
+    copy_entries(b, d)
+    [*map(d.store.apply_batch, b.store.resync_batches(d.store.applied))]
+    assert d.store[key] == b"new"
 
 
 def test_a_store_that_took_part_keeps_a_fence_until_it_has_the_overrides(world):

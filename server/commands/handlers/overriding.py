@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
@@ -24,6 +24,7 @@ from everwrite.crdt.need import LateWrite
 from everwrite.errors import ClockDriftError, ReadOnlyError, TooLargeError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
+from everwrite.server.replication.protocol.stable_positions import lack_of_writes
 
 if TYPE_CHECKING:
     from everwrite.replica.store import Store
@@ -71,7 +72,7 @@ def run_override(call: StoreCall) -> object:
     dots = [*asked.positions.items(), *((write.origin, write.timestamp) for write in asked.writes)]
     if not all(0 < each < 1 << 64 for dot in dots for each in dot):
         raise CommandError("ERR EW.OVERRIDE: the payload has a write without a valid dot")
-    if not covers(call.store.applied_dict(), asked.cut):
+    if lack_of_writes(cast("Database", call.store), asked.cut):
         raise CommandError("TRYAGAIN this node lacks writes from before the fence")
     try:
         return override_key(call.store, min(keys), asked)

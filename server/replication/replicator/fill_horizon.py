@@ -15,6 +15,7 @@ import msgspec
 from everwrite.crdt.horizons import Horizon, as_horizon
 from everwrite.crdt.selection import drop_covered
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.stable_positions import fill_horizon_name
 
 __all__ = ["FillHorizon"]
 
@@ -28,7 +29,7 @@ class FillHorizon:
     def __init__(self, store: ReplicatedStore) -> None:
         self._store = store
         self.highest = Horizon()
-        self._name = b"fill-horizon/%012x" % store.store_id
+        self._name = fill_horizon_name(store.store_id)
         self._scopes_name = b"fill-scopes/%012x" % store.store_id
         stored = map(store.system_get, (self._name, self._scopes_name))
         common, scopes = (msgspec.msgpack.decode(each) if each else None for each in stored)

@@ -32,6 +32,7 @@ from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.residency import Residency
+from everwrite.server.replication.protocol.stable_positions import lack_of_writes, stable_positions
 from everwrite.server.requests.homes.moves import Fence, Move, Order, begin, database_with, is_of_instance
 
 __all__ = ["ARRIVING", "HERE", "HomeTable", "Layout", "Stage"]
@@ -187,7 +188,9 @@ class HomeTable:
         nodes = self.stores_of(region)
         written = {origin: at for origin, at in newest.items() if nodes.get(origin >> 16) in applied}
         common = {origin: min(each.get(origin, 0) for each in applied.values()) for origin in newest}
-        return {origin: at for origin, at in common.items() if at and region == owner} | written
+        # A new node gets these by its fills. Key states include the horizon, so a lower cut would taint them all.
+        stable = {origin: min(at, newest.get(origin, 0)) for origin, at in stable_positions(self._store).items()}
+        return {origin: at for origin, at in merge(common, stable).items() if at and region == owner} | written
 
     def stores_of(self, region: str) -> dict[int, str]:
         """The node of each store id of a region."""
@@ -250,9 +253,13 @@ class HomeTable:
     def _is_closed(self, move: Move, fence: Fence) -> bool:
         if self.has_reached(move, fence, "closed"):
             return True
-        # A store that joined later has not held back the horizon, which makes every key state look tainted to it.
-        closed_at = self._marked_at(move, fence, "closed", 0)
-        return bool(closed_at) and not 0 < self._marked_at(move, fence, "repaired", self._store.store_id) < closed_at
+        if not (closed_at := self._marked_at(move, fence, "closed", 0)):
+            return False
+        # A store that joined later or was out of its ring has not held back the horizon, which taints every key state.
+        if not 0 < self._marked_at(move, fence, "repaired", self._store.store_id) < closed_at:
+            return True
+        fenced, cut = self.stores_of(fence.region), fence.cut or {}
+        return any(at > cut.get(each, 0) for each, at in stable_positions(self._store).items() if each >> 16 in fenced)
 
     def lacks_seal(self, move: Move) -> bool:
         """Whether the owner has yet to adopt what the surviving regions hold beyond a fence."""
@@ -409,7 +416,7 @@ class HomeTable:
         return bool(move.voters) and self.needs_leases and not self.holds_lease(move)
 
     def _has_arrived(self, move: Move) -> bool:
-        return move.cut is not None and lack_of(self._store.applied, move.cut) is None
+        return move.cut is not None and lack_of_writes(self._store, move.cut) is None
 
     def _is_unconfirmed(self, move: Move) -> bool:
         # The voters of an automatic move tell of newer ones when they refuse its lease.

@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
-from everwrite.crdt.tokens import lack_of
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.stable_positions import lack_of_writes
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS, HomeGrantor, LeaseRequest, Vote
 from everwrite.server.requests.homes.moves import Move, complete
@@ -157,7 +157,7 @@ class HomeHolder:
         if move.cut is None:
             # Only its author completes a claim, so that an epoch has one cut.
             return move.by == self._store.store_id
-        if (lack := lack_of(self._store.applied, move.cut)) is None:
+        if (lack := lack_of_writes(self._store, move.cut)) is None:
             return True
         progress = move.order, lack.origin, lack.held
         if move.prefix not in self._lacks or self._lacks[move.prefix][0] != progress:
