@@ -291,6 +291,7 @@ class Initiator:
         self._others: list[bytes] = []  # of the other store alone
         self._started = False
         self.done = False
+        self.refused = 0  # needed states that a fence has kept out
 
     def start(self) -> bytes:
         """The first message."""
@@ -471,7 +472,9 @@ class Initiator:
             self._others += [key for key in dict.fromkeys([*states, *answer.left]) if key not in known][:room]
 
     def _join(self, answer: States) -> None:
-        self._counts["joined"] += _join(self._store, answer.batch, self)
+        count, refused = _join(self._store, answer.batch, self)
+        self._counts["joined"] += count
+        self.refused += refused
 
 
 class Responder:
@@ -620,16 +623,16 @@ class _Outbox:
         return encode_batch(STATES, [], len(states), as_body(states)) if states else b""
 
 
-def _join(store: Store, packed: bytes, scope: Initiator | Responder) -> int:
-    """Join states or parts from a message; how many, durable as the store was opened for."""
+def _join(store: Store, packed: bytes, scope: Initiator | Responder) -> tuple[int, int]:
+    """Join and commit the states or parts of a message. Returns their number, and that of needed but refused ones."""
     if not packed:
-        return 0
+        return 0, 0
     batch = decode_batch(packed)
     if batch.kind != STATES:
         raise ProtocolError("malformed message: its batch is not one of states; nothing of it was joined")
-    exchange.join_state_batch(store, batch.body, batch.count, scope)
+    _, _, *refused = exchange.join_state_batch(store, batch.body, batch.count, scope)
     store.commit_log()
-    return batch.count
+    return batch.count, sum(refused)
 
 
 def _expect(message: Message, wanted: type[_M]) -> _M:

@@ -163,7 +163,8 @@ def join_state_batch(Store store not None, bytes body not None, size_t count, sc
     """Join `count` states of keys or parts of states, as in a batch of states; durable after `Store.commit_log`.
 
     What is held already is neither joined nor logged again. `scope`: whatever no other conversation has, to tell its
-    parts of states by. Returns (how many states brought news, the keys, with space bytes, whose parts are complete).
+    parts of states by. Returns (how many states brought news, the keys, with space bytes, whose parts are complete,
+    how many states a fence has refused although this store lacks their earlier writes).
     Raises ProtocolError (malformed, or with updates of this store's own that it never made) and
     ClockDriftError; nothing was joined then.
     """
@@ -171,7 +172,7 @@ def join_state_batch(Store store not None, bytes body not None, size_t count, sc
     cdef size_t size = len(body)
     cdef uint64_t newest = 0
     cdef int status
-    cdef size_t joined = 0
+    cdef size_t joined = 0, refused = 0
     cdef Reader r
     cdef const uint8_t* at
     cdef Slice state
@@ -202,12 +203,12 @@ def join_state_batch(Store store not None, bytes body not None, size_t count, sc
             state = get_slice(&r)
             change_parse(state, &change)
             if not is_part(&change) and _brings_news(store, state.data, state.size):
-                store.receiver.join_states(at, r.at - at, [])
+                refused += store.receiver.join_states(at, r.at - at, []) == 2
                 joined += 1
         for key, each in whole:
             if _brings_news(store, <const uint8_t*><bytes>each, len(each)):
-                store.receiver.join_states(NULL, 0, [(key, each)])
+                refused += store.receiver.join_states(NULL, 0, [(key, each)]) == 2
                 joined += 1
-        return joined, {key for key, _ in whole}
+        return joined, {key for key, _ in whole}, refused
     finally:
         store.unlock()

@@ -334,7 +334,7 @@ def join_states(Store store not None, states, conversation=None):
     scope = Conversation() if conversation is None else conversation
     if not states:
         return 0
-    joined, keys = join_state_batch(store, as_body(states), len(states), scope)
+    joined, keys, _ = join_state_batch(store, as_body(states), len(states), scope)
     for each in states:
         change_parse(slice_of(<const uint8_t*><bytes>each, len(each)), &change)
         if is_part(&change):

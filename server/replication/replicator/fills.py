@@ -247,7 +247,15 @@ class Fills:
             if after and partitions <= self._fills.keys():
                 self._refused.add(name)
 
-        return Job(done, failed, self._horizon.raise_to, after, thorough=True)
+        # The repair of a tainted state needs a quorum, which must not be waiting for this fill.
+        needs_all = all(map(self._has_quorum, partitions))
+        return Job(done, failed, self._horizon.raise_to, after, thorough=True, needs_all=needs_all)
+
+    def _has_quorum(self, partition: int) -> bool:
+        """Whether the connected replicas that have filled a partition are a quorum."""
+        current, states = self._fills[partition].assignment.current, self._membership.states
+        others = states.keys() & self._neighbours().values() & {*current}
+        return sum(partition in states[other].filled for other in others) >= quorum_of(len(current))
 
     def _contributes(self, name: str, state: NodeState, partition: int, fill: _Fill) -> bool:
         own, current = self._own.node, fill.assignment.current

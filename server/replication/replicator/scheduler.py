@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from everwrite.api.reconciled import Reconciled
 from everwrite.crdt.horizons import Horizon
@@ -21,6 +21,9 @@ from everwrite.server.replication.protocol.peer import Peer, called
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
+
+if TYPE_CHECKING:
+    from everwrite.reconcile import Initiator
 
 __all__ = ["PARTITIONS_PER_JOB", "SYSTEM", "Caller", "Job", "Queue", "Scheduler", "connected_peers", "holdings_by_node"]
 
@@ -36,7 +39,7 @@ class Job:
 
     The peer answers once it has applied the version vector `after`. `thorough`, `dry_run` and `on_horizon` are those of
     `Initiator`. A job that fails is not repeated by the scheduler: its partitions are still due with the caller.
-    `entries_since` applies to `SYSTEM` only.
+    `entries_since` applies to `SYSTEM` only. A job that `needs_all` states fails if a fence refuses one.
     """
 
     on_done: Callable[[Reconciled], None] = lambda result: None
@@ -46,6 +49,7 @@ class Job:
     thorough: bool = False
     dry_run: bool = False
     entries_since: Mapping[int, int] | None = None
+    needs_all: bool = False
 
 
 class Caller(Protocol):
@@ -162,7 +166,7 @@ class Scheduler:
                 entries_since=job.entries_since if SYSTEM in partitions else None,
             )  # fmt: skip
             assert peer.receiver is not None, "a connected peer has a link"
-            ended = partial(self._ended, name, partitions, job)
+            ended = partial(self._ended, name, partitions, job, initiator)
             copies = job.thorough and not job.dry_run
             self._reconciliations.begin(now, name, peer.receiver, initiator, job.after, ended, thorough=copies)
 
@@ -178,9 +182,17 @@ class Scheduler:
                 return partitions, caller.job(name, partitions)
         return None
 
-    def _ended(self, name: str, partitions: frozenset[int], job: Job, now: float, result: Reconciled | None) -> None:
+    def _ended(
+        self,
+        name: str,
+        partitions: frozenset[int],
+        job: Job,
+        initiator: Initiator,
+        now: float,
+        result: Reconciled | None,
+    ) -> None:
         self.busy -= partitions
-        if result is None:
+        if result is None or (job.needs_all and initiator.refused):
             self._retry_at[name] = now + self._retry_seconds
             job.on_failure()
         else:
