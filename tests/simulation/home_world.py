@@ -37,6 +37,9 @@ class _Store:
     def system_get(self, name: bytes) -> bytes | None:
         return self.entries.get(name)
 
+    def system_write(self, name: bytes) -> tuple[int, int, bytes] | None:
+        return (self.store_id << 16, 1, self.entries[name]) if name in self.entries else None
+
     def system_set(self, name: bytes, value: bytes) -> None:
         self.entries[name] = value
 
