@@ -48,6 +48,7 @@ class Connection:
         self.pair = frozenset(self.ends)
         self._others = {dialler: self.ends[acceptor], acceptor: self.ends[dialler]}
         self.latency = latency
+        self.dialled_slow = False
         self.open = True
 
     def other(self, node: Node) -> End:
@@ -196,6 +197,7 @@ class Network:
             return
         connection = Connection(self, dialler, target, self.latency(dialler, target))
         connection.ends[dialler].number = number
+        connection.dialled_slow = connection.pair in self._slow
         self.world.after(round_trip / 2, self._accepted, connection, dialler, target)
 
     def _refused(self, dialler: Node, life: int, number: int) -> None:
@@ -211,6 +213,8 @@ class Network:
             self.world.after(0.25, self._accepted, connection, dialler, target)
             return
         self.connections[connection] = None
+        if connection.dialled_slow and connection.pair not in self._slow:
+            connection.latency = self.latency(dialler, target)
         target.accept(connection, end, dialler)
         self.world.after(connection.latency, self._dialled, connection, dialler, target)
 
