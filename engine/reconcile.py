@@ -630,9 +630,9 @@ def _join(store: Store, packed: bytes, scope: Initiator | Responder) -> tuple[in
     batch = decode_batch(packed)
     if batch.kind != STATES:
         raise ProtocolError("malformed message: its batch is not one of states; nothing of it was joined")
-    _, _, *refused = exchange.join_state_batch(store, batch.body, batch.count, scope)
+    _, _, refused = exchange.join_state_batch(store, batch.body, batch.count, scope)
     store.commit_log()
-    return batch.count, sum(refused)
+    return batch.count, refused
 
 
 def _expect(message: Message, wanted: type[_M]) -> _M:
