@@ -44,6 +44,7 @@ __all__ = [
     "check",
     "differences",
     "flat",
+    "is_setting",
     "nested",
     "parse_pairs",
     "read_file",
@@ -245,6 +246,15 @@ NAMED: Final = {
 def paths() -> list[str]:
     """All there are, with a word in place of names."""
     return [".".join(filter(None, (section, NAMED.get(section), name))) for section, name in KINDS]
+
+
+def is_setting(path: str) -> bool:
+    """Whether this release has a setting."""
+    try:
+        _kind_of(path)
+    except ConfigError:
+        return False
+    return True
 
 
 def _kind_of(path: str) -> _Kind:

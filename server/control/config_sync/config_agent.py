@@ -32,6 +32,7 @@ from everwrite.server.common.settings.global_settings import (
     Settings,
     Value,
     check,
+    is_setting,
     levels_in,
     max_ages_in,
     policies_in,
@@ -624,6 +625,11 @@ def _raised(answer: _Answer) -> EverwriteError:
     if answer.error == "Unavailable":
         return Unavailable(answer.text, required=1, alive=0)
     if answer.error == "ConfigError":
+        path, is_unknown, _ = answer.text.partition(": there is no such setting")
+        if is_unknown and is_setting(path):
+            return ConfigError(
+                f"{path}: {answer.document.leader}, the leader, runs a release without it: upgrade first"
+            )
         return ConfigError(answer.text)
     # Or a disk has failed that node, and others may have accepted the change.
     return WriteTimeout(answer.text, received=0, required=1)

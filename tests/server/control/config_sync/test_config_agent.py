@@ -107,6 +107,21 @@ def test_any_node_has_the_region_that_leads_make_a_change() -> None:
     World().run(main)
 
 
+def test_a_setting_that_only_the_leaders_release_lacks_asks_for_an_upgrade() -> None:
+    def as_older_release(wish, _before):
+        raise ConfigError(f"{min(wish.changes)}: there is no such setting: there are regions.REGION.weight")
+
+    async def main(world: World) -> None:
+        await world.agents["eu/b"].change(weight(1))
+        world.agents["eu/b"]._wished = as_older_release
+        with pytest.raises(ConfigError, match="eu, the leader, runs a release without it: upgrade"):
+            await world.agents["ap/a"].change(Wish({"databases.1.regions": "eu"}))
+        with pytest.raises(ConfigError, match="no such setting"):
+            await world.agents["ap/a"].change(Wish({"databases.1.colour": "eu"}))
+
+    World().run(main)
+
+
 def test_votes_leave_a_trace_in_the_log_by_which_others_notice_that_they_were_forgotten() -> None:
     def traces(world: World) -> dict[str, bytes | None]:
         return {
