@@ -28,18 +28,22 @@ class Replay:
         self._run, self._place, self._source = run, place, source
         self._newest, self._seen = {}, set()
 
-    def apply(self, changes, cursor=None):
-        self.mirror.apply(changes, cursor)
+    def apply(self, changes, node=None):
+        self.mirror.apply(changes, None)
         for change in changes:
             if change.op == "snapshot_begin":
                 self._newest.clear()
             lane = self._run.load.registers.get(change.key)
             if lane and change.op == "set" and (change.key, change.id) not in self._seen:
                 self._seen.add((change.key, change.id))
+                if node and node.python != self._run.cluster.python:
+                    continue  # release 0.3 shows a repaired key ahead of its log
                 value = max(change.value) if change.type == "multi" else change.value
                 if value < (newest := self._newest.get(change.key, b"")):
                     text = f"{time.strftime('%T')} {change.key!r}: {value!r} ({change.id}) follows {newest!r}"
-                    self._run.suspect(lane, self._place, f"the {self._source} is ordered", text)
+                    self._run.suspect(
+                        lane, self._place, f"the {self._source} is ordered", f"{text} at {node and node.name}"
+                    )
                 self._newest[change.key] = value
 
     def differences(self, values):
@@ -68,7 +72,7 @@ class Feed(Worker):
             start = ("CURSOR", self._cursor) if self._cursor else ()
             reply = self.connection.call("EW.CHANGES", *start, "SNAPSHOT", "WHEN_NEEDED", "FORMAT", "MSGPACK")
             self._cursor, events, caught_up = reply
-            self.replay.apply(unpack(events))
+            self.replay.apply(unpack(events), self.connection.node)
 
     def differences(self, values):
         self.attempt(self.act)

@@ -15,7 +15,7 @@ def _cost(plan):
 
 
 def steer(seed, covered, steps=STEPS, is_wanted=lambda plan: True):
-    """Hill-climb over the seed's choices, for the most new pairs per cost. Without a gain, its plan is unchanged."""
+    """Hill-climb over the seed's choices, for new pairs and then for low cost. Without any, nothing changes."""
     rng, drawn, options = random.Random(seed), picker(seed), {}
 
     def scored(choices):
@@ -26,16 +26,17 @@ def steer(seed, covered, steps=STEPS, is_wanted=lambda plan: True):
             return choices[slot]
 
         plan = build(seed, steps, pick)
-        return len(pairs_of(plan) - covered) / _cost(plan) if is_wanted(plan) else -1, plan
+        return len(pairs_of(plan) - covered) if is_wanted(plan) else -1, plan
 
     choices = {}
-    best, plan = scored(choices)
-    for _ in range(ATTEMPTS):
-        slots = rng.sample(sorted(options), rng.randint(1, 3))
+    best, plan = _, original = scored(choices)
+    for attempt in range(ATTEMPTS):
+        number = rng.randint(1, max(1, steps))
+        of_step = [slot for name in ("operation", "target", "fault") if (slot := f"{name} {number}") in options]
+        slots = rng.choice([of_step, rng.sample(sorted(options), rng.randint(1, 3))])
         changed = choices | {slot: rng.choice([*options[slot]]) for slot in slots}
-        score, candidate = scored(changed)
-        if score > best:
-            plan = replace(candidate, steered=True)
-        if score >= best:
-            best, choices = score, changed
-    return plan
+        gain, candidate = scored(changed)
+        # Cost counts only near the end, because many pairs need a larger cluster first.
+        if gain > best or (gain == best and (attempt < 0.7 * ATTEMPTS or _cost(candidate) <= _cost(plan))):
+            best, plan, choices = gain, candidate, changed
+    return replace(plan, steered=True) if best else original
