@@ -187,6 +187,8 @@ class Run:
         self._steps_begun += 1
         self._begin(str(step))
         operation = OPERATIONS[step.operation]
+        if step.fault and FAULTS[step.fault].loses_votes:
+            self.cluster.wait_voters()
         if not operation.quiet:
             self.load.advance(20)
         operation.perform(self, self._rng(step.number), self._fault(step) if step.fault else self.no_fault)

@@ -50,14 +50,15 @@ class Fault(NamedTuple):
     inject: Callable
     needs: Callable  # (shape, name of the target) -> bool
     masked: bool  # at a leader, it causes no error for clients of the other nodes
+    loses_votes: bool  # the victim may get a new store
 
 
 FAULTS = {}
 
 
-def fault(name, needs=lambda shape, target: True, *, masked=False):
+def fault(name, needs=lambda shape, target: True, *, masked=False, loses_votes=False):
     def register(function):
-        FAULTS[name] = Fault(contextmanager(function), needs, masked)
+        FAULTS[name] = Fault(contextmanager(function), needs, masked, loses_votes)
         return function
 
     return register
@@ -179,12 +180,12 @@ def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
     shutil.rmtree(data / "damaged", ignore_errors=True)  # as the status asks
 
 
-@fault("damaged log", is_one_replica)
+@fault("damaged log", is_one_replica, loses_votes=True)
 def damaged_log(cluster, victims, rng):
     yield from _damaged_file(cluster, victims, rng, [FILE_KINDS["log"]], tail=rng.random() < 0.7)
 
 
-@fault("damaged metadata", is_one_replica)
+@fault("damaged metadata", is_one_replica, loses_votes=True)
 def damaged_metadata(cluster, victims, rng):
     patterns = [pattern for kind, pattern in FILE_KINDS.items() if kind != "log"]
     yield from _damaged_file(cluster, victims, rng, [*patterns, *JOURNAL_FILES])

@@ -103,7 +103,9 @@ def replace_node(run, rng, fault):
     cluster.being_replaced = [old]
     _change_ring(cluster, fault, [f"--replace={old.name}={new.name}={cluster.network.address(new)}"])
     cluster.being_replaced = []
-    cluster.kill([old])  # a fault may have needed it
+    if old in cluster.network.pids:  # a fault has needed it
+        cluster.wait_voters()
+        cluster.kill([old])
 
 
 @operation("pin", "ring pin", needs=lambda shape: not shape.was_sharded)
