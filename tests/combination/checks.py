@@ -24,7 +24,7 @@ def checkpoint(run):
     run.load.pause()
     cluster.wait_ready()
     _await_writes(run.load.writers, HANG_SECONDS)
-    _await_replication(cluster)
+    await_replication(cluster)
     started = changed = time.monotonic()
     last = None
     while True:
@@ -49,7 +49,7 @@ def _await_writes(writers, seconds):
         until(partial(writer.attempt, writer.probe), f"{writer.region} writes ({writer.lane})", seconds)
 
 
-def _await_replication(cluster):
+def await_replication(cluster):
     """Wait until every node has a mark from every log. Unlike `region converged`, this repairs nothing."""
     keys = [f"mark:{node.name}:{time.monotonic_ns()}" for node in cluster.nodes]
 

@@ -312,6 +312,7 @@ def flush(run, rng, fault, command):
     _restore(run, backup, "--before-flush", "--existing=overwrite", at=[*dict.fromkeys([backed_up, flushing])])
     for place in flushed:
         ledger.replace(place, ledger.settled[place] | before[place])
+    checks.await_replication(cluster)
 
 
 @operation("restore", "restore", quiet=True)
@@ -325,6 +326,7 @@ def restore(run, rng, fault):
         _restore(run, backup, "--existing=replace", at=[region])
     for place in run.places(region):
         run.ledger.replace(place, before[place])
+    checks.await_replication(cluster)
 
 
 @operation("backup", "backup")
