@@ -3,7 +3,7 @@
 from libc.stdint cimport INT64_MIN, int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
-from everwrite.crdt.state cimport KIND_BOUNDED, KIND_MULTI, KIND_STRING, head_deadline, row_live, wide_t
+from everwrite.crdt.state cimport KIND_BOUNDED, KIND_MULTI, KIND_STRING, head_deadline, head_count, row_live, wide_t
 from everwrite.keys.generic cimport op_expire_at, op_type
 from everwrite.keys.keyspace cimport SetFlag
 from everwrite.keys.siblings cimport op_sibling_write, op_siblings
@@ -127,6 +127,8 @@ cdef void run_lattice(Store store, Call* call) noexcept nogil:
     if kind < 0:
         reply_status(call.reply, kind)
         return
+    if kind == KIND_STRING and store.keyspace.has_policies and head_count(&store.keyspace.head, KIND_MULTI):
+        kind = KIND_MULTI  # increments that are concurrent with a SET are one of its siblings
     if kind == KIND_STRING:
         for i in range(store.keyspace.head.size):
             if row_live(&store.keyspace.head.rows[i]):

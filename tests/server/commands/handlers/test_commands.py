@@ -15,8 +15,10 @@ from everwrite.server.commands.handlers.windowed import run_windowed
 from everwrite.server.commands.resp.glob import matches
 from everwrite.server.requests.quorum.error_replies import error_reply
 from tests.reference.resp_twin import children
+from tests.support import eventually
 from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, served
+from tests.support.stores import join_state
 
 
 @pytest.fixture
@@ -76,6 +78,18 @@ def test_types_that_redis_lacks_are_named_explained_and_refused(host: Serving, p
         assert name.encode() in peer.ask("EW.WHY", name)
         assert peer.ask("DEL", name) == b":1\r\n"
         assert peer.ask("TYPE", name) == b"+none\r\n"
+
+
+def test_an_increment_that_is_concurrent_with_a_set_has_the_type_siblings(tmp_path: Path) -> None:
+    with served(tmp_path / "a") as host, host.connect() as peer, everwrite.open(tmp_path / "b", "os") as other:
+        for store in (host.store, other):
+            store.set_policies({b"n": "siblings"})
+        other[b"n"] = b"7"
+        eventually(lambda: host.store.now_ms() > other.applied[other.origin] >> 16)
+        peer.ask("INCR", "n")
+        join_state(other, host.store, b"n")
+        assert peer.ask("GET", "n").startswith(b"-SIBLINGS")
+        assert peer.ask("EW.TYPE", "n") == b"+siblings\r\n"
 
 
 def test_siblings_and_bounded_counters_read_as_strings(host: Serving, peer: Peer) -> None:
