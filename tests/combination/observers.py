@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from everwrite.feed.events import unpack
 from tests.combination.clients import CHANNEL
-from tests.combination.connection import Failed, Frozen
+from tests.combination.connection import Failed, Frozen, Refused
 from tests.combination.contents import Value, days_until, differences
 from tests.combination.tables.data import PROBE_DATABASE
 from tests.combination.worker import Worker
@@ -28,22 +28,18 @@ class Replay:
         self._run, self._place, self._source = run, place, source
         self._newest, self._seen = {}, set()
 
-    def apply(self, changes, node=None):
-        self.mirror.apply(changes, None)
+    def apply(self, changes, cursor=None):
+        self.mirror.apply(changes, cursor)
         for change in changes:
             if change.op == "snapshot_begin":
                 self._newest.clear()
             lane = self._run.load.registers.get(change.key)
             if lane and change.op == "set" and (change.key, change.id) not in self._seen:
                 self._seen.add((change.key, change.id))
-                if node and node.python != self._run.cluster.python:
-                    continue  # release 0.3 shows a repaired key ahead of its log
                 value = max(change.value) if change.type == "multi" else change.value
                 if value < (newest := self._newest.get(change.key, b"")):
                     text = f"{time.strftime('%T')} {change.key!r}: {value!r} ({change.id}) follows {newest!r}"
-                    self._run.suspect(
-                        lane, self._place, f"the {self._source} is ordered", f"{text} at {node and node.name}"
-                    )
+                    self._run.suspect(lane, self._place, f"the {self._source} is ordered", text)
                 self._newest[change.key] = value
 
     def differences(self, values):
@@ -55,7 +51,10 @@ class Replay:
 
 
 class Feed(Worker):
-    """Follows one database, and resumes at any node that serves it."""
+    """Follows one database, and resumes at any upgraded node that serves it.
+
+    The feed of release 0.3 reorders events after a repair, and keeps sealed writes after a move.
+    """
 
     def __init__(self, run, place):
         super().__init__(run, f"feed of {place}", place.region, place.database)
@@ -66,15 +65,25 @@ class Feed(Worker):
         super().stop()
         self.replay.mirror.close()
 
+    def _sources(self):
+        return [node for node in self.run.cluster.up(self.region) if node.python == self.run.cluster.python]
+
+    def choose_node(self):
+        if sources := self._sources():
+            return self.rng.choice(sources)
+        raise Refused("no upgraded node is up")
+
     def act(self):
         caught_up, deadline = False, time.monotonic() + 1
         while not caught_up and time.monotonic() < deadline:
             start = ("CURSOR", self._cursor) if self._cursor else ()
             reply = self.connection.call("EW.CHANGES", *start, "SNAPSHOT", "WHEN_NEEDED", "FORMAT", "MSGPACK")
             self._cursor, events, caught_up = reply
-            self.replay.apply(unpack(events), self.connection.node)
+            self.replay.apply(unpack(events))
 
     def differences(self, values):
+        if not self._sources():
+            return []
         self.attempt(self.act)
         with self.lock:
             return self.replay.differences(values)
