@@ -43,6 +43,7 @@ from everwrite.server.common.settings.global_settings import (
 from everwrite.server.common.settings.instance_settings import with_instances_of
 from everwrite.server.common.settings.policies import Policies, Policy
 from everwrite.server.common.settings.ring_settings import ordered, with_rings_of
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.request_kinds import CONFIG
 from everwrite.server.requests.quorum.rpc import InTurn, Outcome, Request, call_peers
 
@@ -585,7 +586,7 @@ class ConfigAgent:
 
     def _send(self, letter: Letter) -> None:
         if self._nursery is not None:
-            self._nursery.start_soon(self._deliver, letter)
+            spawn(self._nursery, self._deliver, letter)
 
     async def _deliver(self, letter: Letter) -> None:
         """Get a letter to its node, by way of another one of its region where there is no link."""

@@ -17,6 +17,7 @@ import msgspec
 import trio
 
 from everwrite.errors import EverwriteError, Unavailable
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.request_kinds import HAND_OVER
 from everwrite.server.requests.quorum.rpc import Request, call_peers, everybody
 
@@ -122,7 +123,7 @@ class Drains:
         if self._nursery is None:
             raise Unavailable("this node is starting", required=1, alive=0)
         self._drain = _Drain(region, to, force)
-        self._nursery.start_soon(self._see_to, self._drain)
+        spawn(self._nursery, self._see_to, self._drain)
 
     def status(self) -> dict[str, Any]:
         """What /v1/regions/drain shows."""
@@ -204,7 +205,7 @@ class Drains:
         own = self._own
         if own is None or own.move.region != to or (own.far.done and own.move != move):
             own = self._own = _HandOver(move)
-            self._nursery.start_soon(self._hand_over, own)
+            spawn(self._nursery, self._hand_over, own)
         # Drained to the same region once more: what is under way goes on.
         own.move = move
         return own.far

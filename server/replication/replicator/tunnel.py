@@ -21,6 +21,7 @@ from typing import Final, Protocol
 import trio
 
 from everwrite.errors import PeerError
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.tunnel_records import (
     CHUNK_BYTES,
     ID_BYTES,
@@ -171,7 +172,7 @@ class Tunnel:
             raise ConnectionError(f"Kafka: {error}") from None
         connection = TunnelConnection(os.urandom(ID_BYTES), peer, verified=True)
         self._connections[connection.sequencer.connection] = connection
-        self._nursery.start_soon(self._carry, connection, self._own)
+        spawn(self._nursery, self._carry, connection, self._own)
         return connection
 
     def statistics(self) -> dict[str, int]:
@@ -214,8 +215,8 @@ class Tunnel:
         if unverified >= UNVERIFIED_MAX or not self._admit(peer):
             raise PeerError("too many connections were opened without a certificate", cause="too_many")
         connection = self._connections[record.connection] = TunnelConnection(record.connection, peer, verified=False)
-        self._nursery.start_soon(self._carry, connection)
-        self._nursery.start_soon(self._serve, connection)
+        spawn(self._nursery, self._carry, connection)
+        spawn(self._nursery, self._serve, connection)
         return connection
 
     def _admit(self, caller: NodeName) -> bool:

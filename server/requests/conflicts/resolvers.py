@@ -23,6 +23,7 @@ from everwrite.server.commands.handlers.command_table import keys_of
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.environment import child_environment
 from everwrite.server.common.settings.policies import CUSTOM, Policies
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.requests.conflicts.resolver_worker import FRAME, Answer, Question, Sibling
 
 if TYPE_CHECKING:
@@ -101,7 +102,7 @@ class Resolvers:
         if None not in known.values() and not ordered:
             return encode(self._answer(args, known), client.protocol)
         assert self._nursery is not None, "run comes first"
-        self._nursery.start_soon(self._answer_later, client.id, client.protocol, args, ordered)
+        spawn(self._nursery, self._answer_later, client.id, client.protocol, args, ordered)
         return None
 
     async def _answer_later(self, number: int, protocol: int, args: list[bytes], ordered: bool) -> None:
@@ -207,7 +208,7 @@ class Resolvers:
         """Policies are others now: the first who reads mustn't wait until a handler is loaded."""
         if self._nursery is not None:
             for resolver in self._policies.resolvers_used() - self._workers.keys():
-                self._nursery.start_soon(self._ask, Question(resolver, []))
+                spawn(self._nursery, self._ask, Question(resolver, []))
         self._kept.clear()
         self._failed.clear()
         self._kept_bytes = 0

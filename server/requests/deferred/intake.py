@@ -21,6 +21,7 @@ from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.request_kinds import ELSEWHERE, SESSION
 from everwrite.server.requests.deferred.elsewhere import Elsewhere
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
@@ -187,7 +188,7 @@ class Intake:
         elif keys and gate.turns_away(keys):
             reply(encode(Error(f"OVERLOADED {BUSY}")))
         else:
-            self._nursery.start_soon(answer)
+            spawn(self._nursery, answer)
 
     async def _tell_ages(self, protocol: int, within_ms: int, deadline: float) -> bytes:
         ages = await self._stages.watermarks.reach(within_ms / 1000, seconds_until(deadline))

@@ -19,6 +19,7 @@ from everwrite.errors import EverwriteError, Recovering, Unavailable
 from everwrite.replica.read_repair import keys_in
 from everwrite.server.common.placement.ring import NODES_MAX, bitmap_of
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.effects import (
     Answered,
     CachesChanged,
@@ -470,7 +471,7 @@ class Coordination:
         if outcome.received < outcome.required or self.leases.is_replicated(self._context_of(keys)):
             self._go_on(number, outcome)
         else:
-            self._nursery.start_soon(self._write_back, number, keys, deadline, outcome)
+            spawn(self._nursery, self._write_back, number, keys, deadline, outcome)
 
     async def _write_back(self, number: int, keys: list[bytes], deadline: float, outcome: _Outcome) -> None:
         assert self.across is not None

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from everwrite.errors import EverwriteError, WriteTimeout
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.replication.protocol.messages import Forward
 from everwrite.server.replication.protocol.request_flags import BLOCKING, CALL, CALL_WRITES, CONTEXT
@@ -137,7 +138,7 @@ class Remote:
         forward = Forward(number, kind, level, protocol, timeout_ms, 1, payload, flags)
         awaited = self.commits.exported(trio.current_time() - self.state_seconds) if kind in _PUSHES else None
         if awaited is not None and self._nursery is not None:
-            self._nursery.start_soon(self._send_committed, node, forward, awaited, trio.current_time())
+            spawn(self._nursery, self._send_committed, node, forward, awaited, trio.current_time())
         else:
             self._send(node, forward)
 
@@ -302,7 +303,7 @@ class Remote:
             with _Reply(answer) as reply:
                 reply.data = self.instant_servers[forward.kind](forward.requests)
         elif self._nursery is not None and forward.kind in self.servers:
-            self._nursery.start_soon(self._serve_call, forward, answer, trio.current_time())
+            spawn(self._nursery, self._serve_call, forward, answer, trio.current_time())
         else:
             answer(b"", False, "this node is starting")
 

@@ -24,6 +24,7 @@ from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTime
 from everwrite.server.commands.handlers.command_table import has_flag, is_write
 from everwrite.server.commands.handlers.windowed import run_windowed
 from everwrite.server.commands.resp.resp import Error, encode
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.request_kinds import ACCEPTOR, OPERATE, SERIAL
 from everwrite.server.requests.quorum.error_replies import error_reply, is_from_damage
 from everwrite.server.requests.quorum.region_calls import Reach, RegionCalls, required_regions
@@ -208,7 +209,7 @@ class Serial:
             self._queues[key].append(operation)
         else:
             self._queues[key] = [operation]
-            self._nursery.start_soon(self._work, key, self._queues[key])
+            spawn(self._nursery, self._work, key, self._queues[key])
         with trio.move_on_at(operation.deadline):
             await operation.over.wait()
         if not operation.over.is_set():
@@ -331,7 +332,7 @@ class Serial:
 
     def _give_back(self, key: bytes, reserved: Reserved) -> None:
         assert self._nursery is not None
-        self._nursery.start_soon(self.rounds.abandon, key, reserved.window)
+        spawn(self._nursery, self.rounds.abandon, key, reserved.window)
 
     # -- rivals -----------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.crdt.clock import merge
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.reports import origin_names
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ class OrphanWaits:
         That happens once `regions` do, at the deadline (trio time), or when `gone()` is true.
         """
         assert self._nursery is not None, "run comes first"
-        self._nursery.start_soon(self._wait, node, regions, deadline, done, gone)
+        spawn(self._nursery, self._wait, node, regions, deadline, done, gone)
 
     async def _wait(
         self, node: str, regions: int, deadline: float, done: Callable[[int], object], gone: Callable[[], bool]

@@ -18,6 +18,7 @@ import trio
 
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.request_kinds import FETCH
 from everwrite.server.requests.quorum.region_calls import StatesReply
 from everwrite.server.requests.quorum.repair_waits import read_repaired
@@ -127,7 +128,7 @@ class Fetches:
         fetch = self._under_way.get(wanted)
         if fetch is None:
             fetch = self._under_way[wanted] = _Fetch()
-            self._nursery.start_soon(self._run, fetch, keys, lacking)
+            spawn(self._nursery, self._run, fetch, keys, lacking)
         fetch.waiting += 1
         try:
             await fetch.done.wait()

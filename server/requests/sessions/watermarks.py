@@ -21,6 +21,7 @@ import trio
 
 from everwrite.crdt.clock import merge
 from everwrite.errors import Stale, Unavailable
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import POSITIONS
 from everwrite.server.requests.quorum.rpc import Call, InTurn, Quorum, Request, Threshold, call_peers
@@ -159,7 +160,7 @@ class Watermarks:
                 self._end_useless(region, now)
                 self._asked[region] = asked = now
                 self._under_way[region][now] = scope = trio.CancelScope()
-                self._nursery.start_soon(self._look, region, now, scope)
+                spawn(self._nursery, self._look, region, now, scope)
             next_at = min(next_at, asked + pause)
         return next_at
 

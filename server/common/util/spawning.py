@@ -1,0 +1,24 @@
+"""Starting a task in the nursery of another part of a node, which may be stopping."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVarTuple
+
+import trio
+
+__all__ = ["spawn"]
+
+Arguments = TypeVarTuple("Arguments")
+
+
+def spawn(nursery: trio.Nursery, function: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> None:
+    """`nursery.start_soon`, which does nothing once the nursery has closed.
+
+    A node cancels all its parts at once, and they end in any order. The task would have been cancelled too.
+    """
+    try:
+        nursery.start_soon(function, *arguments)
+    except RuntimeError as error:
+        if "closed to new arrivals" not in str(error):
+            raise
