@@ -42,7 +42,7 @@ from everwrite.crdt.batch import decode_scope, is_claim
 from everwrite.crdt.clock import merge
 from everwrite.crdt.horizons import decode_horizon
 from everwrite.crdt.need import Need
-from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, TooLargeError
+from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, StorageError, TooLargeError
 from everwrite.replica.fences import FENCED
 from everwrite.replica.frames import log_basis_floor
 from everwrite.replica.staging import STATE_BYTES_MAX
@@ -112,6 +112,7 @@ cdef class Receiver:
                 self.resyncs += states_came
                 return None
             whole = []
+            waiting = dict(self.staging.parts.waiting) if states else None
             if has_parts or (states and envelope.index not in self.staging.resync.get(envelope.resync, ())):
                 whole = self.staging.take_parts(envelope.resync if states else None, data, size, not states)
             if not states:
@@ -140,7 +141,13 @@ cdef class Receiver:
                 if envelope.span_count == 1 and self.keys.last_timestamp() == own:
                     self._note_foreign(start, envelope.bounds[0].origin >> 16)
             else:
-                status = self.join_states(data, size, whole)
+                try:
+                    status = self.join_states(data, size, whole)
+                except StorageError:
+                    # The batch is repeated after a table repair, and its last part must then complete the state again.
+                    self.staging.parts.waiting = waiting
+                    self.staging.parts.bytes = sum([len(part) for held in waiting.values() for part in held.values()])
+                    raise
                 self.staging.resync.setdefault(envelope.resync, set()).add(envelope.index)
                 if status:
                     self.staging.resync[envelope.resync].add(-status)

@@ -3,6 +3,7 @@
 import pytest
 
 from everwrite.bindings.access import keep_system_resident
+from everwrite.server.replication.protocol.protocol import State
 from tests.simulation.lease_region import KEY, Region
 from tests.simulation.runner import run_seeds
 from tests.simulation.storage_faults import FAULTS
@@ -82,3 +83,36 @@ def test_a_transfer_of_states_keeps_its_link_while_a_table_is_unreadable(transfe
     region.wait(1.5)
     assert set(behind.store.set(b"set")) == {b"b"}
     assert peer.receiver is link
+
+
+@pytest.mark.parametrize("size", [10, 3 << 19], ids=["small state", "state in parts"])
+def test_a_resync_keeps_its_link_while_its_receiver_has_an_unreadable_table(size):
+    region = Region(3)
+    source, (other, behind) = region.leader, region.followers
+    # Far from the system entries, whose blocks are cached.
+    source.store.put_many((b"a%03d" % number, region.world.random.randbytes(1000)) for number in range(400))
+    assert region.incr(source) == 1
+    region.wait(0.5)
+    assert behind.store.reclaim_space(truncate_log=True)
+    for node in source, other:
+        region.network.cut(node, behind)
+    behind.crash()
+    source.store.put(KEY, value := bytes(size))
+    source.perform(source.replicator.local_write(source.enter()))
+    region.wait(0.2)
+    assert source.store.reclaim_space(truncate_log=True)
+    region.network.heal(source, behind)
+    behind.start()
+    keep_system_resident(behind.store.database)
+    behind.disk.files.fail("read", path=".table", times=-1)
+    region.wait(0.5)
+    [peer] = (peer for peer in behind.replicator.peers if peer.node == source.identity.node)
+    link = peer.receiver
+    region.wait(1.0)
+    assert link.resyncs == 1
+    assert link.dependency is not None
+    assert link.session.state.in_resync
+    behind.disk.heal()
+    region.wait(1.0)
+    assert behind.store.get_many([KEY]) == [value]
+    assert (peer.receiver, link.resyncs, link.session.state) == (link, 1, State.STREAMING)

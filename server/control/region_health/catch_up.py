@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from everwrite.crdt.clock import merge
-from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.replicator.repairs import Repairs
@@ -56,7 +55,7 @@ class Arrears:
         come = {origin: applied.get(origin, 0) for origin in wanted}
         peers = self._replicator.peers
         # A resync moves no position before its end.
-        resyncs = any(peer.receiver is not None and peer.receiver.session.state is State.RESYNCING for peer in peers)
+        resyncs = any(peer.receiver is not None and peer.receiver.session.state.in_resync for peer in peers)
         if come != self._come or resyncs:
             self._come, self._come_at = come, now
         senders = {peer.origin for peer in peers if peer.receiver is not None}

@@ -25,7 +25,6 @@ from everwrite.server.common.placement.ring import Ring
 from everwrite.server.control.region_health.catch_up import STUCK_SECONDS
 from everwrite.server.control.region_health.health import Health
 from everwrite.server.replication.protocol.membership import Membership
-from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import has_run
 
@@ -191,7 +190,7 @@ class InitialSync:
         """Whether a node of this region, such as its gateway, is still fetching data."""
         links = [peer.receiver for peer in self._membership.peers if peer.receiver is not None]
         reports = self._health.fresh(now, self._membership.identity.region)
-        return any(link.session.state is State.RESYNCING for link in links) or any(each.lacks for each in reports)
+        return any(link.session.state.in_resync for link in links) or any(each.lacks for each in reports)
 
     def _save(self, progress: _Progress) -> None:
         if progress == self._progress:

@@ -20,7 +20,6 @@ from everwrite.server.common.placement.residency import Phase, excluded, stored_
 from everwrite.server.common.settings.global_config import IMPOSED_EPOCHS
 from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.util.cadence import beat_after
-from everwrite.server.replication.protocol.protocol import State
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
@@ -193,7 +192,7 @@ class ResidencyAgent:
 
     def _is_resyncing(self) -> bool:
         links = self._replicator.path.links.values()
-        return any(link.session.state in (State.RESYNCING, State.POSITIONING) for link in links)
+        return any(link.session.state.in_resync for link in links)
 
     def _has_drained(self) -> bool:
         """Whether this node has applied what every node had at the end of the previous phase."""

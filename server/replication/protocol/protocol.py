@@ -96,9 +96,15 @@ class State(enum.Enum):
     STREAMING = "streaming"
     PULLING = "pulling"
     RESYNCING = "resyncing"
+    RESYNC_BLOCKED = "resync blocked"
     POSITIONING = "positioning"
     REFETCHING = "refetching"
     CLOSED = "closed"
+
+    @property
+    def in_resync(self) -> bool:
+        """Whether a resync has begun and not ended."""
+        return self in (State.RESYNCING, State.RESYNC_BLOCKED, State.POSITIONING)
 
 
 class Local(enum.Enum):
@@ -136,6 +142,7 @@ def _from_receiver(state: State) -> dict[Event, State]:
 
 # A receiver in PULLING holds back what belongs to the stream and takes it through the table again,
 # from STREAMING, once it has the state that it asked for, or the update that has blocked it.
+# One in RESYNC_BLOCKED does the same, from RESYNCING, while it waits for a table repair.
 TRANSITIONS: Final[dict[Role, dict[State, dict[Event, State]]]] = {
     Role.RECEIVER: {
         State.AWAIT_HELLO: {
@@ -171,6 +178,16 @@ TRANSITIONS: Final[dict[Role, dict[State, dict[Event, State]]]] = {
             Heartbeat: State.RESYNCING,
             **_from_sender(State.RESYNCING),
             ResyncEnd: State.STREAMING,
+            Local.BLOCKED: State.RESYNC_BLOCKED,
+            Goodbye: State.CLOSED,
+            Local.CLOSE: State.CLOSED,
+        },
+        State.RESYNC_BLOCKED: {
+            Local.UNBLOCKED: State.RESYNCING,
+            Batch: State.RESYNC_BLOCKED,
+            ResyncEnd: State.RESYNC_BLOCKED,
+            Heartbeat: State.RESYNC_BLOCKED,
+            **_from_sender(State.RESYNC_BLOCKED),
             Goodbye: State.CLOSED,
             Local.CLOSE: State.CLOSED,
         },

@@ -36,6 +36,7 @@ SETTLE_INTERVAL = 0.005
 REFUSALS = (GapError, ClockDriftError, ReadOnlyError, TooLargeError)
 
 cdef object Ack = messages.Ack, Batch = messages.Batch, PULLING = State.PULLING, RESYNCING = State.RESYNCING
+cdef object RESYNC_BLOCKED = State.RESYNC_BLOCKED
 
 
 def select_wanted(store, data, wanted):
@@ -48,6 +49,10 @@ def wanted_part(store, relayed, wanted):
     if relayed.partitions == wanted:
         return relayed.data
     return select_wanted(store, relayed.data, wanted) if includes(relayed.partitions, wanted) else b""
+
+
+cdef inline bint _holds_back(Session session) noexcept:
+    return session.state is PULLING or session.state is RESYNC_BLOCKED
 
 
 cdef inline _wanted_data(Receiver link, batch):
@@ -170,7 +175,7 @@ cdef class Receiver:
     def relay(self, message):
         """Take a batch of the sender's log that another node has passed on; the frames to answer the sender with."""
         if (
-            self.session.state is State.PULLING or self._held or self._settles()
+            _holds_back(self.session) or self._held or self._settles()
         ) and self._held_bytes <= self.settings.window_bytes:
             self._hold(message)
             return []
@@ -181,7 +186,7 @@ cdef class Receiver:
 
         Raises what `apply_batch` raises.
         """
-        if type(message) is Batch and self.session.state is not PULLING:
+        if type(message) is Batch and not _holds_back(self.session):
             return self._take_batch(message)
         if isinstance(message, Heartbeat):
             check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
@@ -200,7 +205,7 @@ cdef class Receiver:
             return []
         if isinstance(message, KeyState):
             return self._supply(message)
-        if self.session.state is State.PULLING:
+        if _holds_back(self.session):
             self._hold(message)
             return []
         return self._take(message)
@@ -228,7 +233,7 @@ cdef class Receiver:
 
     cdef bint has_held(self) except -1:
         """Whether `next_held` has something to take."""
-        return bool(self._held) and self.session.state is not PULLING and not self._settles()
+        return bool(self._held) and not _holds_back(self.session) and not self._settles()
 
     def settle(self, double now):
         """Do another portion of what ends a resync; the frames to answer with. Raises what `apply_batch` raises."""

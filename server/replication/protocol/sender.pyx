@@ -389,7 +389,7 @@ cdef class Sender:
     @property
     def resyncing(self):
         """Whether whole states go to the peer because its log position was cut."""
-        return self.session.state in (State.RESYNCING, State.POSITIONING)
+        return self.session.state.in_resync
 
     def resync_progress(self):
         """About what part of the keys the resync has gone through, 1 when all is sent; None: there is none."""

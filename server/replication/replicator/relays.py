@@ -22,7 +22,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from everwrite.errors import PeerError
+from everwrite.errors import PeerError, StorageError
+from everwrite.server.replication.protocol.causes import awaits_repair
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.messages import Batch, Message, Relayed, Route, Taken
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
@@ -279,6 +280,11 @@ class Relays:
         try:
             fits = bool(data) and self._store.apply_batch(self._horizon.screen(data)) is None
         except REFUSALS:
+            return False
+        except StorageError as error:
+            # The link stays, because this node's clients may need it to reach the leader.
+            if not awaits_repair(error, self._store.failed_with):
+                raise
             return False
         self._region.uncommitted = True
         return fits

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from everwrite.errors import CorruptionError
 from everwrite.server.common.placement.topology import Place, gateway_of
 from everwrite.server.replication.protocol.effects import SendFrame
 from everwrite.server.replication.protocol.messages import Relayed, Route, Taken
@@ -208,3 +209,25 @@ def test_after_any_storm_each_node_has_the_keys_of_its_partitions(seed: int) -> 
     for node in network.nodes.values():
         assert node.failure is None
         assert {"gap", "illegal_message", "bad_batch"}.isdisjoint(errors(node))
+
+
+def test_damage_that_a_relayed_batch_meets_does_not_end_the_link_to_the_gateway(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    network, author, _ = ready()
+    first = gateway(network, author, "us")
+    node = next(each for each in region(network, "us") if each is not first)
+    link, missed = receiver_of(node, first), node.replicator.statistics()["relays_missed"]
+
+    def damaged(_batch: bytes) -> None:
+        raise CorruptionError("1.table: damaged")
+
+    monkeypatch.setattr(node.store, "apply_batch", damaged)
+    # Of an author to which the node has no link.
+    relayed = Relayed(999, node.replicator.membership.wanted(), 1, 1, b"batch")
+    sender = next(peer.sender for peer in first.replicator.peers if peer.node == node.identity.node)
+    assert sender is not None
+    first.perform([SendFrame(sender.session.connection, sender.session.encode(relayed))])
+    network.run(0.03)
+    assert node.replicator.statistics()["relays_missed"] == missed + 1
+    assert (errors(node), receiver_of(node, first)) == ({}, link)
