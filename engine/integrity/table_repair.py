@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import shutil
 from bisect import bisect
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -20,7 +21,7 @@ import zstandard
 from everwrite.crdt.batch import STATES, decode_batch
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.horizons import Horizon
-from everwrite.errors import ClosedError, CorruptionError, LogCutError, ProtocolError, StorageError, shown_key
+from everwrite.errors import ClosedError, CorruptionError, LogCutError, ProtocolError, StorageError
 from everwrite.fs.files import Files, PosixFiles
 from everwrite.integrity.inspection import place, table_name
 from everwrite.integrity.lost_keys import KeyRanges, MergedTables, lost_ranges
@@ -32,12 +33,12 @@ from everwrite.replica.store import Store
 from everwrite.storage import manifest as manifests
 from everwrite.storage.checked_table import is_damage
 from everwrite.storage.table_verify import table_flushes
+from everwrite.util.quantities import plural
 
 __all__ = ["ALL_LEAVES", "Copy", "TableRepair", "leaf_bitmap", "leaves_of", "remove_scratch"]
 
 LEAVES: Final = 1 << 14
 ALL_LEAVES: Final = (1 << LEAVES) - 1
-RANGES_NAMED: Final = 3
 _SCRATCH: Final = "repair.tmp"
 _USER: Final = b"\x02"
 _ENDLESS: Final = (1 << 63) - 1
@@ -198,11 +199,12 @@ class TableRepair:
         return found
 
     def describe(self) -> str:
-        """The lost key ranges, for a message. While some lack a copy, only those."""
-        ranges = list(self.missing() or self._copies)
-        named = [_describe(*each) for each in ranges[:RANGES_NAMED]]
-        more = f" and {len(ranges) - RANGES_NAMED} more ranges" if len(ranges) > RANGES_NAMED else ""
-        return ", ".join(named) + more if ranges else "no keys"
+        """The number of lost ranges, for a message. While some lack a copy, only those.
+
+        Their bounds are key names. Logs outlast an erasure and the status reaches every region, so neither gets them.
+        """
+        counts = Counter("keys" if first >= _USER else "system entries" for first, _ in self.missing() or self._copies)
+        return " and ".join(f"{plural(count, 'range')} of {what}" for what, count in counts.items()) or "no keys"
 
     def add_states(self, batch: bytes, copy: Copy) -> None:
         """Take a batch of an accepted copy. Raises `ProtocolError` and `ClockDriftError`."""
@@ -499,9 +501,3 @@ def _remove_tree(files: Files, scratch: str) -> None:
 
 def _digest(checkpoint: dict[str, Any]) -> bytes:
     return zstandard.ZstdDecompressor().decompress(checkpoint["digest"])
-
-
-def _describe(first: bytes, stop: bytes) -> str:
-    what = "keys" if first >= _USER else "system entries"
-    end = f"before {shown_key(stop[1:])}" if stop[0] == first[0] else "the last"
-    return f"the {what} from {shown_key(first[1:]) if first[1:] else 'the first'} to {end}"

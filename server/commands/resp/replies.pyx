@@ -16,7 +16,7 @@ cdef void _reply_fault(Reply* reply, int status) noexcept nogil:
     fault.refused = status  # for `run_checked`
     if status == Status.ERR_CORRUPT:
         snprintf(text, sizeof(text), b"ERR stored data is damaged: %s at byte offset %llu: %s; "
-                 b"`everwrite status` shows the affected keys and their repair from a replica",
+                 b"`everwrite status` shows its repair from a replica",
                  fault.path, fault.offset, fault.reason)
     else:
         snprintf(text, sizeof(text), b"ERR can't read stored data: %s: %s: %s", fault.path, fault.reason,

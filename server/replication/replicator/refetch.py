@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.horizons import Horizon
-from everwrite.errors import LogCutError, PeerError, StorageError, TooLargeError
+from everwrite.errors import LogCutError, PeerError, ProtocolError, StorageError, TooLargeError
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
 from everwrite.server.common.placement.residency import name_keys
 from everwrite.server.common.placement.ring import Ring, quorum_of
@@ -26,6 +26,9 @@ __all__ = ["DAMAGED_TOO", "LOG_TOO_SHORT", "RefetchSource", "ask_to_rebuild", "h
 
 DAMAGED_TOO = "it has a damaged table itself"
 LOG_TOO_SHORT = "this node's log does not bridge the difference between the two replicas"
+# In place of the texts of errors that name a key: refusals reach the log and the cluster's status.
+_TOO_LARGE = "the state of a key is too large"
+_MALFORMED = "it has sent a malformed state"
 _FIRST_USER_KEY = b"\x02"
 
 
@@ -56,7 +59,7 @@ def _expected(answer: Message) -> Refetched:
 def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
     """Ask one peer for all that `repair` misses: yields requests, and is sent their answers.
 
-    Returns why the peer has left something out. Raises `PeerError`, and what `TableRepair.add_states` raises.
+    Returns why the peer has left something out. Raises `PeerError`, `ClockDriftError` and `StorageError`.
     """
     reason = "it does not hold all of these partitions"
     for keys, leaves in repair.missing().items():
@@ -70,7 +73,10 @@ def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
             copy = Copy(int.from_bytes(answer.leaves, "little") & leaves, answer.applied, _horizon_of(answer))
             if not repair.accepts(copy, user_keys=keys[1] > _FIRST_USER_KEY):
                 return LOG_TOO_SHORT
-            repair.add_states(answer.batch, copy)
+            try:
+                repair.add_states(answer.batch, copy)
+            except (TooLargeError, ProtocolError) as error:
+                return _TOO_LARGE if isinstance(error, TooLargeError) else _MALFORMED
             if not answer.more:
                 shared = tuple((name, int.from_bytes(each, "little")) for name, each in answer.shared.items())
                 repair.add_copy(keys, copy._replace(source=answer.source, shared=shared))
@@ -123,7 +129,8 @@ class RefetchSource:
             return replace(answer, batch=screen(answer.batch)) if screen and answer.batch else answer
         except (StorageError, LogCutError, TooLargeError) as error:
             self.link_lost(session.connection)
-            return Refetched(False, refused=f"it cannot read them either ({str(error).partition(';')[0][:900]})")
+            reason = _TOO_LARGE if isinstance(error, TooLargeError) else str(error).partition(";")[0][:900]
+            return Refetched(False, refused=f"it cannot read them either ({reason})")
 
     def is_dispensable(self, now: float) -> bool:
         """Whether the region can do without this node's own store."""

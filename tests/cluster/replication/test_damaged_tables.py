@@ -220,7 +220,7 @@ def test_a_sharded_node_fetches_from_several_replicas(tmp_path):
 
 
 @pytest.mark.slow
-def test_without_a_good_copy_the_scrub_names_the_range_and_the_next_step(tmp_path):
+def test_without_a_good_copy_the_scrub_names_the_table_and_the_next_step(tmp_path):
     with running_node(tmp_path, "--scrub-interval-seconds=1", SMALL_CACHE) as node:
         fill(node)
         flip(only_table(node), VALUES[b"key:0300"])
@@ -228,7 +228,9 @@ def test_without_a_good_copy_the_scrub_names_the_range_and_the_next_step(tmp_pat
         def problems():
             return json.loads(http_get(node.http_port, "/v1/cluster")[1])["nodes"][0]["vitals"]["damage"]
 
-        eventually(lambda: "no good copy of the keys from 'key:0" in str(problems()))
+        eventually(lambda: "no good copy of 1 range of keys" in str(problems()))
+        assert only_table(node).name in str(problems())
+        assert "key:0" not in str(problems())
         eventually(lambda: metric(node, "scrub_timestamp_seconds"))
         repair = command(node, "repair", check=False)
         assert repair.returncode != 0
@@ -262,7 +264,7 @@ def test_the_lab_shows_a_repair_from_another_region(tmp_path):
         client.mset(VALUES)
         eventually(lambda: client.wait(1, 1000) == 1)
         shown = lab.command("corrupt", REGIONS[0]).stdout
-        assert "rebuilt the keys from 'key:0" in shown
+        assert "rebuilt 1 range of keys" in shown
         assert client.mget(list(VALUES)) == list(VALUES.values())
         assert "there is no node" in lab.command("corrupt", "nowhere", check=False).stderr
 

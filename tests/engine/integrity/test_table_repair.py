@@ -278,7 +278,7 @@ def test_a_replica_that_is_behind_the_log_is_no_copy(files, peer):
         db[b"key 0050"] = newer = Random(-1000).randbytes(200)
         db.compact_all()
         flip_at(files, table_paths(files)[0], newer)
-        with pytest.raises(CorruptionError, match=r"the keys from 'key 00\d+' to before 'key 00\d+'"):
+        with pytest.raises(CorruptionError, match=r"^the available copies of 1 range of keys are incomplete$"):
             heal(files, db, peer)
         with pytest.raises(CorruptionError):
             db.get(b"key 0050")
