@@ -20,11 +20,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
+from everwrite.errors import EverwriteError, ReadTimeout, StorageError, Unavailable, WriteTimeout
 from everwrite.server.commands.handlers.command_table import has_flag, is_write
 from everwrite.server.commands.handlers.windowed import run_windowed
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.util.spawning import spawn
+from everwrite.server.replication.protocol.causes import awaits_repair
 from everwrite.server.replication.protocol.request_kinds import ACCEPTOR, OPERATE, SERIAL
 from everwrite.server.requests.quorum.error_replies import error_reply, is_from_damage
 from everwrite.server.requests.quorum.region_calls import Reach, RegionCalls, required_regions
@@ -292,7 +293,11 @@ class Serial:
     async def _run_reserved(self, key: bytes, reserved: Reserved, batch: Sequence[_Operation]) -> bool:
         """Run what waits for a key that is reserved, and have it accepted; whether anything was done."""
         # Nothing may come between this look at the store and the writes: no waiting.
-        settled, end = self.rounds.is_settled(key, reserved.told), reserved.window.end
+        try:
+            settled, end = self.rounds.is_settled(key, reserved.told), reserved.window.end
+        except StorageError:
+            self._give_back(key, reserved)
+            raise
         ran: list[tuple[_Operation, bytes, bool]] = []
         for operation in batch:
             if self._store.now_ms() << 16 >= operation.until:
@@ -302,16 +307,19 @@ class Serial:
                 moved = "the home of the key has moved to another region; nothing was done: try again"
                 operation.end(Unavailable(moved, required=1, alive=0))
                 continue
-            done = run_windowed(self._store, operation.words, operation.protocol, min(end, operation.until))
-            if done is None:
-                break
+            # If the store stops now, its log may have the write. The reservation then has to run out.
             operation.begun = True
+            if (done := self._run(operation.words, operation.protocol, min(end, operation.until))) is None:
+                operation.begun = False
+                break
             ran.append((operation, *done))
         wrote = any(each[2] for each in ran)
         if ran and not wrote and not settled:
             # What was told holds only once it is newer than all that may turn up.
-            wrote = run_windowed(self._store, [b"GET", key], 3, end, again=True) is not None
+            wrote = self._run([b"GET", key], 3, end, again=True) is not None
             if not wrote:
+                for operation, _, _ in ran:
+                    operation.begun = False
                 ran = []
         if not wrote:
             self._give_back(key, reserved)
@@ -329,6 +337,16 @@ class Serial:
         for operation, reply, _ in ran:
             operation.end(reply)
         return bool(ran)
+
+    def _run(self, words: list[bytes], protocol: int, end: int, *, again: bool = False) -> tuple[bytes, bool] | None:
+        """As `run_windowed`, but also None if the command needs a damaged table: nothing was done then either."""
+        try:
+            done: tuple[bytes, bool] | None = run_windowed(self._store, words, protocol, end, again=again)
+        except StorageError as error:
+            if not awaits_repair(error, self._store.failed_with):
+                raise
+            return None
+        return done
 
     def _give_back(self, key: bytes, reserved: Reserved) -> None:
         assert self._nursery is not None

@@ -250,6 +250,8 @@ class Rounds:
             self._local.note_joined([key])
         if asked.unused is not None:
             self._reservations.abandon(key, asked.unused)
+        if asked.step is _Step.ABANDON:
+            self._reservations.abandon(key, window)  # before the reads, which damage may fail
         newest = Written(*newest_write(self._store, key))
         is_open, done = self._reservations.is_open(key, newest), True
         match asked.step:
@@ -257,7 +259,5 @@ class Rounds:
                 done = self._reservations.grant(key, window, newest)
             case _Step.ACCEPT:
                 done = self._reservations.accept(key, window, Written(*asked.written), newest)
-            case _Step.ABANDON:
-                self._reservations.abandon(key, window)
         states = self._states.beyond(asked.question) if asked.question else []
         return _Told(done, is_open, states, [self._store.question([key])], self._store.transaction_positions(states))

@@ -13,10 +13,10 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everwrite.errors import ReadTimeout, WriteTimeout
+from everwrite.errors import CorruptionError, ReadTimeout, WriteTimeout
 from everwrite.replica.store import take_timestamp
 from everwrite.server.commands.handlers.windowed import newest_write, run_windowed
-from everwrite.server.requests.quorum import reservations
+from everwrite.server.requests.quorum import reservations, serial, serial_rounds
 from everwrite.server.requests.quorum.reservations import RESERVATIONS_MAX, Reservations, Window, Written
 from tests.reference.serial_history import Call, explained, run
 from tests.simulation.history_soak import check
@@ -249,6 +249,61 @@ def test_who_stands_still_with_a_reservation_writes_nothing_late() -> None:
             await script.ask(0, b"SET", b"second", b"GET")
             script.cut()
         assert replies == [b"second"]
+
+    script.run(play)
+
+
+@pytest.mark.parametrize("where", ["command", "comparison", "acceptor"])
+def test_a_command_that_meets_damage_gives_its_reservation_back(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = Script()
+    node = script.nodes[0]
+
+    def fail(*_arguments: object, **_options: object) -> None:
+        raise CorruptionError("1.table: damaged")
+
+    def damage(*arguments: object, **options: object) -> None:
+        if where == "acceptor":
+            monkeypatch.setattr(serial_rounds, "newest_write", fail)
+        fail(*arguments, **options)
+
+    async def play() -> None:
+        await script.ask(0, b"SET", b"1", b"GET")
+        await trio.sleep(1)
+        monkeypatch.setattr(
+            *(node.serial.rounds, "is_settled") if where == "comparison" else (serial, "run_windowed"), damage
+        )
+        node.at_its_time()
+        began = trio.current_time()
+        with pytest.raises(ReadTimeout, match="nothing was done"):
+            await node.serial.operate([b"INCR", b"k"], 0.4, 3)
+        await trio.sleep_until(began + 0.9 * serial.WINDOW_MS / 1000)
+        monkeypatch.undo()
+        script.nodes[1].at_its_time()
+        assert (await script.nodes[1].serial.rounds.reserve(b"k", began + 2)).granted
+
+    script.run(play)
+
+
+def test_a_write_counts_although_the_next_command_meets_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = Script()
+    faults = [CorruptionError("1.table: damaged")]
+
+    def run_or_fail(store: Any, words: list[bytes], *arguments: Any, **options: Any) -> Any:
+        if faults and store.get(b"k") == b"1":
+            raise faults.pop()
+        return run_windowed(store, words, *arguments, **options)
+
+    async def play() -> None:
+        monkeypatch.setattr(serial, "run_windowed", run_or_fail)
+        replies = []
+
+        async def increment() -> None:
+            replies.append(await script.ask(0, b"INCR"))
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(increment)
+        assert (set(replies), faults) == ({1, 2, 3}, [])
 
     script.run(play)
 
