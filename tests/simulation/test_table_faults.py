@@ -85,8 +85,7 @@ def test_a_transfer_of_states_keeps_its_link_while_a_table_is_unreadable(transfe
     assert peer.receiver is link
 
 
-@pytest.mark.parametrize("size", [10, 3 << 19], ids=["small state", "state in parts"])
-def test_a_resync_keeps_its_link_while_its_receiver_has_an_unreadable_table(size):
+def test_a_resync_keeps_its_link_while_its_receiver_has_an_unreadable_table():
     region = Region(3)
     source, (other, behind) = region.leader, region.followers
     # Far from the system entries, whose blocks are cached.
@@ -97,7 +96,7 @@ def test_a_resync_keeps_its_link_while_its_receiver_has_an_unreadable_table(size
     for node in source, other:
         region.network.cut(node, behind)
     behind.crash()
-    source.store.put(KEY, value := bytes(size))
+    source.store.put(KEY, b"2")
     source.perform(source.replicator.local_write(source.enter()))
     region.wait(0.2)
     assert source.store.reclaim_space(truncate_log=True)
@@ -114,5 +113,5 @@ def test_a_resync_keeps_its_link_while_its_receiver_has_an_unreadable_table(size
     assert link.session.state.in_resync
     behind.disk.heal()
     region.wait(1.0)
-    assert behind.store.get_many([KEY]) == [value]
+    assert behind.store.get_many([KEY]) == [b"2"]
     assert (peer.receiver, link.resyncs, link.session.state) == (link, 1, State.STREAMING)

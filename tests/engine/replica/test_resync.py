@@ -7,7 +7,7 @@ import math
 import pytest
 
 import everwrite
-from everwrite import Database, GapError, ProtocolError
+from everwrite import Database, GapError, ProtocolError, StorageError
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.replication.protocol.messages import Batch, Message, Relayed, Resync, ResyncEnd
@@ -181,6 +181,27 @@ def test_a_crash_in_the_middle_of_the_end_of_a_resync_is_harmless() -> None:
         receiver.apply(batch)
     assert dict(receiver) == {b"new": b"v"}
     assert receiver.digest() == sender.digest()
+
+
+def test_the_last_part_of_a_state_can_be_repeated_after_a_failed_read() -> None:
+    files = MemoryFiles()
+    sender = open_store(1)
+    receiver = everwrite.open("/data", "os", files=files, background=False, mapped_reads=False, block_cache_bytes=0)
+    receiver[b"large"] = b"old"
+    receiver.compact()
+    for field in b"a", b"b":
+        sender.map(b"large")[field] = bytes(1 << 20)
+    *first, last, claim = sender.resync_batches({})
+    assert first
+    for batch in first:
+        receiver.apply_batch(batch)
+    files.fail("read", path=".table", times=-1)
+    with pytest.raises(StorageError):
+        receiver.apply_batch(last)
+    files.heal()
+    for batch in last, claim:
+        receiver.apply_batch(batch)
+    assert receiver.applied.items() >= dict(sender.applied).items()
 
 
 def test_what_is_relayed_while_a_resync_ends_takes_nothing_of_it() -> None:
