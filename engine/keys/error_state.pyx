@@ -22,6 +22,8 @@ cdef class ErrorState:
     cdef int fail(self, int status) noexcept nogil:
         # Memory may hold a half-merged change now: nothing may be served or written from it.
         self.failed = status
+        if status == Status.ERR_CORRUPT or status == Status.ERR_IO:
+            self.stop_for(status)  # only this thread knows the file
         return status
 
     cdef void remember(self, int status) noexcept nogil:

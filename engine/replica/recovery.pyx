@@ -133,7 +133,8 @@ cdef int rebuild_memory(Keyspace keys) except -1:
         keys.placement = placement
         _replay(keys, reader, None)
         vector_load(&keys.applied, applied)
-    except BaseException:
+    except BaseException as error:
+        keys.errors.stop_writing(error)
         keys.errors.fail(Status.ERR_FAILED)
         raise
     keys.clock.last, keys.held_by, keys.marked_at = clock, held_by, marked_at

@@ -10,8 +10,6 @@ from tests.cluster.processes import HOST
 # Longer than any fault, so only a frozen node exceeds it.
 REPLY_SECONDS = 40.0
 NOT_APPLIED = ("UNAVAILABLE", "LOADING", "OVERLOADED", "BEHIND", "READTIMEOUT", "CROSSSLOT", "NORIGHTS", "OOM")
-# A node whose store has stopped exits, which fails the run, unless damage was the cause.
-MAYBE_APPLIED = ("WRITETIMEOUT", "MISCONF Errors writing to the log: the store stopped")
 
 
 class Failed(Exception):
@@ -43,7 +41,7 @@ def checked(reply):
         return reply
     if reply.text.startswith(NOT_APPLIED):
         raise Refused(reply.text)
-    raise (Unknown if reply.text.startswith(MAYBE_APPLIED) else Rejected)(reply.text)
+    raise (Unknown if reply.text.startswith("WRITETIMEOUT") else Rejected)(reply.text)
 
 
 class Connection:

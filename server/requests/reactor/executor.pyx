@@ -16,7 +16,7 @@ from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, 
 from everwrite.server.commands.resp.dispatch cimport (
     FEATURE_REDIS_TYPES, Command, Family, arity_fits, check_call, command_of, find_command, reply_unknown, run_command,
 )
-from everwrite.server.commands.resp.replies cimport is_word, reply_status
+from everwrite.server.commands.resp.replies cimport is_word
 from everwrite.server.commands.resp.resp cimport (
     REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_array, reply_bulk, reply_error, reply_integer, reply_raw,
 )
@@ -47,6 +47,7 @@ from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.server.requests.routing.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
 from everwrite.server.requests.routing.script_scope cimport ScriptScope
+from everwrite.server.requests.routing.stopped_store cimport reply_stopped, stopped_by_damage
 from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_EXEC, VERB_MULTI
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
@@ -133,6 +134,13 @@ cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t repl
         return False
     c.credit = 0    # its quorum read is repeated
     return True
+
+
+cdef inline void _blame_damage(Executor executor, Connection* c, size_t reply_at, bint may_have_written) noexcept nogil:
+    """Replace an error reply by a transient one if damage has stopped the store."""
+    if reply_at < c.output.size and c.output.data[reply_at] == c'-' and stopped_by_damage(executor.store):
+        c.output.size = reply_at
+        reply_stopped(&executor.connections.reply_writer, executor.store, may_have_written)
 
 
 cdef inline bint _may_change_muting(const Connection* c, const Command* command) noexcept nogil:
@@ -694,6 +702,7 @@ cdef class Executor:
             if _waits_for_repair(self, c, start, self.store.keyspace.last_timestamp()):
                 c.output.size = start
                 return False
+            _blame_damage(self, c, start, False)
             if asked == ASK_MIXED:
                 self.forwarder.gather(c, data, size)
                 return False
@@ -741,9 +750,9 @@ cdef class Executor:
                 self._take_limit(c)
                 if self.events.has_staged:
                     self.events.settle(c, &self.call, 0, start, False)
-            elif self.replies.store_failed:
+            elif self.replies.store_failed or stopped_by_damage(self.store):
                 self.counters.commands_failed += 1
-                reply_status(reply, Status.ERR_FAILED)
+                reply_stopped(reply, self.store, False)
             else:
                 self.connections.key_samples.offer(command, &c.parser)
                 self._run_on_store(c, command, level, text)
@@ -789,6 +798,7 @@ cdef class Executor:
             self.counters.commands_processed -= 1
             return
         changed = self.store.keyspace.last_timestamp() != before
+        _blame_damage(self, c, first, changed or command.family == Family.FAMILY_WRITE)
         if self.blocking.queue_count and (changed or self.blocking.may_block[command.index]):
             self.blocking.note_write(command, &c.parser)
         if self.call.blocks and self.blocking.may_block[command.index] and self._block(c, first):

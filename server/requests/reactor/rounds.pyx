@@ -6,7 +6,6 @@ from libc.stdio cimport snprintf
 from libc.stdlib cimport free, malloc
 from posix.unistd cimport read
 
-from everwrite.server.commands.resp.replies cimport reply_status
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX
 from everwrite.server.common.util.poller cimport POLL_EVENTS_MAX, Interest, poller_pause, poller_take
 from everwrite.server.requests.connections.connection cimport (
@@ -16,6 +15,7 @@ from everwrite.server.requests.connections.connection cimport (
 from everwrite.server.requests.connections.subscriptions cimport may_chain
 from everwrite.server.requests.connections.tls cimport SOURCE_TLS_CLIENT, peer_closed, tls_receive, uses_tls
 from everwrite.server.requests.reactor.executor cimport Executor
+from everwrite.server.requests.routing.stopped_store cimport reply_stopped
 from everwrite.util.coding cimport buffer_reserve, put_bytes
 from everwrite.util.status cimport Status
 
@@ -225,7 +225,7 @@ cdef class Rounds:
                 self.connections.reply_writer.limit = c.output.size + REPLY_BYTES_MAX
                 self.executor.counters.commands_failed += c.replies
                 for _n in range(c.replies):
-                    reply_status(&self.connections.reply_writer, status)
+                    reply_stopped(&self.connections.reply_writer, self.executor.store, True)
                 self.replies.let_go(c)
                 if self.connections.reply_writer.failed:
                     self.connections.drop(c)

@@ -13,7 +13,6 @@ from everwrite.server.commands.handlers.once_commands cimport run_once
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,
 )
-from everwrite.server.commands.resp.replies cimport reply_status
 from everwrite.server.commands.resp.resp cimport Reply
 from everwrite.server.common.util.poller cimport Interest, poller_add
 from everwrite.server.replication.replicator.syncer cimport Syncer
@@ -26,6 +25,7 @@ from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorums cimport (
     LEVEL_LOCAL_QUORUM, LEVEL_ONE, PARTITION_ANY, Quorums, required_of,
 )
+from everwrite.server.requests.routing.stopped_store cimport reply_stopped
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, slice_of
 from everwrite.util.status cimport Status
 
@@ -349,7 +349,7 @@ cdef class HeldReplies:
         if span.failure == FAILURE_COMMIT:
             self.commit_failures += 1
             reply = self.connections.begin_reply(c)
-            reply_status(reply, Status.ERR_FAILED)
+            reply_stopped(reply, self.store, span.writes or span.changed)
             return reply.failed
         if not span.writes:
             self.read_timeouts += 1

@@ -365,6 +365,29 @@ def test_a_failed_commit_answers_no_write_and_no_read_that_saw_it() -> None:
 
 
 @pytest.mark.parametrize("durability", ["os", "always"])
+def test_a_store_that_damage_has_stopped_gives_transient_errors(durability: str) -> None:
+    files = MemoryFiles()
+    options = {"mapped_reads": False, "block_cache_bytes": 0, "pack_bytes": 0}
+    with everwrite.open("/db", durability, files=files, background=False, **options) as store:
+        host = Serving(store)
+        with host.connect() as peer:
+            assert ask(host, peer, "HSET", "h", "f", "old") == b":1\r\n"
+            store.compact()
+            # Each attempt fails at a later read, until one comes in the middle of the merge.
+            for skip in range(20):
+                files.heal()
+                files.fail("read", path=".table", skip=skip, times=-1)
+                reply = ask(host, peer, "HSET", "h", "f", "new")
+                if not reply.startswith(b"-ERR can't read stored data"):
+                    break
+            assert reply.startswith(b"-WRITETIMEOUT the node has met damaged data")
+            assert ".table" in str(store.failed_with)
+            for words in ("GET", "k"), ("SET", "k", "v"), ("EVAL", "return 1", 0):
+                assert ask(host, peer, *words).startswith(b"-LOADING the node has met damaged data")
+        host.frontend.close_all()
+
+
+@pytest.mark.parametrize("durability", ["os", "always"])
 def test_a_full_disk_refuses_writes_and_nothing_else(durability: str) -> None:
     space = Space(at=1 << 30)
     files = WatchedFiles(MemoryFiles(), space)

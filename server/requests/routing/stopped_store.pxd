@@ -1,0 +1,12 @@
+"""The replies of a node whose store has stopped.
+
+After damage the node repairs itself and starts again, so its clients get transient errors. Any other failure needs an
+operator, and is MISCONF.
+"""
+
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.resp cimport Reply
+
+
+cdef bint stopped_by_damage(Store store) noexcept nogil
+cdef void reply_stopped(Reply* reply, Store store, bint may_have_written) noexcept nogil
