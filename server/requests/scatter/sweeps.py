@@ -6,7 +6,7 @@ leader, quorum and home region, other commands run between the steps, and a flus
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -29,11 +29,14 @@ if TYPE_CHECKING:
 __all__ = ["Sweeps"]
 
 PAGE_KEYS: Final = 2000
+# Of one DEL's keys, by attempt: they may have to cross a slow link to their home, and return with their states.
+DELETE_BYTES: Final = (128 << 10, 16 << 10, 2 << 10)
+STATE_BYTES: Final = 32
 SWEEPS_MAX: Final = 4
 LISTED_BYTES_MAX: Final = 512 << 20
 # After these errors a sweep begins again, so that it outlasts a change of leader.
 TRANSIENT: Final = ("UNAVAILABLE", "WRITETIMEOUT", "READTIMEOUT", "LOADING", "OVERLOADED", "ERR unknown cursor")
-ATTEMPTS: Final = 3
+ATTEMPTS: Final = len(DELETE_BYTES)
 NO_ANSWER: Final = b"-UNAVAILABLE the node that holds the keys did not answer: try again (required 1, alive 0)\r\n"
 
 
@@ -102,7 +105,7 @@ class Sweeps:
         pieces: list[bytes] = []
         size = 0
 
-        async def collect(keys: list[bytes]) -> None:
+        async def collect(keys: list[bytes], _failures: int) -> None:
             nonlocal size
             pieces.append(encode([key for key in keys if key not in seen]).partition(b"\r\n")[2])
             seen.update(keys)
@@ -116,10 +119,11 @@ class Sweeps:
     async def _flush(self, scopes: list[_Scope]) -> bytes:
         hooks, view = iter(self.before_flush), self._frontend.key_map.view(0)
 
-        async def delete(scope: _Scope, keys: list[bytes]) -> None:
+        async def delete(scope: _Scope, keys: list[bytes], failures: int) -> None:
             for hook in hooks:
                 await hook([each.database for each in scopes], min(scope.partitions or (), default=None), view)
-            await self._delete(scope, keys)
+            for some in _slices(keys, DELETE_BYTES[failures]):
+                await self._delete(scope, some)
 
         try:
             for scope in scopes:
@@ -138,8 +142,8 @@ class Sweeps:
         # WAIT then covers this node's log, too.
         scope.client.wrote_at |= 1
 
-    async def _sweep(self, scope: _Scope, pattern: bytes, take: Callable[[list[bytes]], Awaitable[None]]) -> None:
-        """Scan a database, and await `take` for each page that has keys. Raises `CommandError`."""
+    async def _sweep(self, scope: _Scope, pattern: bytes, take: Callable[[list[bytes], int], Awaitable[None]]) -> None:
+        """Scan a database, and await `take(keys, failed attempts)` for each page with keys. Raises `CommandError`."""
         cursor, failures = b"0", 0
         while True:
             try:
@@ -151,7 +155,7 @@ class Sweeps:
                     stored = partial(self._frontend.key_map.stored, scope.database)
                     keys = [key for key in keys if self.partition_of(stored(key)) in scope.partitions]
                 if keys:
-                    await take(keys)
+                    await take(keys, failures)
                 if cursor == b"0":
                     return
             except CommandError as error:
@@ -174,6 +178,18 @@ class Sweeps:
         self._frontend.wake_up()
         await over.wait()
         return replies[0]
+
+
+def _slices(keys: list[bytes], bytes_max: int) -> Iterator[list[bytes]]:
+    """Consecutive keys within `bytes_max`, or a single longer one."""
+    some, size = list[bytes](), 0
+    for key in keys:
+        if some and size + len(key) + STATE_BYTES > bytes_max:
+            yield some
+            some, size = [], 0
+        some.append(key)
+        size += len(key) + STATE_BYTES
+    yield some
 
 
 def _checked(reply: bytes) -> bytes:

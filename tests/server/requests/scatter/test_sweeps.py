@@ -15,19 +15,21 @@ from everwrite.server.requests.scatter.sweeps import Sweeps
 UNAVAILABLE = b"-UNAVAILABLE no leader (required 2, alive 1)\r\n"
 
 
-def flush(keys: list[bytes], failures: list[bytes | None]) -> bytes:
-    """The reply to FLUSHDB. A scan lists one key at a time, and each DEL first takes one of `failures`."""
+def flush(keys: list[bytes], failures: list[bytes | None], page: int = 1, link_bytes: int = 1 << 30) -> bytes:
+    """The reply to FLUSHDB. Each DEL first takes one of `failures`, and times out if it is longer than `link_bytes`."""
     replies: list[bytes] = []
 
     def run_commands(text, level, protocol, seconds, done, *, flags):
         ((name, *args),) = RespParser().feed(text)
         if name == b"SCAN":
-            done(encode([b"1" if len(keys) > 1 else b"0", keys[:1]]), 0)
+            done(encode([b"1" if len(keys) > page else b"0", keys[:page]]), 0)
         elif failures and (failure := failures.pop(0)):
             done(failure, 0)
+        elif len(text) > link_bytes:
+            done(b"-WRITETIMEOUT no answer\r\n", 0)
         else:
-            keys.remove(args[0])
-            done(b":1\r\n", 2)
+            del keys[: len(args)]
+            done(encode(len(args)), 2)
 
     async def main() -> None:
         frontend = SimpleNamespace(key_map=KeyMap(), wake_up=lambda: None, reply=lambda _, data: replies.append(data))
@@ -44,6 +46,13 @@ def flush(keys: list[bytes], failures: list[bytes | None]) -> bytes:
 def test_a_flush_outlasts_a_change_of_leader() -> None:
     keys = [b"a", b"b", b"c"]
     assert flush(keys, [None, UNAVAILABLE, UNAVAILABLE]) == b"+OK\r\n"
+    assert keys == []
+
+
+@pytest.mark.parametrize(("key_bytes", "link_bytes"), [(10, 2000), (600, 20_000), (60_000, 61_000)])
+def test_a_flush_ends_although_a_page_of_keys_cannot_reach_their_home_in_time(key_bytes, link_bytes):
+    keys = [b"%0*d" % (key_bytes, number) for number in range(300)]
+    assert flush(keys, [], page=2000, link_bytes=link_bytes) == b"+OK\r\n"
     assert keys == []
 
 
