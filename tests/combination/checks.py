@@ -137,8 +137,7 @@ def _is_clean(cluster):
     status, said = cluster.tool("status", "--strict", "--wait=4s", *ignored, at=FIRST_REGION)
     if "--force`" in said:
         raise Stuck(f"the status asks for a forced repair: {said[-400:]}")
-    for number in set(re.findall(r"`everwrite database discard (\d+)`", said)):
-        cluster.tool("database", "discard", number, at=FIRST_REGION)
+    cluster.follow_advice(said)
     if status:
         raise Refused(said[-400:])
     return True

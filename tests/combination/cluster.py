@@ -123,9 +123,20 @@ class Cluster:
 
         def are_current():
             problems = self.get(self.first_up(), "/v1/cluster")["problems"]
+            self.follow_advice("\n".join(problems))
             return not any("voters" in problem or "voting" in problem for problem in problems)
 
         until(are_current, "the voters follow the members")
+
+    def follow_advice(self, status):
+        """Run the routine commands that a status report asks for."""
+        status = " ".join(status.split())
+        for number in set(re.findall(r"`everwrite database discard (\d+)`", status)):
+            self.tool("database", "discard", number, at=FIRST_REGION)
+        for region in set(re.findall(r"upgrade (\w+), whose release keeps the voters", status)):
+            for home in self.homes():
+                if (home["region"], home["failover"]) == (region, "automatic"):
+                    self.move_home(home["database"] or home["prefix"], region)
 
     def remove(self, nodes):
         self.nodes = [node for node in self.nodes if node not in nodes]
