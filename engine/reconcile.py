@@ -289,9 +289,10 @@ class Initiator:
         self._counts = Counter[str]()
         self._examples: list[bytes] = []
         self._others: list[bytes] = []  # of the other store alone
+        self._refused: set[int] = set()
+        self._unapplied: set[int] = set()
         self._started = False
         self.done = False
-        self.refused = 0  # needed states that a fence has kept out
 
     def start(self) -> bytes:
         """The first message."""
@@ -330,7 +331,10 @@ class Initiator:
     def result(self) -> Reconciled:
         """What it has come to so far."""
         others = self._others[: max(EXAMPLES_MAX // 2, EXAMPLES_MAX - len(self._examples))]
-        return Reconciled(**self._counts, examples=(*self._examples[: EXAMPLES_MAX - len(others)], *others))
+        examples = (*self._examples[: EXAMPLES_MAX - len(others)], *others)
+        return Reconciled(
+            **self._counts, examples=examples, refused=frozenset(self._refused), unapplied=frozenset(self._unapplied)
+        )
 
     def _encode(self, message: Message) -> bytes:
         data = encode_message(message)
@@ -472,9 +476,12 @@ class Initiator:
             self._others += [key for key in dict.fromkeys([*states, *answer.left]) if key not in known][:room]
 
     def _join(self, answer: States) -> None:
-        count, refused = _join(self._store, answer.batch, self)
+        count, refusals = _join(self._store, answer.batch, self)
         self._counts["joined"] += count
-        self.refused += refused
+        for key, refusal in refusals.items():
+            self._refused.add(partition := self._store.placement.partition_of(key, self._bits))
+            if refusal > 1:
+                self._unapplied.add(partition)
 
 
 class Responder:
@@ -623,16 +630,16 @@ class _Outbox:
         return encode_batch(STATES, [], len(states), as_body(states)) if states else b""
 
 
-def _join(store: Store, packed: bytes, scope: Initiator | Responder) -> tuple[int, int]:
-    """Join and commit the states or parts of a message. Returns their number, and that of needed but refused ones."""
+def _join(store: Store, packed: bytes, scope: Initiator | Responder) -> tuple[int, dict[bytes, int]]:
+    """Join and commit the states or parts of a message. Returns their number, and the refusals of fences by key."""
     if not packed:
-        return 0, 0
+        return 0, {}
     batch = decode_batch(packed)
     if batch.kind != STATES:
         raise ProtocolError("malformed message: its batch is not one of states; nothing of it was joined")
-    _, _, refused = exchange.join_state_batch(store, batch.body, batch.count, scope)
+    _, _, refusals = exchange.join_state_batch(store, batch.body, batch.count, scope)
     store.commit_log()
-    return batch.count, refused
+    return batch.count, refusals
 
 
 def _expect(message: Message, wanted: type[_M]) -> _M:

@@ -16,6 +16,8 @@ class Reconciled:
     """What a reconciliation came to: keys that differed, states joined here and there, messages and bytes.
 
     Of the keys that differed so many counted `only_here` or `only_there`; `examples` are some of all of them.
+    `refused` has the partitions of which a fence has kept out a state. In those that are also `unapplied`, the applied
+    vector does not account for the earlier writes of such a state.
     """
 
     keys: int = 0
@@ -27,7 +29,10 @@ class Reconciled:
     bytes_sent: int = 0
     bytes_received: int = 0
     examples: tuple[bytes, ...] = ()
+    refused: frozenset[int] = frozenset()
+    unapplied: frozenset[int] = frozenset()
 
     def plus(self, other: Reconciled) -> Reconciled:
         """Both together."""
-        return Reconciled(*(getattr(self, each.name) + getattr(other, each.name) for each in fields(self)))
+        pairs = ((getattr(self, each.name), getattr(other, each.name)) for each in fields(self))
+        return Reconciled(*(a | b if isinstance(a, frozenset) else a + b for a, b in pairs))

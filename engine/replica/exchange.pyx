@@ -164,7 +164,7 @@ def join_state_batch(Store store not None, bytes body not None, size_t count, sc
 
     What is held already is neither joined nor logged again. `scope`: whatever no other conversation has, to tell its
     parts of states by. Returns (how many states brought news, the keys, with space bytes, whose parts are complete,
-    how many states a fence has refused although this store lacks their earlier writes).
+    the `Fences.refusal` of each user key whose state was kept out).
     Raises ProtocolError (malformed, or with updates of this store's own that it never made) and
     ClockDriftError; nothing was joined then.
     """
@@ -172,11 +172,12 @@ def join_state_batch(Store store not None, bytes body not None, size_t count, sc
     cdef size_t size = len(body)
     cdef uint64_t newest = 0
     cdef int status
-    cdef size_t joined = 0, refused = 0
+    cdef size_t joined = 0
     cdef Reader r
     cdef const uint8_t* at
     cdef Slice state
     cdef Change change
+    refusals = {}
     with nogil:
         status = validate_batch(True, data, size, count, &newest)
     if status < 0:
@@ -203,12 +204,14 @@ def join_state_batch(Store store not None, bytes body not None, size_t count, sc
             state = get_slice(&r)
             change_parse(state, &change)
             if not is_part(&change) and _brings_news(store, state.data, state.size):
-                refused += store.receiver.join_states(at, r.at - at, []) == 2
+                if refusal := store.receiver.join_states(at, r.at - at, []):
+                    refusals[change.key.data[1 : change.key.size]] = refusal
                 joined += 1
         for key, each in whole:
             if _brings_news(store, <const uint8_t*><bytes>each, len(each)):
-                refused += store.receiver.join_states(NULL, 0, [(key, each)]) == 2
+                if refusal := store.receiver.join_states(NULL, 0, [(key, each)]):
+                    refusals[key[1:]] = refusal
                 joined += 1
-        return joined, {key for key, _ in whole}, refused
+        return joined, {key for key, _ in whole}, refusals
     finally:
         store.unlock()

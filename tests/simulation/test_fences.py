@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from contextlib import closing, suppress
 from itertools import permutations, product
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -26,6 +27,7 @@ from everwrite.replica.fences import Fences, refuse_late_states
 from everwrite.replica.updated_keys import logged_keys
 from everwrite.server.commands.handlers import overriding
 from everwrite.server.commands.handlers.overriding import Override, late_values, override_key, scratch_store
+from everwrite.server.control.database_moves.fence_agent import FenceAgent
 from everwrite.server.control.database_moves.late_writes import LateWrites
 from everwrite.server.replication.protocol.reports import OriginEntry
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
@@ -500,3 +502,17 @@ def test_a_key_of_over_a_million_elements_is_repaired(world):
         ((b"late", b""),),
     )
     assert a.store.digest() == b.store.digest()
+
+
+@pytest.mark.parametrize(("leads", "has_cut"), [*product([False, True], repeat=2)])
+def test_a_leader_whose_overrides_wait_for_the_cut_does_not_wait_for_a_repair(world, leads, has_cut):
+    _, b, _, d = world.regions
+    d.store[b"global"] = b"of a store that retires"
+    b.table.take(complete(b.table.begin(PREFIX, "b", 0, fenced=True), {} if has_cut else d.store.applied))
+    leadership = SimpleNamespace(leader_of=lambda _partition: "other", shown=SimpleNamespace(tenure=int(leads)))
+    node = SimpleNamespace(
+        node="own", region="b", table=b.table, followers=[], older_nodes=lambda _region: (), leadership=leadership,
+        partition_of=len,
+    )  # fmt: skip
+    agent = FenceAgent(b.store, *[node] * 7)
+    assert agent._must_join(PREFIX + b"string", 0) == (leads and not has_cut)

@@ -175,6 +175,8 @@ class FenceAgent:
         elif owner == self._region:
             leader = self._coordination.leadership.leader_of(self._coordination.partition_of(key))
             must = leader == self._coordination.node or origin >> 16 in self._table.stores_of(owner)
+            # Its own overrides wait for the cut, which a survey may claim only once it has all states.
+            must = must or (bool(self._coordination.leadership.shown.tenure) and self._table.lacks_cut(move))
             self._declines |= must and leader != self._coordination.node  # also if it leads other partitions
         else:
             must = any(fence.region == self._region for fence in move.fences)

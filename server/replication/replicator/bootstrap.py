@@ -284,7 +284,7 @@ class Filling:
 
     def survey_left(self) -> int | None:
         """The partitions that the survey has yet to compare, summed over the peers; None if none is due."""
-        return sum(self._survey.queue.pending().values()) if self._survey.patched else None
+        return self._survey.left if self._survey.patched else None
 
     def prove(self, after: Mapping[int, int]) -> bool:
         """Begin the comparisons of a proof, `proofs`; see `convergence`."""

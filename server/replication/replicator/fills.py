@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from everwrite.api.reconciled import Reconciled
@@ -27,7 +27,7 @@ from everwrite.server.replication.protocol.membership import Membership, NodeSta
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
-from everwrite.server.replication.replicator.scheduler import Job, connected_peers
+from everwrite.server.replication.replicator.scheduler import REPEAT_SECONDS, Job, connected_peers
 
 __all__ = ["Fills"]
 
@@ -50,7 +50,8 @@ class _Fill:
     """The progress of one partition.
 
     `after` is a0, or None until every stream carries the partition, which was at `opened_at`. `reached_at` says, for
-    the origins of the region's other stores, by when the applied vector had reached a0.
+    the origins of the region's other stores, by when the applied vector had reached a0. `repeat_at` has the
+    replicas of which a fence has refused a state, and when to ask them again: None until `Fills.due` tells the time.
     """
 
     assignment: Assignment
@@ -58,6 +59,7 @@ class _Fill:
     opened_at: float = 0.0
     reached_at: Mapping[int, float] = field(default_factory=dict)
     sources: dict[str, _Source] = field(default_factory=dict)
+    repeat_at: dict[str, float | None] = field(default_factory=dict)
 
     def is_complete(self, own: str, gone: Collection[str]) -> bool:
         """Whether every acknowledged write is here. `gone`: expelled nodes, which are not asked."""
@@ -180,7 +182,7 @@ class Fills:
             del self._fills[partition]
 
     def next_time(self) -> float | None:
-        """When a fill that waits for writes to time out becomes due."""
+        """When a fill that waits for writes to time out, or for its repetition, becomes due."""
         return self._waits_until if self._waits_until < math.inf else None
 
     def tick(self, now: float) -> bool:
@@ -221,7 +223,9 @@ class Fills:
             if not self._contributes(name, state, partition, fill):
                 continue
             ready_at = self._writes_end_at(name, fill) if absent or name in self._refused else now
-            ready_at = max(ready_at, settled_at)
+            if (repeat_at := fill.repeat_at.get(name, now)) is None:
+                repeat_at = fill.repeat_at[name] = now + REPEAT_SECONDS
+            ready_at = max(ready_at, settled_at, repeat_at)
             if ready_at <= now:
                 due.add(partition)
             else:
@@ -239,21 +243,25 @@ class Fills:
         verified, lagging = state.filled - state.unverified, behind.intersection(ring.nodes)
         sources = {p: _Source(p in state.filled, p in verified, lagging) for p in partitions}
 
-        def done(_result: Reconciled) -> None:
+        def done(result: Reconciled) -> None:
             for partition, fill in fills.items():
-                fill.sources[name] = sources[partition]
+                if partition not in result.refused:
+                    fill.sources[name] = sources[partition]
+                elif self._has_quorum(partition, fill):
+                    fill.repeat_at[name] = None
+                else:
+                    # The repair of a tainted state needs a quorum, which must not be waiting for this fill.
+                    fill.sources[name] = replace(sources[partition], verified=False)
 
         def failed() -> None:
             if after and partitions <= self._fills.keys():
                 self._refused.add(name)
 
-        # The repair of a tainted state needs a quorum, which must not be waiting for this fill.
-        needs_all = all(map(self._has_quorum, partitions))
-        return Job(done, failed, self._horizon.raise_to, after, thorough=True, needs_all=needs_all)
+        return Job(done, failed, self._horizon.raise_to, after, thorough=True)
 
-    def _has_quorum(self, partition: int) -> bool:
+    def _has_quorum(self, partition: int, fill: _Fill) -> bool:
         """Whether the connected replicas that have filled a partition are a quorum."""
-        current, states = self._fills[partition].assignment.current, self._membership.states
+        current, states = fill.assignment.current, self._membership.states
         others = states.keys() & self._neighbours().values() & {*current}
         return sum(partition in states[other].filled for other in others) >= quorum_of(len(current))
 

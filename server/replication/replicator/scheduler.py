@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from everwrite.api.reconciled import Reconciled
 from everwrite.crdt.horizons import Horizon
@@ -22,15 +22,24 @@ from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
 
-if TYPE_CHECKING:
-    from everwrite.reconcile import Initiator
-
-__all__ = ["PARTITIONS_PER_JOB", "SYSTEM", "Caller", "Job", "Queue", "Scheduler", "connected_peers", "holdings_by_node"]
+__all__ = [
+    "PARTITIONS_PER_JOB",
+    "REPEAT_SECONDS",
+    "SYSTEM",
+    "Caller",
+    "Job",
+    "Queue",
+    "Scheduler",
+    "connected_peers",
+    "holdings_by_node",
+]
 
 # Bounds the keys that are in memory at once, and the work that a lost connection wastes.
 PARTITIONS_PER_JOB: Final = 16
 # Stands for the system entries among the partitions that are due. It gets a job of its own.
 SYSTEM: Final = -1
+# The pause before a partition is compared again after a fence has refused one of its states.
+REPEAT_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +48,7 @@ class Job:
 
     The peer answers once it has applied the version vector `after`. `thorough`, `dry_run` and `on_horizon` are those of
     `Initiator`. A job that fails is not repeated by the scheduler: its partitions are still due with the caller.
-    `entries_since` applies to `SYSTEM` only. A job that `needs_all` states fails if a fence refuses one.
+    `entries_since` applies to `SYSTEM` only.
     """
 
     on_done: Callable[[Reconciled], None] = lambda result: None
@@ -49,7 +58,6 @@ class Job:
     thorough: bool = False
     dry_run: bool = False
     entries_since: Mapping[int, int] | None = None
-    needs_all: bool = False
 
 
 class Caller(Protocol):
@@ -166,7 +174,7 @@ class Scheduler:
                 entries_since=job.entries_since if SYSTEM in partitions else None,
             )  # fmt: skip
             assert peer.receiver is not None, "a connected peer has a link"
-            ended = partial(self._ended, name, partitions, job, initiator)
+            ended = partial(self._ended, name, partitions, job)
             copies = job.thorough and not job.dry_run
             self._reconciliations.begin(now, name, peer.receiver, initiator, job.after, ended, thorough=copies)
 
@@ -182,17 +190,9 @@ class Scheduler:
                 return partitions, caller.job(name, partitions)
         return None
 
-    def _ended(
-        self,
-        name: str,
-        partitions: frozenset[int],
-        job: Job,
-        initiator: Initiator,
-        now: float,
-        result: Reconciled | None,
-    ) -> None:
+    def _ended(self, name: str, partitions: frozenset[int], job: Job, now: float, result: Reconciled | None) -> None:
         self.busy -= partitions
-        if result is None or (job.needs_all and initiator.refused):
+        if result is None:
             self._retry_at[name] = now + self._retry_seconds
             job.on_failure()
         else:

@@ -4,18 +4,28 @@ Sans-I/O; it feeds a queue of the scheduler. The vector passes over changes that
 only the acknowledged ones. So once no region is rebalancing, the node reconciles its partitions thoroughly with every
 other replica in every region. It then has every change below its vector that exists anywhere, and all changes of
 retired origins, whose logs nobody sends any more. It fetches their system entries from every data node that is ahead.
+
+A partition of which a fence has refused a state is compared again until that state is repaired.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from everwrite.api.reconciled import Reconciled
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
-from everwrite.server.replication.replicator.scheduler import SYSTEM, Job, Queue, connected_peers, holdings_by_node
+from everwrite.server.replication.replicator.scheduler import (
+    REPEAT_SECONDS,
+    SYSTEM,
+    Job,
+    Queue,
+    connected_peers,
+    holdings_by_node,
+)
 
 __all__ = ["Survey"]
 
@@ -26,7 +36,7 @@ class Survey:
     `patched`: whether something was filled since the last survey. `claims`: once everybody was asked, what may be taken
     for applied. `patience`: seconds for which logs may yet bring what others have more.
 
-    Invariant: what `queue` has for a node is what it has yet to be asked about since the rings are as they are.
+    Invariant: `queue` and `_repeats` have what a node has yet to be asked about since the rings are as they are.
     """
 
     def __init__(self, store: ReplicatedStore, membership: Membership, patience: float) -> None:
@@ -37,7 +47,16 @@ class Survey:
         self._patience = patience
         self._behind_since: float | None = None
         self._rings: Mapping[str, Ring] | None = None
-        self.queue = Queue(self._eligible)
+        self.queue = Queue(self._eligible, self._compared)
+        # By node, the partitions with refused states. They return to the queue once that has been empty for a while.
+        self._repeats: dict[str, frozenset[int]] = {}
+        self._repeat_at: float | None = None
+        self._may_claim = True
+
+    @property
+    def left(self) -> int:
+        """The partitions that are yet to be compared, summed over the peers."""
+        return sum(self.queue.pending().values()) + sum(map(len, self._repeats.values()))
 
     def look(self, now: float, *, restricted: bool, filled: bool) -> bool:
         """Begin, go on or give up, as the rings say; whether everybody was asked.
@@ -51,7 +70,7 @@ class Survey:
         needed = needed or (membership.residency.active and self._lags(now))
         if not (needed and filled and membership.stores and membership.quiet()):
             self._rings = None
-            self.queue.reset({})
+            self._begin_round({})
         elif self._rings != rings:
             due = {name: held & membership.holdings() for name, held in holdings_by_node(membership).items()}
             if not due.keys() <= connected_peers(membership).keys():
@@ -64,13 +83,34 @@ class Survey:
                 if name in due and any(peer.acked.get(origin, 0) >= at for origin, at in since.items()):
                     due[name] |= {SYSTEM}
             self.queue.template = Job(thorough=True, entries_since=since)
-            self.queue.reset(due)
-        self._follow(self.queue.pending())
-        return self._rings is not None and not self.queue
+            self._begin_round(due)
+        elif self._repeats and not self.queue:
+            self._repeat(now)
+        self._follow({*self.queue.pending(), *self._repeats})
+        return self._rings is not None and not self.left
 
     def restart(self) -> None:
         """Ask everybody again, also if a survey is under way."""
         self.patched, self._rings = True, None
+
+    def _begin_round(self, due: Mapping[str, Iterable[int]]) -> None:
+        self.queue.reset(due)
+        self._repeats, self._repeat_at, self._may_claim = {}, None, True
+
+    def _compared(self, name: str, _partitions: frozenset[int], result: Reconciled) -> None:
+        if result.refused:
+            self._repeats[name] = result.refused.union(self._repeats.get(name, ()))
+            self._may_claim &= not result.unapplied
+
+    def _repeat(self, now: float) -> None:
+        if self._repeat_at is None:
+            if self._may_claim and self.claims:
+                # The repair may be waiting for these positions, as a part of its cut.
+                self._store.claim(self.claims)
+            self._repeat_at = now + REPEAT_SECONDS
+        elif self._repeat_at <= now:
+            self._begin_round(self._repeats)
+            self.queue.retain(holdings_by_node(self._membership))  # a job may have begun under earlier rings
 
     def _eligible(self, name: str) -> frozenset[int]:
         """This node's partitions, and `SYSTEM` if a connected peer's release can send that."""

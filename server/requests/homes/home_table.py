@@ -228,6 +228,10 @@ class HomeTable:
         arriving = (self.newest(prefix) for prefix, number in self.numbers.items() if number == ARRIVING)
         return [move.cut for move in arriving if move.cut is not None and not self._has_arrived(move)]
 
+    def lacks_cut(self, move: Move) -> bool:
+        """Whether a move is complete, and this node has yet to get writes from before it."""
+        return move.cut is not None and not self._has_arrived(move)
+
     # -- fences -----------------------------------------------------------------------------------
 
     def mark(self, move: Move, fence: Fence, stage: Stage, positions: Mapping[int, int], store_id: int = 0) -> None:
