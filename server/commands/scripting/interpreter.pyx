@@ -2,11 +2,12 @@
 
 cimport cython
 from cpython.ref cimport PyObject
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport strlen, strstr
 
-from everwrite.crdt.state cimport SPACE_SYSTEM
+from everwrite.crdt.clock cimport vector_covers
+from everwrite.crdt.state cimport SPACE_SYSTEM, Row
 from everwrite.keys.atomic cimport Savepoint, atomic_begin, atomic_end, atomic_mark, atomic_rewind
 from everwrite.keys.coalescing cimport coalescing_begin, coalescing_end
 from everwrite.replica.store cimport Store
@@ -353,6 +354,10 @@ cdef class Interpreter:
         reader.feed(self._perform(_describe_library, b"ERR Error registering functions: "))
         return [catalog.Function(name, flags, description) for name, flags, description, _ in reader.gets()]
 
+    def invalidate(self):
+        """Drop all compiled code before the next script: the catalog may have changed without its version."""
+        self.version = UINT64_MAX
+
     # -- running
 
     cdef void _run(self, Call* call, int cache, bint read_only) noexcept nogil:
@@ -497,11 +502,12 @@ cdef class Interpreter:
     cdef void _check_version(self) noexcept nogil:
         """Drop what was compiled if any node has flushed the scripts or changed a library since."""
         cdef uint64_t version = 0
-        cdef size_t row
+        cdef Row row
         if self.store.keyspace.load(SPACE_SYSTEM, VERSION) == 1:
             # The context, unlike the value, also changes with a concurrent write that loses.
-            for row in range(self.store.keyspace.head.size):
-                version += self.store.keyspace.head.rows[row].context
+            for row in self.store.keyspace.head.rows[: self.store.keyspace.head.size]:
+                # A resync can bring the context ahead of the log that has the library.
+                version += 2 * row.context + vector_covers(&self.store.keyspace.applied, row.origin, row.context)
         if version != self.version:
             self.version = version
             self._close()

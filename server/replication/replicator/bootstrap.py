@@ -10,7 +10,7 @@ purge are disjoint.
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -281,6 +281,10 @@ class Filling:
         """As `request_survey`, but no earlier comparison counts."""
         self._survey.restart()
         self._wake = True
+
+    def watch_entries(self, fetched: Callable[[], object]) -> None:
+        """Call `fetched` whenever a survey has brought system entries."""
+        self._survey.entries_fetched = fetched
 
     def survey_left(self) -> int | None:
         """The partitions that the survey has yet to compare, summed over the peers; None if none is due."""

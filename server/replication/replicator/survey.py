@@ -10,7 +10,7 @@ A partition of which a fence has refused a state is compared again until that st
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from everwrite.api.reconciled import Reconciled
 from everwrite.server.common.placement.ring import Ring
@@ -34,7 +34,8 @@ class Survey:
     """See the module.
 
     `patched`: whether something was filled since the last survey. `claims`: once everybody was asked, what may be taken
-    for applied. `patience`: seconds for which logs may yet bring what others have more.
+    for applied. `patience`: seconds for which logs may yet bring what others have more. `entries_fetched` is called
+    when system entries have arrived, without the others of their atomic groups.
 
     Invariant: `queue` and `_repeats` have what a node has yet to be asked about since the rings are as they are.
     """
@@ -42,6 +43,7 @@ class Survey:
     def __init__(self, store: ReplicatedStore, membership: Membership, patience: float) -> None:
         self.patched = False
         self.claims: Mapping[int, int] = {}
+        self.entries_fetched: Callable[[], object] = lambda: None
         self._store = store
         self._membership = membership
         self._patience = patience
@@ -97,7 +99,9 @@ class Survey:
         self.queue.reset(due)
         self._repeats, self._repeat_at, self._may_claim = {}, None, True
 
-    def _compared(self, name: str, _partitions: frozenset[int], result: Reconciled) -> None:
+    def _compared(self, name: str, partitions: frozenset[int], result: Reconciled) -> None:
+        if SYSTEM in partitions and result.joined:
+            self.entries_fetched()
         if result.refused:
             self._repeats[name] = result.refused.union(self._repeats.get(name, ()))
             self._may_claim &= not result.unapplied

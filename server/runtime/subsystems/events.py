@@ -30,6 +30,7 @@ class Events:
             timeout_seconds=core.config.request_timeout_ms / 1000,
         )
         messaging.transport.watch_log(messaging.arrivals, redis.frontend, messaging.pubsub, self.feed.source)
+        core.replicator.filling.watch_entries(redis.frontend.scripts.invalidate)
         routing.subscribe(messaging.transport)
         messaging.transport.subscribe(effects.PubSubReceived, messaging.pubsub.received)
         redis.control.add(feed_commands(self.feed.subscriptions, redis.access))

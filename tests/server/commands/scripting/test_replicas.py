@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 
 from everwrite.crdt.digest import partition_of
-from everwrite.server.commands.scripting.catalog import SEEN_BYTES_MAX, SEEN_SETS, SEEN_WAYS, sha_of
+from everwrite.crdt.parts import as_body
+from everwrite.replica.exchange import join_state_batch
+from everwrite.server.commands.scripting.catalog import SEEN_BYTES_MAX, SEEN_SETS, SEEN_WAYS, VERSION, sha_of
 from everwrite.server.common.settings.consistency import Level
 from tests.support import eventually
 from tests.support.differential import Word, decode
@@ -221,3 +223,19 @@ def test_concurrent_changes_converge(tmp_path: Path) -> None:
         assert both("EVALSHA", kept, 0) == [b"kept"] * 2
         assert both("EVALSHA", flushed, 0) == [b"NOSCRIPT No matching script. Please use EVAL."] * 2
         assert both("GET", "n") == [b"2"] * 2
+
+
+@pytest.mark.parametrize("early", [VERSION, b"scripts/library/a"])
+def test_a_library_that_arrives_apart_from_its_version_replaces_the_compiled_one(tmp_path: Path, early: bytes) -> None:
+    with ticking(tmp_path / "one") as one, ticking(tmp_path / "two") as two:
+        ask(one, "FUNCTION", "LOAD", library("a", "f", "old"))
+        exchange(one.store, two.store)
+        ask(one, "FUNCTION", "LOAD", "REPLACE", library("a", "f", "new"))
+        assert ask(two, "FCALL", "f", 0) == b"old"
+        join_state_batch(two.store, as_body([one.store.key_state(b"\1" + early)]), 1, early)
+        if early == VERSION:
+            assert ask(two, "FCALL", "f", 0) == b"old"
+            exchange(one.store, two.store)
+        else:
+            two.frontend.scripts.invalidate()
+        assert ask(two, "FCALL", "f", 0) == b"new"

@@ -37,6 +37,9 @@ def test_a_node_that_was_down_gets_the_system_entries_of_a_replaced_disk(factor,
     author.store = author.make_store(9)
     author.boot()
     absent.restart(crash=False)
+    told = []
+    absent.replicator.filling.watch_entries(lambda: told.append(dict(absent.store.system_items(b"example/"))))
     for node in (absent, author):
         network.run_until(lambda node=node: covers(node.store.applied, written))
         assert dict(node.store.system_items(b"example/")) == (entries if is_upgraded else {})
+    assert (entries in told) == is_upgraded
