@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-__all__ = ["Expelled", "FilledEntry", "OriginEntry", "ReportEntry"]
+__all__ = ["Expelled", "FilledEntry", "OriginEntry", "ReportEntry", "filled_name"]
 
 
 class OriginEntry(msgspec.Struct):
@@ -41,7 +41,8 @@ class FilledEntry(msgspec.Struct, array_like=True):
     """What filling keeps across restarts; in the store it is as durable as what it speaks of. Bitmaps.
 
     `epoch` is that of the ring that it was made by, `restricted` whether streams carried less than everything, and
-    `patched` whether something was filled, since the last survey. For `unverified`, see replicator/horizon_trust.py.
+    `patched` whether something was filled, since the last survey. For `unverified` and `lacking`, see
+    replicator/horizon_trust.py. `lacking` includes the partitions that are being refilled; release 0.3 omits it.
     """
 
     origin: int
@@ -53,3 +54,14 @@ class FilledEntry(msgspec.Struct, array_like=True):
     purging: bytes
     patched: bool = True
     unverified: bytes = b""
+    lacking: bytes | None = None
+
+    @property
+    def may_lack(self) -> bytes:
+        """The partitions that may lack stable writes."""
+        return self.unverified if self.lacking is None else self.lacking
+
+
+def filled_name(store_id: int) -> bytes:
+    """The name of a store's `FilledEntry`."""
+    return b"filled/%012x" % store_id

@@ -26,7 +26,7 @@ from everwrite.server.replication.protocol.replicated_store import ReplicatedSto
 from everwrite.server.replication.protocol.reports import Reporter, origin_names
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.protocol.system_entries import FilledEntry
+from everwrite.server.replication.protocol.system_entries import FilledEntry, filled_name
 from everwrite.server.replication.replicator.anti_entropy import Comparisons
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.replication.replicator.fills import Fills
@@ -48,12 +48,8 @@ LOOK_INTERVAL: Final = 1.0
 def filled_partitions(store: ReplicatedStore) -> bytes:
     """The partitions that a store, taken from its node, was held to have when that last wrote it down (a bitmap; empty:
     all)."""
-    noted = store.system_get(_name_of(store))
+    noted = store.system_get(filled_name(store.store_id))
     return msgspec.msgpack.decode(noted, type=FilledEntry).filled if noted else b""
-
-
-def _name_of(store: ReplicatedStore) -> bytes:
-    return b"filled/%012x" % store.store_id
 
 
 class Filling:
@@ -77,7 +73,7 @@ class Filling:
         self._peers = membership.peers
         self._region = region
         self._reporter = reporter
-        self._name = _name_of(store)
+        self._name = filled_name(store.store_id)
         self._ring: Ring | None = None
         self._rings: Mapping[str, Ring] = {}
         # Whether the streams carried less than everything: then the vector doesn't tell what is here before a survey.
@@ -157,6 +153,7 @@ class Filling:
             held, epoch = partitions_in(entry.held), entry.epoch
             self._restricted, self._survey.patched = entry.restricted, entry.patched
             self._membership.unverified = partitions_in(entry.unverified)
+            self._trust.lacking = partitions_in(entry.may_lack)
             if has_kept_log(self._store, entry.origin):
                 self._filled.update(partitions_in(entry.filled))
             self._hand_off.start(partitions_in(entry.leaving), partitions_in(entry.purging))
@@ -395,9 +392,11 @@ class Filling:
             return
         sets = (self._membership.holdings(), {*self._filled, *filling}, self._hand_off.leaving, self._hand_off.purging)
         held, filled, leaving, purging = (bitmap_of(each, ring.partitions) for each in sets)
+        unfilled, unverified = self._fills.partitions - {*filling}, self._membership.unverified
+        lacking = (self._trust.lacking & unverified) | (unfilled - self._fills.gained(unfilled))
         noted = FilledEntry(
             self._store.origin, ring.epoch, self._restricted, held, filled, leaving, purging, self._survey.patched,
-            bitmap_of(self._membership.unverified, ring.partitions),
+            bitmap_of(unverified, ring.partitions), bitmap_of(lacking, ring.partitions),
         )  # fmt: skip
         entry = msgspec.msgpack.encode(noted)
         if self._store.system_get(self._name) != entry:
@@ -416,7 +415,7 @@ class Filling:
         assert self._ring is not None, "filled without a ring"
         self._survey.patched = True
         gained = self._fills.gained(partitions)
-        marked = self._trust.note_filled(partitions, gained, self._fills.with_verified_source(gained))
+        marked = self._trust.note_filled(partitions, gained, self._fills.with_verified_source(partitions))
         self._trust.update(self._ring, self._filled)
         # The entry comes first, so that one fsync covers both. Recovery checks it against the marks.
         self._write_down(partitions)

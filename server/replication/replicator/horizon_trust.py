@@ -2,7 +2,8 @@
 
 Behind a horizon, a missing update counts as deleted. That is safe in a partition that the node held when it reported,
 or has gained from such a replica. A fill after a lost disk leaves the partition *unverified* until the
-next survey. So does a fill from unverified replicas.
+next survey. So does a fill from unverified replicas. An unverified partition is also *lacking* unless one of its
+sources was verified: it then may not have the stable writes, and does not replace their logs in the cut of a move.
 """
 
 from __future__ import annotations
@@ -22,13 +23,15 @@ class HorizonTrust:
         self._membership = membership
         self._database = membership.database
         self._trusted: set[int] = set()
+        self.lacking: frozenset[int] = frozenset()  # of these, only the unverified ones count
 
-    def note_filled(self, partitions: Iterable[int], gained: Set[int], verified: Set[int]) -> set[int]:
-        """Record completed fills. A ring change has caused those in `gained`; `verified` ones had a verified source.
+    def note_filled(self, partitions: Iterable[int], gained: Set[int], sourced: Set[int]) -> set[int]:
+        """Record completed fills. A ring change has caused those in `gained`; `sourced` ones had a verified source.
 
         Returns the partitions to mark as filled in the store. Marking makes the store's horizon apply to them.
         """
         filled, before = set(partitions), self._membership.unverified
+        self.lacking, verified = (self.lacking | filled) - sourced, gained & sourced
         has_horizon = self._database is not None and bool(self._database.key_horizons())
         if has_horizon:
             # This store has kept its disk. A crash loses only the end of the log, which no horizon covers.
