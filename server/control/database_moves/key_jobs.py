@@ -15,7 +15,6 @@ from everwrite.bindings import access
 from everwrite.bindings.contents import read_content
 from everwrite.bindings.late_writes import written_after
 from everwrite.crdt.database_keys import RECORD_MARK, database_prefix, recorded_key, reserved_range_end
-from everwrite.crdt.tokens import lack_of
 from everwrite.server.commands.handlers.key_sizes import measure_keys
 from everwrite.server.commands.handlers.loading import Words
 from everwrite.server.commands.handlers.once_commands import moved_record
@@ -24,6 +23,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import Done, Job, LateKey, ListLate, Measure
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
+from everwrite.server.replication.protocol.stable_positions import lack_of_writes
 from everwrite.server.requests.quorum.remote import request_of
 from everwrite.server.requests.quorum.rpc import Outcome, call_peers, everybody
 
@@ -102,8 +102,8 @@ class KeyJobs:
             self._check_filled(job)
             return listed
         with trio.move_on_after(CATCH_UP_SECONDS):
-            await self._arrivals.reach(job.positions)
-        if not job.force and lack_of(self._store.applied, job.positions):
+            await self._arrivals.reach_writes(job.positions)
+        if not job.force and lack_of_writes(self._store, job.positions):
             raise refused("writes that other nodes hold have not replicated here yet: try again, or add --force")
         self._check_filled(job)
         stored = (key for key, _ in _keys(self._store, job.records or database_prefix(job.database), b""))

@@ -13,7 +13,7 @@ from everwrite.server.replication.protocol.replicated_store import ReplicatedSto
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.system_entries import FilledEntry, filled_name
 
-__all__ = ["fill_horizon_name", "lack_of_writes", "stable_positions"]
+__all__ = ["fill_horizon_name", "lack_of_writes", "missing_positions", "stable_positions"]
 
 
 def fill_horizon_name(store_id: int) -> bytes:
@@ -29,12 +29,17 @@ def stable_positions(store: ReplicatedStore) -> dict[int, int]:
     return merge({}, *(horizon for members, horizon in announced if members & near))
 
 
+def missing_positions(store: ReplicatedStore, positions: Mapping[int, int]) -> dict[int, int]:
+    """Those of `positions` whose writes a store's partitions may lack. Fills bring the stable ones without the logs."""
+    applied = store.applied
+    missing = {origin: at for origin, at in positions.items() if applied.get(origin, 0) < at}
+    stable = stable_positions(store) if missing and _has_stable_writes(store) else {}
+    return {origin: at for origin, at in missing.items() if stable.get(origin, 0) < at}
+
+
 def lack_of_writes(store: ReplicatedStore, positions: Mapping[int, int]) -> Lack | None:
-    """`lack_of` for the partitions that a store serves: their fills have brought the stable writes without the logs."""
-    lack = lack_of(store.applied, positions)
-    if lack is None or not _has_stable_writes(store):
-        return lack
-    return lack_of(merge(store.applied, stable_positions(store)), positions)
+    """`lack_of` for the `missing_positions`."""
+    return lack_of(store.applied, missing_positions(store, positions))
 
 
 def _has_stable_writes(store: ReplicatedStore) -> bool:

@@ -15,10 +15,12 @@ from everwrite.crdt.tokens import lack_of
 from everwrite.errors import ReadTimeout
 from everwrite.server.replication.protocol.position_waits import PositionWaits
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.stable_positions import missing_positions
 
 __all__ = ["Arrivals"]
 
 GATE_POLL_SECONDS: Final = 0.05
+FILL_POLL_SECONDS: Final = 0.5
 
 
 class Arrivals:
@@ -60,6 +62,12 @@ class Arrivals:
                 )  # fmt: skip
             with trio.move_on_at(min(deadline, now + GATE_POLL_SECONDS)):
                 await self.reach(positions)
+
+    async def reach_writes(self, positions: Mapping[int, int]) -> None:
+        """Wait until this node's partitions have the writes up to these positions, from logs or from fills."""
+        while missing := missing_positions(self._store, positions):
+            with trio.move_on_after(FILL_POLL_SECONDS):
+                await self.reach(missing)
 
     async def reach(self, *positions: Mapping[int, int]) -> None:
         """Wait until this node has applied all of these positions; of several, all of any; of none, for ever."""

@@ -32,7 +32,7 @@ from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.residency import Residency
-from everwrite.server.replication.protocol.stable_positions import lack_of_writes, stable_positions
+from everwrite.server.replication.protocol.stable_positions import lack_of_writes, missing_positions, stable_positions
 from everwrite.server.requests.homes.moves import Fence, Move, Order, begin, database_with, is_of_instance
 
 __all__ = ["ARRIVING", "HERE", "HomeTable", "Layout", "Stage"]
@@ -226,7 +226,7 @@ class HomeTable:
     def awaited(self) -> list[Mapping[int, int]]:
         """What has to be applied before this region may write keys whose home it is to be, of each prefix."""
         arriving = (self.newest(prefix) for prefix, number in self.numbers.items() if number == ARRIVING)
-        return [move.cut for move in arriving if move.cut is not None and not self._has_arrived(move)]
+        return [missing for move in arriving if (missing := missing_positions(self._store, move.cut or {}))]
 
     def lacks_cut(self, move: Move) -> bool:
         """Whether a move is complete, and this node has yet to get writes from before it."""

@@ -33,13 +33,13 @@ from everwrite.crdt.database_keys import (
     is_regional_id,
     without_generation,
 )
-from everwrite.crdt.tokens import lack_of
 from everwrite.errors import ConfigError, PeerError, Unavailable, WriteTimeout
 from everwrite.server.common.settings.global_settings import Settings, changed, regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import PrefixChange, instance_rows, key_map_of, prefix_changes
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE, answers
+from everwrite.server.replication.protocol.stable_positions import lack_of_writes
 from everwrite.server.requests.homes.home_table import Layout
 from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody, not_done
 
@@ -167,7 +167,7 @@ class RegionalDatabases:
 
     async def _select_copy(self, instance: Instance) -> None:
         if self._stores:
-            await self._arrivals.reach(instance.copy_positions)
+            await self._arrivals.reach_writes(instance.copy_positions)
         while True:
             found = await self.survey_logs([self._region], instance.copy_positions)
             # The home's leaders wrote the copy, and a slow follower must not keep the database read-only.
@@ -214,7 +214,7 @@ class RegionalDatabases:
 
     def _follow_generations(self, settings: Settings) -> Settings:
         """The settings with those generations of global databases that are usable here."""
-        regional, applied, self._awaited = regional_in(settings), self._store.applied, []
+        regional, self._awaited = regional_in(settings), []
         if self._arrived is None:
             # A restart must not return to a generation that may have been discarded long ago.
             self._arrived = {each.number: each.copied for each in instances_in(settings) if each.is_global}
@@ -222,7 +222,7 @@ class RegionalDatabases:
             if not each.is_global or each.number in regional:
                 continue
             is_new = each.copied != self._arrived.get(each.number, "")
-            if is_new or (self._stores and lack_of(applied, each.copy_positions)):
+            if is_new or (self._stores and lack_of_writes(self._store, each.copy_positions)):
                 self._awaited.append(each)
                 settings = changed(settings, each._replace(generation=each.previous).changes())
         return settings
@@ -411,7 +411,7 @@ class RegionalDatabases:
             while self._version() < survey.version:
                 await self._changed.wait()
             if self._stores:
-                await self._arrivals.reach(survey.positions)
+                await self._arrivals.reach_writes(survey.positions)
         silent = Findings(silent=[f"{self._region}/{node}" for node in sorted(replies.failures)])
         by_node = {self._node: self._findings(survey)} | replies.answers
         found = _combined([*by_node.values(), silent])
@@ -442,7 +442,7 @@ class RegionalDatabases:
             applied=dict(self._store.applied),
             selected=[(each, name) for each in survey.watched if each in selected],
             stored=[(each, name) for each in survey.watched if self._has_keys(database_prefix(each))],
-            behind=[name] if self._stores and lack_of(self._store.applied, survey.positions) else [],
+            behind=[name] if self._stores and lack_of_writes(self._store, survey.positions) else [],
         )
 
 

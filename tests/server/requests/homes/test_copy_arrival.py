@@ -13,10 +13,16 @@ import trio.testing
 
 from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
 from everwrite.crdt.key_map import KeyMap
+from everwrite.crdt.stability import announcement_name, encode_announcement
 from everwrite.errors import Unavailable
 from everwrite.server.common.settings.global_settings import Settings, changed
 from everwrite.server.common.settings.instance_settings import Instance
+from everwrite.server.control.database_moves.key_jobs import KeyJobs
+from everwrite.server.control.database_moves.messages import Clear
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.reports import announce_origin
 from everwrite.server.replication.replicator.arrivals import Arrivals
+from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
@@ -72,6 +78,13 @@ class Region:
         self.nodes[name].arrivals.log_grew()
         await trio.sleep(5)
 
+    def fill(self, name: str) -> None:
+        """Let a node have the copy as stable writes, without its log."""
+        store, stable = self.nodes[name].store, self.sealed.copy_positions
+        announce_origin(store, Identity("test", "b", name))
+        store.system_set(announcement_name(store.store_id), encode_announcement([store.store_id], stable))
+        FillHorizon(store).raise_to(stable)
+
     def switched(self) -> list[str]:
         return [name for name, node in self.nodes.items() if node.key_map.ids[2] == self.sealed.id]
 
@@ -102,6 +115,27 @@ def test_a_region_holds_a_copy_although_one_replica_lags() -> None:
             await region.replicate_to("n1")
             found = await databases.survey_logs(["b"], region.sealed.copy_positions)
             assert (found.holding, found.behind) == (["b"], ["b/n2"])
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_filled_nodes_wait_for_no_log_of_stable_writes() -> None:
+    async def main() -> None:
+        region = Region("a")
+        node, positions = region.nodes["n1"], region.sealed.copy_positions
+        job = Clear(2, dict(positions), partitions=frozenset([0]))
+        coordination: Any = SimpleNamespace(node="n1", shares=lambda partitions: {"n1": partitions})
+        async with region.running() as databases:
+            for name in DATA_NODES:
+                region.fill(name)
+            await trio.sleep(5)
+            assert region.switched() == ["n1", "n2", "api"]
+            with trio.fail_after(0.1):
+                found = await databases.survey_logs(["b"], positions)
+            assert (found.holding, found.behind) == (["b"], [])
+        began = trio.current_time()
+        await KeyJobs(node.store, coordination, node, node.arrivals).run_here(job)
+        assert trio.current_time() == began
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
