@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
+from types import MappingProxyType
 
 import msgspec
 
@@ -21,12 +23,18 @@ def fill_horizon_name(store_id: int) -> bytes:
     return b"fill-horizon/%012x" % store_id
 
 
-def stable_positions(store: ReplicatedStore) -> dict[int, int]:
+def stable_positions(store: ReplicatedStore) -> Mapping[int, int]:
     """The merge of the announced horizons that have counted this region. Empty until a ring is sharded or changes."""
     regions = {origin >> 16: region for origin, (region, _) in origin_names(store).items()}
-    near = {each for each, region in regions.items() if region == regions.get(store.store_id)}
-    announced = (decode_announcement(entry) for _, entry in store.system_items(ANNOUNCEMENTS))
-    return merge({}, *(horizon for members, horizon in announced if members & near))
+    near = frozenset(each for each, region in regions.items() if region == regions.get(store.store_id))
+    return _merged(near, tuple(entry for _, entry in store.system_items(ANNOUNCEMENTS)))
+
+
+# Each member announces a position for each member, and does so far less often than the ownership table asks.
+@lru_cache(maxsize=4)
+def _merged(near: frozenset[int], announcements: tuple[bytes, ...]) -> Mapping[int, int]:
+    announced = map(decode_announcement, dict.fromkeys(announcements))
+    return MappingProxyType(merge({}, *(horizon for members, horizon in announced if members & near)))
 
 
 def missing_positions(store: ReplicatedStore, positions: Mapping[int, int]) -> dict[int, int]:

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from everwrite.crdt.clock import covers
+from everwrite.crdt.stability import announcement_name, decode_announcement, encode_announcement
+from everwrite.server.replication.protocol import stable_positions as module
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.reports import announce_origin
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.stable_positions import fill_horizon_name, lack_of_writes, stable_positions
 from tests.support.bootstrap import FillingNetwork
+from tests.support.stores import open_store
 
 
 @pytest.mark.parametrize("loses_both_replicas", [False, True])
@@ -37,3 +44,12 @@ def test_refills_replace_a_log_only_if_every_partition_had_a_verified_source(los
         assert not covers(node.store.applied, written)
         assert (lack_of_writes(node.store, written) is not None) == loses_both_replicas
         node.restart(crash=False)
+
+
+def test_announcements_are_decoded_again_only_after_a_change(monkeypatch) -> None:
+    monkeypatch.setattr(module, "decode_announcement", decode := Mock(wraps=decode_announcement))
+    announce_origin(store := open_store(1), Identity("test", "us", "us-a"))
+    for position in (1, 2):
+        store.system_set(announcement_name(2), encode_announcement([1, 2], {store.origin: position}))
+        assert [stable_positions(store) for _ in range(3)] == [{store.origin: position}] * 3
+    assert decode.call_count == 2
