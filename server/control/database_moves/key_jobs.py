@@ -20,6 +20,7 @@ from everwrite.server.commands.handlers.loading import Words
 from everwrite.server.commands.handlers.once_commands import moved_record
 from everwrite.server.commands.handlers.overriding import late_values, scratch_store
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.batches import batches_of
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import Done, Job, LateKey, ListLate, Measure
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
@@ -192,13 +193,4 @@ def _keys(store: Database, prefix: bytes, start: bytes) -> Iterator[tuple[bytes,
 
 def batches(items: Iterable[T], bytes_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Divide items into batches that are small enough for one request."""
-    batch: list[T] = []
-    size = 0
-    for item in items:
-        batch.append(item)
-        size += bytes_of(item)
-        if len(batch) == BATCH_KEYS or size >= BATCH_BYTES:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
+    return batches_of(items, bytes_of, BATCH_BYTES, BATCH_KEYS)

@@ -24,6 +24,7 @@ from everwrite.server.commands.handlers.command_table import has_flag, is_write,
 from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE, SESSION
+from everwrite.server.requests.deferred.batch_limits import BYTES_MAX, BatchLimits
 from everwrite.server.requests.deferred.home_runs import HomeRuns, keys_in, question_for, undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Batch, Command, Done, Origin, Show, failed
 from everwrite.server.requests.homes.homes import THERE_PART, not_shown
@@ -40,8 +41,6 @@ if TYPE_CHECKING:
 __all__ = ["HomeWrites"]
 
 COMMANDS_MAX: Final = 1024
-# Of a batch's commands, and of the replies and states after which the home starts no further run.
-BYTES_MAX: Final = 1 << 20
 # Runs grow from this length, so that large replies end a batch early.
 FIRST_RUN_COMMANDS: Final = 16
 # Of a batch's time, the part in which the home starts runs.
@@ -59,6 +58,7 @@ class HomeWrites:
     ) -> None:
         self._store, self._frontend, self._remote, self._homes = runs.store, runs.frontend, remote, runs.homes
         self._runs, self._coordination, self._regions = runs, coordination, regions
+        self._limits = BatchLimits()
         self._remote.servers[HOME_PIPELINE] = self._serve
 
     async def send(self, command: Command, deadline: float) -> Answer:
@@ -98,7 +98,7 @@ class HomeWrites:
         piped = home and not level.of_regions and frontend.pipelined.peek(client, 1, BYTES_MAX)
         if not (piped and self._regions().get(str(home)) and first.writes and joins(first.words)):
             return b""
-        peeked = frontend.pipelined.peek(client, COMMANDS_MAX - 1, BYTES_MAX)
+        peeked = frontend.pipelined.peek(client, COMMANDS_MAX - 1, self._limits[str(home)])
         following, replies = [*takewhile(joins, (words for words, _ in peeked))], b""
         with suppress(Unavailable):
             replies = (await self.send(replace(first, following=following), deadline)).reply if following else b""
@@ -139,9 +139,12 @@ class HomeWrites:
             raise not_done("the home has moved, or cannot be reached")
         homes.check_residency(home, keys_in(commands))
         batch = Batch(commands, command.level, command.protocol, command.user, False, command.view, command.origin)
-        request = Request(self._remote.ask, HOME_PIPELINE, msgspec.msgpack.encode(batch), _DONE.decode)
+        payload = msgspec.msgpack.encode(batch)
+        request = Request(self._remote.ask, HOME_PIPELINE, payload, _DONE.decode)
         homes.round_trips[home] += 1
         replies = await call_peers(request, InTurn(lambda: nodes, idempotent=False), deadline)
+        if deadline > began:
+            self._limits.observe(home, len(payload), (trio.current_time() - began) / (deadline - began))
         if (done := replies.first) is None:
             return failed(command, no_answer(writes=True)) if replies.maybe_executed else Answer(b"", {})
         homes.writes[home] += (writes := sum(map(is_write, commands[: len(done.replies)])))

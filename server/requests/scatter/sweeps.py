@@ -6,7 +6,7 @@ leader, quorum and home region, other commands run between the steps, and a flus
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -18,6 +18,7 @@ from everwrite.server.commands.handlers.command_table import has_flag
 from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, CommandError, word
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.batches import batches_of
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.requests.quorum.remote import request_in
 
@@ -122,7 +123,7 @@ class Sweeps:
         async def delete(scope: _Scope, keys: list[bytes], failures: int) -> None:
             for hook in hooks:
                 await hook([each.database for each in scopes], min(scope.partitions or (), default=None), view)
-            for some in _slices(keys, DELETE_BYTES[failures]):
+            for some in batches_of(keys, lambda key: len(key) + STATE_BYTES, DELETE_BYTES[failures], PAGE_KEYS):
                 await self._delete(scope, some)
 
         try:
@@ -178,18 +179,6 @@ class Sweeps:
         self._frontend.wake_up()
         await over.wait()
         return replies[0]
-
-
-def _slices(keys: list[bytes], bytes_max: int) -> Iterator[list[bytes]]:
-    """Consecutive keys within `bytes_max`, or a single longer one."""
-    some, size = list[bytes](), 0
-    for key in keys:
-        if some and size + len(key) + STATE_BYTES > bytes_max:
-            yield some
-            some, size = [], 0
-        some.append(key)
-        size += len(key) + STATE_BYTES
-    yield some
 
 
 def _checked(reply: bytes) -> bytes:

@@ -26,6 +26,7 @@ from everwrite.errors import (
 )
 from everwrite.replica.withholding import unheld_keys
 from everwrite.server.commands.handlers.loading import commands_for
+from everwrite.server.common.util.batches import batches_of
 from everwrite.server.services.backup.erased import erased_keys
 
 if TYPE_CHECKING:
@@ -48,6 +49,8 @@ BATCH_BYTES: Final = 1 << 20
 # Strings without a TTL of up to this size are written with MSET, in which a key costs a tenth of a command.
 GROUPED_VALUE_BYTES: Final = 4096
 GROUP_KEYS: Final = 250
+# An MSET may have to cross a slow link to its home within one timeout.
+GROUP_BYTES: Final = 64 << 10
 RETRY_SECONDS: Final = 60.0
 TRANSIENT_CODES: Final = ("LOADING", "OVERLOADED", "TRYAGAIN", "BUSY")
 
@@ -222,7 +225,7 @@ class KeyWriter:
     def _delete_others(self, image: Image, database: int) -> None:
         client, had = self._client_of(database), self._had(image, database)
         others = (key for key in self._existing(database) if not had(key))
-        for keys in _batched(others):
+        for keys in batches_of(others, len, BATCH_BYTES, BATCH_COMMANDS):
             self.counts.deleted += sum(run_retried(client, [("DEL", key) for key in keys]))
 
 
@@ -232,19 +235,13 @@ def _pages(keys: Iterator[_Found]) -> Iterator[tuple[list[_Found], list[Words], 
         while page := list(islice(of_store, 2 * BATCH_COMMANDS)):
             values = contents.plain_strings(store, [each[1] for each in page], GROUPED_VALUE_BYTES)
             pairs = [(client_key(each[1]), v) for each, v in zip(page, values, strict=True) if v is not None]
-            groups: list[Words] = [
-                (b"MSET", *chain(*pairs[at : at + GROUP_KEYS])) for at in range(0, len(pairs), GROUP_KEYS)
-            ]
+            batches = batches_of(pairs, lambda pair: len(pair[0]) + len(pair[1]), GROUP_BYTES, GROUP_KEYS)
+            groups: list[Words] = [(b"MSET", *chain(*each)) for each in batches]
             yield page, groups, [each for each, value in zip(page, values, strict=True) if value is None]
 
 
 def _is_live(store: Database, key: bytes) -> bool:
     return store.kind(key) != "none" and (access.deadline(store, key) or float("inf")) > time.time() * 1000
-
-
-def _batched(keys: Iterator[bytes]) -> Iterator[list[bytes]]:
-    while batch := list(islice(keys, BATCH_COMMANDS)):
-        yield batch
 
 
 def run_retried(client: Client, commands: Sequence[Words]) -> list[Any]:
