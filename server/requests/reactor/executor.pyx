@@ -52,7 +52,6 @@ from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_EX
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport parse_integer
-from everwrite.util.status cimport Status
 
 import secrets
 

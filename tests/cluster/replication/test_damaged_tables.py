@@ -223,13 +223,13 @@ def test_a_sharded_node_fetches_from_several_replicas(tmp_path):
 def test_without_a_good_copy_the_scrub_names_the_table_and_the_next_step(tmp_path):
     with running_node(tmp_path, "--scrub-interval-seconds=1", SMALL_CACHE) as node:
         fill(node)
-        flip(only_table(node), VALUES[b"key:0300"])
+        flip(table := only_table(node), VALUES[b"key:0300"])
 
         def problems():
             return json.loads(http_get(node.http_port, "/v1/cluster")[1])["nodes"][0]["vitals"]["damage"]
 
         eventually(lambda: "no good copy of 1 range of keys" in str(problems()))
-        assert only_table(node).name in str(problems())
+        assert table.name in str(problems())
         assert "key:0" not in str(problems())
         eventually(lambda: metric(node, "scrub_timestamp_seconds"))
         repair = command(node, "repair", check=False)
