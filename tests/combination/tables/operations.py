@@ -5,6 +5,7 @@ is `quiet`. It enters `fault` once, around the part that the step's fault is to 
 """
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -172,10 +173,15 @@ def fail_region(run, rng, fault):
     leaves=lambda shape: replace(shape, regions=shape.regions + 1),
 )
 def add_region(run, rng, fault):
-    added = run.cluster.add(run.cluster.unused_region(), 1, "--join-cluster=true")
-    with fault:
-        run.cluster.start(added)
-    run.cluster.wait_ready()
+    cluster = run.cluster
+    # At a node of release 0.3, such a request can fail when the number of regions changes.
+    with run.load.without("GLOBAL_QUORUM") if cluster.is_mixed else nullcontext():
+        added = cluster.add(cluster.unused_region(), 1, "--join-cluster=true")
+        with fault:
+            cluster.start(added)
+        cluster.wait_ready()
+        if cluster.is_mixed:
+            checks.await_replication(cluster)
     run.follow_regions()
 
 
