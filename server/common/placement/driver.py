@@ -7,11 +7,12 @@ propose goes through the register, which chooses one. Sans-I/O; times are second
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from everwrite.server.common.placement.plan import Change, advance, changed_nodes, retarget
-from everwrite.server.common.placement.ring import Ring
+from everwrite.server.common.placement.ring import Phase, Ring
 
 __all__ = ["MOVES_AT_ONCE", "Driver", "Request"]
 
@@ -77,6 +78,8 @@ class Driver:
         self._silent: dict[str, float] = {}  # since when
         self._look_again: float | None = None
         self._proposed = 0  # the epoch of the last proposal
+        self._step: Ring | None = None  # the last that this driver has proposed, until a later ring is seen
+        self._yields_until = -math.inf
 
     def request(self, change: Change) -> Request:
         """Ask for a change; `step` sees to it."""
@@ -109,6 +112,13 @@ class Driver:
         the region that are heard, this one among them. `held`: changes are accepted, but no partition moves yet.
         """
         there = self._there(now, ring, adopted, alive)
+        if self._step is not None and ring.epoch > self._step.epoch:
+            if _is_overruled(self._step, ring, alive):
+                # Another driver does not hear the joining node. Without a pause the two would undo each other's steps.
+                self._yields_until = now + PATIENCE_SECONDS
+            self._step = None
+        if now < self._yields_until:
+            held, self._look_again = True, min(self._look_again or math.inf, self._yields_until)
         while self._requests:
             following = self._requests[0].next_ring(ring)
             if following is not None:
@@ -125,7 +135,7 @@ class Driver:
             self._moves_max,
         )
         if following is not None:
-            self._proposed = following.epoch
+            self._proposed, self._step = following.epoch, following
             self._propose(now, following)
 
     def _there(self, now: float, ring: Ring, adopted: Mapping[str, int], alive: Collection[str]) -> list[str]:
@@ -143,3 +153,13 @@ class Driver:
         """Who acts, of those that are alive: the same wherever the same are."""
         able = [name for name in ring.voters() if name in alive]
         return max(able, key=lambda name: hashlib.blake2b(name.encode()).digest(), default=None)
+
+
+def _is_overruled(before: Ring, after: Ring, alive: Collection[str]) -> bool:
+    """Whether a move was turned back although its target stands and the nodes that it adds are alive."""
+    return before.target == after.target and any(
+        old.phase is Phase.JOINING
+        and (new.phase, new.current) == (Phase.STABLE, old.current)
+        and all(name in alive for name in {*old.next} - {*old.current})
+        for old, new in zip(before.assignments, after.assignments, strict=False)
+    )

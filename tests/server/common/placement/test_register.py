@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import heapq
 import random
 from collections.abc import Callable
@@ -501,6 +502,21 @@ def test_it_has_patience_with_a_node_that_falls_silent() -> None:
     assert after is not None
     assert not after.moving()
     assert driver.next_time() is None
+
+
+def test_drivers_that_disagree_about_a_joining_node_do_not_churn_the_ring():
+    rings = [retarget(first_ring(), map(RingNode, "abcd"))]
+    first, second, _ = sorted("abc", key=lambda name: hashlib.blake2b(name.encode()).digest(), reverse=True)
+    # The first is cut off from the second and from the new node, so both act.
+    views = {first: {*"abc"} - {second}, second: {*"abcd"} - {first}}
+    drivers = {name: Driver(name, lambda _now, ring: rings.append(ring), 4) for name in views}
+    for tick in range(2000):
+        for name, driver in drivers.items():
+            ring = rings[-1]
+            filled = {each: ring.holdings(each) for each in "abc"}
+            driver.step(tick / 100, ring, filled, dict.fromkeys("abcd", ring.epoch), views[name])
+    assert 4 <= len(rings) <= 2 * 20 / PATIENCE_SECONDS + 2
+    assert drivers[second].next_time() <= 20 + PATIENCE_SECONDS
 
 
 def test_it_has_more_patience_with_one_that_leaves() -> None:
