@@ -28,6 +28,7 @@ from everwrite.server.common.settings.certs import peer_identity
 from everwrite.server.common.util.accepting import serve
 from everwrite.server.common.util.addresses import split_address
 from everwrite.server.common.util.native_loop import NativeLoop
+from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.effects import (
     Answered,
     Close,
@@ -192,7 +193,7 @@ class Transport:
         for effect in effects:
             # Who asks doesn't have its token yet.
             if isinstance(effect, Answered):
-                nursery.start_soon(self._later, partial(self.perform, [effect]))
+                spawn(nursery, self._later, partial(self.perform, [effect]))
         self.perform([effect for effect in effects if not isinstance(effect, Answered)])
         return token
 
@@ -279,16 +280,16 @@ class Transport:
         assert nursery is not None, "run comes first"
         match effect:
             case Dial(number, address):
-                nursery.start_soon(self._dial, number, address)
+                spawn(nursery, self._dial, number, address)
             case DialMonitor(number, _, _) if number in self._connections and number not in self._tunnelled:
                 self.watchdog.start(self.pump.descriptor)
                 self._monitoring[number] = trio.CancelScope()
                 identity = Identity(*peer_identity(self._connections[number].tls))
-                nursery.start_soon(self._monitor, effect, identity, self._monitoring[number])
+                spawn(nursery, self._monitor, effect, identity, self._monitoring[number])
             case Monitored(number, far) if number in self._connections:
                 self.watchdog.start(self.pump.descriptor)
                 self.pump.stop_reading(self._connections[number])
-                nursery.start_soon(self._serve_monitor, self._connections[number], far)
+                spawn(nursery, self._serve_monitor, self._connections[number], far)
             case Close(number, _):
                 if (connection := self._connections.get(number)) is not None:
                     self.monitors.forget(connection.tls)
@@ -297,9 +298,9 @@ class Transport:
                     scope.cancel()
             case Resolve(token, regions):
                 # Not at once: who waits may not have its token yet.
-                nursery.start_soon(self._later, partial(self._on_resolve, token, regions))
+                spawn(nursery, self._later, partial(self._on_resolve, token, regions))
             case Save():
-                nursery.start_soon(self._save, effect)
+                spawn(nursery, self._save, effect)
             case Log(level, event, message, fields):
                 shown = "".join(f" {name}={value}" for name, value in fields.items())
                 logger.log(level, "%s: %s [event=%s%s]", event, message, event, shown)
