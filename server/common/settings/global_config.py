@@ -39,7 +39,7 @@ from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.common.settings.global_settings import Settings, Value
 from everwrite.util.quantities import plural
 
-__all__ = ["Change", "Council", "Document", "Letter", "Roll", "voter"]
+__all__ = ["Change", "Council", "Document", "Letter", "Roll", "is_quorum", "voter"]
 
 Voter = Annotated[str, msgspec.Meta(pattern=r"^[^/]+/[^/]+/[0-9a-f]{12}\Z")]
 HISTORY_MAX: Final = 50
@@ -156,11 +156,7 @@ class _Step:
 
     def settled_by(self, nodes: Collection[str]) -> bool:
         voters = self.voters()
-        if not self.document.voters:
-            return {*voters} <= {*nodes}
-        regions = {region_of(name) for name in voters}
-        ready = [region for region in regions if _has_majority(region, voters, nodes)]
-        return len(ready) >= quorum_of(len(regions))
+        return is_quorum(nodes, voters) if self.document.voters else {*voters} <= {*nodes}
 
     def following(self, document: bytes) -> _Step:
         try:
@@ -183,6 +179,12 @@ class _Step:
         if after.epoch != before.epoch + 1 or not (founds or after.founded == before.founded) or not after.voters:
             raise ProtocolError(f"configuration {after.epoch} can't follow configuration {before.epoch}")
         return _Step(after, self.roll)
+
+
+def is_quorum(nodes: Collection[str], voters: Collection[str]) -> bool:
+    """Whether `nodes` include a majority of the voters in a majority of their regions."""
+    regions = {region_of(name) for name in voters}
+    return sum(_has_majority(region, voters, nodes) for region in regions) >= quorum_of(len(regions))
 
 
 def _has_majority(region: str, voters: Iterable[str], nodes: Collection[str]) -> bool:

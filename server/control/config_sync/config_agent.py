@@ -27,7 +27,7 @@ from everwrite.errors import (
 )
 from everwrite.server.common.placement.file import RingStorage
 from everwrite.server.common.placement.ring import Ring
-from everwrite.server.common.settings.global_config import Council, Document, Letter, Roll, region_of, voter
+from everwrite.server.common.settings.global_config import Council, Document, Letter, Roll, is_quorum, region_of, voter
 from everwrite.server.common.settings.global_settings import (
     Settings,
     Value,
@@ -441,20 +441,24 @@ class ConfigAgent:
     def _outdated_voters(self) -> str:
         """The explanation if the voters have yet to follow the members, and one failure would be too many for them."""
         voting, regions = {region_of(name) for name in self.document.voters}, {self._region, *self._regions()}
-        former, settles = self._former_voters(), self._council.could_settle
-        if former and any(
-            settles(voting, [each]) and not settles(voting, [each, *former]) for each in self.document.voters
-        ):
+        if voting and len(regions) >= 3 and 2 * (len(voting & regions) - 1) <= len(voting):
             return (
-                f"if another node fails now, too few of its voters are left, since {former[0].split('/')[1]} lost its "
-                "vote; they follow replaced and removed nodes after about ten seconds"
+                f"if a region fails now, too few of its voters ({', '.join(sorted(voting))}) are left; they follow "
+                "added and expelled regions about ten seconds after all are connected"
             )
-        if not voting or len(regions) < 3 or 2 * (len(voting & regions) - 1) > len(voting):
-            return ""
-        return (
-            f"if a region fails now, too few of its voters ({', '.join(sorted(voting))}) are left; they follow added "
-            "and expelled regions about ten seconds after all are connected"
-        )
+        wanted, former = self._wanted_voters(), self._former_voters()
+        for each in self.document.voters if wanted != {*self.document.voters} else ():
+            if is_quorum(wanted - {each}, wanted) and not self._council.could_settle(voting, [each, *former]):
+                return (
+                    f"if {each.split('/')[1]} fails now, too few of its voters are left; they follow added, replaced "
+                    "and removed nodes after about ten seconds"
+                )
+        return ""
+
+    def _wanted_voters(self) -> set[str]:
+        """The data nodes, and the voters of which it is unknown whether they still are."""
+        roll, kept = self._roll(), {*self.document.voters} - {*self._former_voters()}
+        return {*roll.everybody, *(name for name in kept if name.rpartition("/")[2] not in roll.expelled)}
 
     async def _prepare(self, deadline: float) -> None:
         """See that there is a document that another one can follow."""
@@ -567,9 +571,7 @@ class ConfigAgent:
             first = min([self._node, *self._neighbours()]) == self._node
             if not (document.epoch and document.leader == self._region and self._stores() and first):
                 continue
-            roll = self._roll()
-            kept = {*document.voters} - {*self._former_voters()}
-            wanted = {*roll.everybody, *(name for name in kept if name.rpartition("/")[2] not in roll.expelled)}
+            wanted = self._wanted_voters()
             regions, reached = {*map(region_of, wanted)}, self._reached()
             if 2 * len(regions & reached) <= len(regions):
                 # Adding the unreachable regions would lose the majority, such as the one that a forced lead has made.

@@ -427,7 +427,7 @@ def test_the_loss_of_most_votes_is_reported_with_its_remedy() -> None:
     async def main(world: World) -> None:
         agent = world.agents["ap/a"]
         await agent.change(weight(0.5))
-        for store_id, place, warning in ((20, "eu/c", ""), (21, "us/e", "if another node fails now")):
+        for store_id, place, warning in ((20, "eu/c", ""), (21, "us/e", "if a fails now")):
             assert agent.problem().partition(",")[0] == warning
             world.voters[place] = voter(*place.split("/"), store_id)
             world.roll = Roll(tuple(sorted(world.voters.values())))
@@ -441,6 +441,25 @@ def test_the_loss_of_most_votes_is_reported_with_its_remedy() -> None:
         await trio.sleep(1)
         world.agents["eu/b"].rings = lambda: ({}, {"ap"})
         assert world.agents["eu/b"].problem() == "its leader ap was expelled; run `everwrite config lead eu`"
+
+    World().run(main)
+
+
+def test_voters_that_would_not_survive_the_loss_of_a_node_are_reported_until_they_follow_a_growth():
+    async def main(world):
+        agent = world.agents["ap/a"]
+        await agent.change(weight(0.5))
+        world.away = {"eu/b", "eu/c", "us/d", "us/e", "ap/f", "ap/g"}
+        world.roll = Roll((world.voters["ap/a"],))
+        agent._regions = dict
+        await agent.change(Wish(leader="ap", forced=True))
+        assert agent.problem() == ""
+        world.roll = Roll((world.voters["ap/a"], voter("ap", "f", 20)))
+        assert agent.problem() == "", "two voters would survive no failure either"
+        world.roll = Roll((*world.roll.everybody, voter("ap", "g", 21)))
+        assert agent.problem().startswith("if a fails now, too few of its voters are left")
+        await trio.sleep(15)
+        assert (agent.problem(), len(agent.document.voters)) == ("", 3)
 
     World().run(main)
 
