@@ -68,7 +68,7 @@ def build_release(release: str) -> Path:
             sys.exit(f"cannot export release {release}: run `git fetch --unshallow`, or pass --release-python")
         print(f"building {release} in {venv}", flush=True)
         subprocess.run([sys.executable, "-m", "venv", "--clear", venv], check=True)
-        subprocess.run([python, "-I", "-m", "pip", "install", "--quiet", source], check=True)
+        subprocess.run([python, "-I", "-m", "pip", "install", "--quiet", f"{source}[kafka]"], check=True)
     complete.touch()
     return python
 
