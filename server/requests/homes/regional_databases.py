@@ -217,12 +217,16 @@ class RegionalDatabases:
         regional, self._awaited = regional_in(settings), []
         if self._arrived is None:
             # A restart must not return to a generation that may have been discarded long ago.
-            self._arrived = {each.number: each.copied for each in instances_in(settings) if each.is_global}
+            self._arrived = {
+                each.number: each.copied
+                for each in instances_in(settings)
+                if each.is_global and not (self._stores and lack_of_writes(self._store, each.copy_positions))
+            }
         for each in instances_in(settings):
             if not each.is_global or each.number in regional:
                 continue
-            is_new = each.copied != self._arrived.get(each.number, "")
-            if is_new or (self._stores and lack_of_writes(self._store, each.copy_positions)):
+            # A copy stays selected, although stable positions do not count while a partition is refilled.
+            if each.copied != self._arrived.get(each.number, ""):
                 self._awaited.append(each)
                 settings = changed(settings, each._replace(generation=each.previous).changes())
         return settings

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 import trio.testing
@@ -21,6 +22,7 @@ from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.database_moves.messages import Clear
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import announce_origin
+from everwrite.server.replication.protocol.system_entries import FilledEntry, filled_name
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.requests.homes.home_table import HomeTable
@@ -136,6 +138,22 @@ def test_filled_nodes_wait_for_no_log_of_stable_writes() -> None:
         began = trio.current_time()
         await KeyJobs(node.store, coordination, node, node.arrivals).run_here(job)
         assert trio.current_time() == began
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_refill_does_not_return_to_the_sealed_generation() -> None:
+    async def main() -> None:
+        region = Region("a")
+        node = region.nodes["n1"]
+        async with region.running():
+            for name in DATA_NODES:
+                region.fill(name)
+            await trio.sleep(5)
+            refilling = FilledEntry(node.store.origin, 1, True, b"\3", b"\2", b"", b"", lacking=b"\1")
+            node.store.system_set(filled_name(node.store.store_id), msgspec.msgpack.encode(refilling))
+            node.subject.follow(region.settings)
+            assert region.switched() == ["n1", "n2", "api"]
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
