@@ -508,7 +508,8 @@ def test_a_key_of_over_a_million_elements_is_repaired(world):
 def test_a_leader_whose_overrides_wait_for_the_cut_does_not_wait_for_a_repair(world, leads, has_cut):
     _, b, _, d = world.regions
     d.store[b"global"] = b"of a store that retires"
-    b.table.take(complete(b.table.begin(PREFIX, "b", 0, fenced=True), {} if has_cut else d.store.applied))
+    cut = merge(b.store.applied, {} if has_cut else d.store.applied)
+    b.table.take(complete(b.table.begin(PREFIX, "b", 0, fenced=True), cut))
     leadership = SimpleNamespace(leader_of=lambda _partition: "other", shown=SimpleNamespace(tenure=int(leads)))
     node = SimpleNamespace(
         node="own", region="b", table=b.table, followers=[], older_nodes=lambda _region: (), leadership=leadership,
@@ -516,3 +517,6 @@ def test_a_leader_whose_overrides_wait_for_the_cut_does_not_wait_for_a_repair(wo
     )  # fmt: skip
     agent = FenceAgent(b.store, *[node] * 7)
     assert agent._must_join(PREFIX + b"string", 0) == (leads and not has_cut)
+    # The late write has come in a state, so the applied vector does not show it.
+    assert not agent.holds_horizon()
+    assert [agent.may_lead(), agent.may_lead()] == [has_cut or not leads] * 2

@@ -131,8 +131,9 @@ class FenceAgent:
 
         A leader from before that stays. A node that is elected although it declines goes on declining, and hands over.
         """
-        is_candidate = self._declines or not self._coordination.leadership.shown.tenure
-        self._declines = is_candidate and self.holds_horizon() and self._awaits_repair()
+        # The applied vector does not show the late writes of a state that `_must_join` has admitted.
+        is_suspect = self._declines or (not self._coordination.leadership.shown.tenure and self.holds_horizon())
+        self._declines = is_suspect and self._awaits_repair()
         return not self._declines
 
     def _awaits_repair(self) -> bool:
