@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 __all__ = ["BYTES_MAX", "BatchLimits"]
@@ -9,21 +10,27 @@ __all__ = ["BYTES_MAX", "BatchLimits"]
 BYTES_MIN: Final = 8 << 10
 BYTES_FIRST: Final = 128 << 10
 BYTES_MAX: Final = 1 << 20
+# A low limit lapses this long after the last slow batch: larger commands go alone, and so could never raise it.
+LOWERED_SECONDS: Final = 60.0
 
 
 class BatchLimits:
     """A limit for each home, which follows its link: a batch that is too large for that times out on every retry."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
         self._limits: dict[str, int] = {}
+        self._lowered_until: dict[str, float] = {}
 
     def __getitem__(self, home: str) -> int:
-        return self._limits.get(home, BYTES_FIRST)
+        limit = self._limits.get(home, BYTES_FIRST)
+        return limit if self._clock() < self._lowered_until.get(home, 0.0) else max(limit, BYTES_FIRST)
 
     def observe(self, home: str, size: int, time_used: float) -> None:
         """Note that a batch of `size` bytes has taken this fraction of its timeout."""
         limit = self[home]
-        if time_used > 0.5:
-            self._limits[home] = max(BYTES_MIN, min(limit, size) // 4)
-        elif time_used < 0.25:
+        if time_used < 0.25:
             self._limits[home] = min(BYTES_MAX, max(limit, 2 * size))
+        else:
+            self._limits[home] = max(BYTES_MIN, min(limit, size) // 4) if time_used > 0.5 else limit
+            self._lowered_until[home] = self._clock() + LOWERED_SECONDS

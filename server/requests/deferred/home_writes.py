@@ -58,7 +58,7 @@ class HomeWrites:
     ) -> None:
         self._store, self._frontend, self._remote, self._homes = runs.store, runs.frontend, remote, runs.homes
         self._runs, self._coordination, self._regions = runs, coordination, regions
-        self._limits = BatchLimits()
+        self._limits = BatchLimits(trio.current_time)
         self._remote.servers[HOME_PIPELINE] = self._serve
 
     async def send(self, command: Command, deadline: float) -> Answer:
