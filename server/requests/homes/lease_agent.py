@@ -137,7 +137,7 @@ class LeaseAgent:
                 remedy = "run `everwrite home move` for it"
             elif len(regions) < VOTERS_MIN:
                 remedy = "add a region, or choose manual failover"
-            elif self._homes.older_nodes(move.region):
+            elif move.region and self._homes.older_nodes(move.region):
                 remedy = f"upgrade {move.region}, whose release keeps the voters, or run `everwrite home move` for it"
             else:
                 remedy = "new regions vote once all nodes are reachable over direct links"
