@@ -8,8 +8,7 @@ from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport SPACE_USER
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.deltas cimport put_tombstone
-from everwrite.keys.keyspace cimport SetFlag
-from everwrite.keys.strings cimport op_get, op_set
+from everwrite.keys.strings cimport op_get, set_register
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command, command_of, reply_unknown, run_command
 from everwrite.server.commands.resp.replies cimport damage_in, reply_status
@@ -78,9 +77,11 @@ def newest_register(Store store not None, bytes key not None):
 
 
 cdef int _write_again(Store store, Slice key, Buffer* scratch) noexcept nogil:
-    """Write what a key shows, so that it is newer than all that was written before. A Status."""
-    cdef Slice value, old
-    cdef bint found = False
+    """Write what a key shows, so that it is newer than all that was written before. A Status.
+
+    It writes a register under any policy: an older write of unknown outcome must not arrive as a sibling.
+    """
+    cdef Slice value
     cdef int status = op_get(store.keyspace, key, &value)
     if status == Status.ERR_WRONG_TYPE:
         return Status.OK
@@ -94,7 +95,7 @@ cdef int _write_again(Store store, Slice key, Buffer* scratch) noexcept nogil:
         scratch.size = 0
         if put_bytes(scratch, value.data, value.size) != 0:
             return Status.ERR_MEMORY
-        status = op_set(store.keyspace, key, buffer_slice(scratch), SetFlag.SET_KEEPTTL, 0, &old, &found)
+        status = set_register(store.keyspace, key, buffer_slice(scratch))
     return status if status < 0 else Status.OK
 
 
@@ -145,10 +146,12 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
             else:
                 status = atomic_begin(store.keyspace)
                 if status == Status.OK:
+                    store.keyspace.is_serial = True
                     run_command(store, command, &call)
                     wrote = store.keyspace.last_timestamp() != before
                     if (again and not wrote) or (wrote and not _is_whole(store, args[1])):
                         status = _write_again(store, args[1], &scratch)
+                    store.keyspace.is_serial = False
                     wrote = store.keyspace.last_timestamp() != before
                     late = wrote and store.keyspace.last_timestamp() >= end
                     if late or status < 0 or reply.failed or call.aborted:
