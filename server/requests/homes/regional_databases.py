@@ -7,12 +7,13 @@ confirmed that it is empty.
 The ownership table does the fencing, by the `Layout` that it gets here.
 
 Release 0.3 fails a home over by copying its database to a new generation.
-A node selects that only when it has the whole copy, and so have the nodes to which it may forward reads.
+A node that shows the sealed one selects the copy once it is whole here, and on the nodes to which reads are forwarded.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -33,13 +34,14 @@ from everwrite.crdt.database_keys import (
     is_regional_id,
     without_generation,
 )
+from everwrite.crdt.tokens import lack_of
 from everwrite.errors import ConfigError, PeerError, Unavailable, WriteTimeout
 from everwrite.server.common.settings.global_settings import Settings, changed, regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import PrefixChange, instance_rows, key_map_of, prefix_changes
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE, answers
-from everwrite.server.replication.protocol.stable_positions import lack_of_writes
+from everwrite.server.replication.protocol.stable_positions import lack_of_writes, stable_positions
 from everwrite.server.requests.homes.home_table import Layout
 from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody, not_done
 
@@ -145,6 +147,8 @@ class RegionalDatabases:
         self._current: dict[int, Instance] = {}
         # By number, the `copied` that this region is known to have. None until the first settings.
         self._arrived: dict[int, str] | None = None
+        # When this node started, if it is new. It has never shown a generation that was sealed earlier.
+        self._new_since_ms = 0 if version() else int(time.time() * 1000)
         self._instances: dict[Instance, list[bytes]] = {}
         # By key prefix, until when a change of scope keeps this node from writing it.
         self._fences: dict[bytes, float] = {}
@@ -218,18 +222,23 @@ class RegionalDatabases:
         if self._arrived is None:
             # A restart must not return to a generation that may have been discarded long ago.
             self._arrived = {
-                each.number: each.copied
-                for each in instances_in(settings)
-                if each.is_global and not (self._stores and lack_of_writes(self._store, each.copy_positions))
+                each.number: each.copied for each in instances_in(settings) if each.is_global and not self._lacks(each)
             }
         for each in instances_in(settings):
             if not each.is_global or each.number in regional:
                 continue
-            # A copy stays selected, although stable positions do not count while a partition is refilled.
-            if each.copied != self._arrived.get(each.number, ""):
+            if each.copied != self._arrived.get(each.number, "") and each.sealed_ms >= self._new_since_ms:
                 self._awaited.append(each)
                 settings = changed(settings, each._replace(generation=each.previous).changes())
         return settings
+
+    def _lacks(self, instance: Instance) -> bool:
+        """Whether this store has keys of the sealed generation, and its region may still lack a part of the copy."""
+        return (
+            self._stores
+            and self._has_keys(database_prefix(instance._replace(generation=instance.previous).id))
+            and lack_of(merge(self._store.applied, stable_positions(self._store)), instance.copy_positions) is not None
+        )
 
     async def check_generation(self, key: bytes, seconds: float) -> None:
         """Raise `Unavailable` if a stored key may have newer writes in another generation of its database.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -16,7 +17,7 @@ from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
 from everwrite.crdt.key_map import KeyMap
 from everwrite.crdt.stability import announcement_name, encode_announcement
 from everwrite.errors import Unavailable
-from everwrite.server.common.settings.global_settings import Settings, changed
+from everwrite.server.common.settings.global_settings import changed
 from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.database_moves.messages import Clear
@@ -45,17 +46,18 @@ class Region:
         self.settings = changed({}, self.sealed.changes())
         self.nodes: dict[str, Any] = {}
         for name in (*DATA_NODES, "api"):
-            self._add(name, home, self.settings if restarted else {})
+            store = open_store(len(self.nodes) + 1)
+            store[database_prefix(2) + b"sealed"] = b"1"
+            self.start(name, store, self.settings if restarted else {}, home)
 
-    def _add(self, name: str, home: str, settings: Settings) -> None:
-        store = open_store(len(self.nodes) + 1)
+    def start(self, name, store, settings, home="a", version=1):
         node: Any = SimpleNamespace(
             store=store, arrivals=Arrivals(store), servers={}, ask=self._ask, key_map=KeyMap(),
             clients=list, table=HomeTable(store, "b", {database_prefix(2): home}), refresh=bool,
         )  # fmt: skip
         node.subject = RegionalDatabases(
             store, node, node, node, node.arrivals, place=("b", name), regions=lambda _kind: {},
-            neighbours=lambda: [other for other in self.nodes if other != name], version=lambda: 1,
+            neighbours=lambda: [other for other in self.nodes if other != name], version=lambda: version,
             stores=name in DATA_NODES, covers=lambda without: bool({*DATA_NODES} - {*without}),
         )  # fmt: skip
         node.subject.follow(settings)
@@ -87,6 +89,11 @@ class Region:
         store.system_set(announcement_name(store.store_id), encode_announcement([store.store_id], stable))
         FillHorizon(store).raise_to(stable)
 
+    def refill(self, name):
+        store = self.nodes[name].store
+        entry = FilledEntry(store.origin, 1, True, b"\3", b"\2", b"", b"", lacking=b"\1")
+        store.system_set(filled_name(store.store_id), msgspec.msgpack.encode(entry))
+
     def switched(self) -> list[str]:
         return [name for name, node in self.nodes.items() if node.key_map.ids[2] == self.sealed.id]
 
@@ -109,6 +116,29 @@ def test_a_restart_does_not_return_to_the_sealed_generation() -> None:
     assert Region("a", restarted=True).switched() == ["api"]
 
 
+@pytest.mark.parametrize("reason", ["discarded", "refilling"])
+def test_a_node_that_lacks_the_copys_log_restarts_on_the_copy(reason):
+    region = Region("a")
+    store = region.nodes["n1"].store
+    if reason == "discarded":
+        del store[database_prefix(2) + b"sealed"]
+    else:
+        region.fill("n1")
+        region.refill("n1")
+    region.start("n1", store, region.settings)
+    assert region.switched() == ["n1"]
+
+
+@pytest.mark.parametrize("name", ["n1", "api"])
+@pytest.mark.parametrize(("sealed_after_seconds", "selects"), [(-60, True), (60, False)])
+def test_a_new_node_never_shows_a_generation_that_was_sealed_before_it(name, sealed_after_seconds, selects):
+    region = Region("a")
+    region.start(name, region.nodes[name].store, {}, version=0)
+    sealed = region.sealed._replace(sealed_ms=int((time.time() + sealed_after_seconds) * 1000))
+    region.nodes[name].subject.follow(changed({}, sealed.changes()))
+    assert region.switched() == [name] * selects
+
+
 def test_a_region_holds_a_copy_although_one_replica_lags() -> None:
     async def main() -> None:
         region = Region("a")
@@ -126,7 +156,9 @@ def test_filled_nodes_wait_for_no_log_of_stable_writes() -> None:
         region = Region("a")
         node, positions = region.nodes["n1"], region.sealed.copy_positions
         job = Clear(2, dict(positions), partitions=frozenset([0]))
-        coordination: Any = SimpleNamespace(node="n1", shares=lambda partitions: {"n1": partitions})
+        coordination: Any = SimpleNamespace(
+            node="n1", shares=lambda partitions: {"n1": partitions}, partition_of=lambda _key: 1
+        )
         async with region.running() as databases:
             for name in DATA_NODES:
                 region.fill(name)
@@ -150,8 +182,7 @@ def test_a_refill_does_not_return_to_the_sealed_generation() -> None:
             for name in DATA_NODES:
                 region.fill(name)
             await trio.sleep(5)
-            refilling = FilledEntry(node.store.origin, 1, True, b"\3", b"\2", b"", b"", lacking=b"\1")
-            node.store.system_set(filled_name(node.store.store_id), msgspec.msgpack.encode(refilling))
+            region.refill("n1")
             node.subject.follow(region.settings)
             assert region.switched() == ["n1", "n2", "api"]
 
