@@ -10,7 +10,7 @@ __all__ = ["BYTES_MAX", "BatchLimits"]
 BYTES_MIN: Final = 8 << 10
 BYTES_FIRST: Final = 128 << 10
 BYTES_MAX: Final = 1 << 20
-# A low limit lapses this long after the last slow batch: larger commands go alone, and so could never raise it.
+# For this long after a slow batch, only a fast one raises the limit.
 LOWERED_SECONDS: Final = 60.0
 
 
@@ -23,8 +23,12 @@ class BatchLimits:
         self._lowered_until: dict[str, float] = {}
 
     def __getitem__(self, home: str) -> int:
-        limit = self._limits.get(home, BYTES_FIRST)
-        return limit if self._clock() < self._lowered_until.get(home, 0.0) else max(limit, BYTES_FIRST)
+        return self._limits.get(home, BYTES_FIRST)
+
+    def exceeded(self, home: str) -> None:
+        """Note that a single command is over the limit. Such commands go alone, so no batch could raise it."""
+        if self._clock() >= self._lowered_until.get(home, 0.0):
+            self._limits[home] = min(BYTES_MAX, 2 * self[home])
 
     def observe(self, home: str, size: int, time_used: float) -> None:
         """Note that a batch of `size` bytes has taken this fraction of its timeout."""

@@ -99,6 +99,8 @@ class HomeWrites:
         if not (piped and self._regions().get(str(home)) and first.writes and joins(first.words)):
             return b""
         peeked = frontend.pipelined.peek(client, COMMANDS_MAX - 1, self._limits[str(home)])
+        if not peeked:
+            self._limits.exceeded(str(home))
         following, replies = [*takewhile(joins, (words for words, _ in peeked))], b""
         with suppress(Unavailable):
             replies = (await self.send(replace(first, following=following), deadline)).reply if following else b""

@@ -40,13 +40,23 @@ def test_small_batches_do_not_raise_the_limit():
 
 
 @pytest.mark.parametrize(("time_used", "recovers"), [(0.01, True), (0.3, False)])
-def test_a_lowered_limit_lasts_only_while_batches_are_slow(time_used, recovers):
+def test_large_commands_raise_the_limit_unless_batches_are_slow(time_used, recovers):
     now = 0.0
     limits = BatchLimits(lambda: now)
     limits.observe("far", 1000, 1.0)
     lowered = limits["far"]
     now += 0.9 * LOWERED_SECONDS
     limits.observe("far", 1000, time_used)
+    limits.exceeded("far")
     assert limits["far"] == lowered < BYTES_FIRST
     now += 0.9 * LOWERED_SECONDS
-    assert limits["far"] == (BYTES_FIRST if recovers else lowered)
+    limits.exceeded("far")
+    assert limits["far"] == (2 * lowered if recovers else lowered)
+
+
+def test_the_limit_outlasts_an_idle_time():
+    now = 0.0
+    limits = BatchLimits(lambda: now)
+    send(limits, 50_000)
+    now += 10 * LOWERED_SECONDS
+    assert max(send(limits, 50_000)) <= 0.5
