@@ -42,6 +42,8 @@ JOB_SECONDS: Final = 3600.0
 CATCH_UP_SECONDS: Final = 15.0
 BATCH_SECONDS: Final = 10.0
 BATCH_ATTEMPTS: Final = 20
+# No attempt begins later. It outlasts an election, and the pause of a generation that was just sealed.
+PATIENCE_SECONDS: Final = 30.0
 RETRY_SECONDS: Final = 0.5
 BATCH_KEYS: Final = 500
 BATCH_BYTES: Final = 1 << 20
@@ -131,7 +133,7 @@ class KeyJobs:
         return replies
 
     async def _run_batch(self, batch: list[Words]) -> list[object]:
-        text = b"".join(map(request_of, batch))
+        text, began = b"".join(map(request_of, batch)), trio.current_time()
         for _ in range(BATCH_ATTEMPTS):
             reader = hiredis.Reader()
             reader.feed(await self._remote.run_anywhere(text, Level.LOCAL_QUORUM, 2, BATCH_SECONDS))
@@ -141,7 +143,12 @@ class KeyJobs:
             if not error and replies[-1] is not False:
                 return replies
             await trio.sleep(RETRY_SECONDS)
-        raise refused(f"a write failed: {error or 'no answer'}")
+            if trio.current_time() > began + PATIENCE_SECONDS:
+                break
+        raise refused(
+            f"waited {trio.current_time() - began:.0f} s for the leaders of the keys to execute "
+            f"{batch[0][0].decode()}: {error or 'no answer'}"
+        )
 
     async def _measure(self, job: Measure, prefixes: Iterable[bytes]) -> tuple[int, int, bool]:
         keys = total = 0
