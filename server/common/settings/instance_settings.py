@@ -23,7 +23,8 @@ class Instance(NamedTuple):
     Its last move began at `sealed_ms`, in the generation `previous`.
 
     The instance of `ALL_REGIONS` is the global database. The move of its home at `sealed_ms` has sealed the generation
-    `previous`, and a node has the copy once it has applied the positions `copied`. Only 0.3 uses `latest` and `opened`.
+    `previous`, and a node has the copy once it has applied the positions `copied`. Release 0.3 copies into the
+    generation `latest`, and writes no unused generation except the one with the id `opened`.
     """
 
     number: int

@@ -7,14 +7,21 @@ is that of a home; docs/internals/protocols/moves.md has the protocol.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
 
-from everwrite.crdt.database_keys import ALL_REGIONS, DATABASE_ID_MAX, DATABASES, database_of
+from everwrite.crdt.database_keys import (
+    ALL_REGIONS,
+    DATABASE_ID_MAX,
+    DATABASES,
+    database_number,
+    database_of,
+    is_regional_id,
+)
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionError
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import key_map_of
@@ -278,7 +285,29 @@ class Transfers:
         return keys
 
     async def _clear(self, job: Clear) -> int:
-        return sum(each.keys for each in await self._jobs.run_everywhere(job))
+        async with self._opened_for(job):
+            return sum(each.keys for each in await self._jobs.run_everywhere(job))
+
+    @asynccontextmanager
+    async def _opened_for(self, job: Clear) -> AsyncIterator[None]:
+        """Let release 0.3 execute a job's deletes. It blocks writes to unused generations of a global database."""
+        # A drain or the home of a bucket forwards deletes to another region.
+        upgrading = any(map(self._homes.older_nodes, (self._region, *self.regions())))
+        if job.records or is_regional_id(job.database) or not upgrading:
+            yield
+            return
+        await self._change(Wish())
+        before = self._instance(database_number(job.database), ALL_REGIONS)
+        # A copy needs `opened` for its own generation.
+        if job.database == before.id or self._table.newest(before.move_prefix).seal_ms > before.sealed_ms:
+            raise refused(f"{before} is being copied after a move of its home: try again")
+        opened = before._replace(opened=job.database)
+        await self._replace(before, opened)
+        try:
+            yield
+        finally:
+            with suppress(EverwriteError):
+                await self._replace(opened, opened._replace(opened=0))
 
     async def _replace(self, before: Instance, after: Instance) -> None:
         """Compare and set an instance in the configuration."""

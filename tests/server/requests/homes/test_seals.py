@@ -181,7 +181,7 @@ def test_late_writes_take_effect_only_in_the_last_reachable_copy() -> None:
 def test_an_interrupted_copy_of_release_0_3_becomes_a_fence_and_is_deleted() -> None:
     node, copying = AsyncMock(), Instance(2, ALL_REGIONS, generation=1, latest=2, moving=True)
     node.document = SimpleNamespace(settings=changed({}, copying.changes()), leader="b", version=1)
-    node.run_everywhere.return_value = []
+    node.run_everywhere.return_value, node.older_nodes = [], lambda _region: ()
     transfers = Transfers(node, node, node, node, node, region="b", regions=dict, expelled=list, now_ms=int)
     trio.run(transfers.waive_copy, Move(PREFIX, 7, 1, "b", {1: 5}, seal_ms=9, former="a"))
     assert node.announce.call_args.args[0].fences == (Fence("a", 8, {1: 5}),)
