@@ -67,7 +67,7 @@ cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil:
         not keys.clock.ordering and keys.uncommitted.has(keys.placement, deleted, buffer_slice(&keys.key))
     ):
         deleted = Dot(0, 0)
-    return put_stamp(&keys.delta, dot.timestamp if keys.is_serial else min(basis, dot.timestamp), deleted)
+    return put_stamp(&keys.delta, min(basis, dot.timestamp), deleted)
 
 
 cdef inline bint _journals_losers(Keyspace keys) noexcept nogil:

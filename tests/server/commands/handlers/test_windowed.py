@@ -1,18 +1,23 @@
 """A write at SERIAL whose node crashed before any other accepted it loses to the later ones, under every policy."""
 
+import random
 from itertools import product
 
 import pytest
 
 from everwrite.server.commands.handlers.windowed import run_windowed
-from tests.support.stores import join_state, open_store, send_changes
+from tests.support.stores import exchange, join_state, open_store, send_changes
 
 END, NOW_MS = 1 << 63, 1_700_000_000_000
 WRITES = ("SET k 5", "SET k 6 EX 1000", "INCRBY k 7", "DEL k", "EXPIRE k 2000")
 
 
 def run(store, command, *, again=False):
-    return run_windowed(store, command.encode().split(), 2, END, again=again)[0]
+    return run_windowed(store, command.encode().split(), 2, END, again=again, settled=not again)[0]
+
+
+def run_weakly(store, command):
+    return run_windowed(store, command.encode().split(), 2)[0]
 
 
 def shown(store):
@@ -49,3 +54,57 @@ def test_a_concurrent_write_at_a_weaker_level_is_still_a_sibling():
         run(serial, "SET k strong")
         send_changes(weak, serial)
         assert run(serial, "GET k").startswith(b"-SIBLINGS")
+
+
+@pytest.mark.parametrize(("delete", "write"), [(run, run_weakly), (run_weakly, run)])
+def test_a_delete_wins_between_levels(delete, write):
+    with open_store(1, now_ms=NOW_MS) as deleter, open_store(2, now_ms=NOW_MS) as writer:
+        for store in (deleter, writer):
+            store.set_policies({b"": "delete-wins"})
+        run(deleter, "SET k 1")
+        exchange(deleter, writer)
+        delete(deleter, "DEL k")
+        writer.set_time(NOW_MS + 100)
+        write(writer, "SET k 2")
+        exchange(deleter, writer)
+        assert shown(deleter) == shown(writer) == [b"$-1\r\n", b":-2\r\n"]
+
+
+@pytest.mark.parametrize("policy", ["lww", "delete-wins"])
+def test_replicas_converge_under_mixed_levels(policy):
+    ways = [run, run_weakly, lambda store, command: run(store, command, again=True)]
+    for seed in range(400):
+        rng = random.Random(seed)
+        with open_store(1, now_ms=NOW_MS) as a, open_store(2, now_ms=NOW_MS) as b, open_store(3, now_ms=NOW_MS) as c:
+            stores = [a, b, c]
+            for store in stores:
+                store.set_policies({b"": policy})
+            run_weakly(a, "SET k 1")
+            exchange(*stores)
+            for step in range(1, rng.randint(3, 7)):
+                for store in stores:
+                    store.set_time(NOW_MS + 100 * step)
+                rng.choice(ways)(rng.choice(stores), rng.choice((*WRITES, "DEL k", "PERSIST k")))
+                if rng.random() < 0.5:
+                    rng.choice([send_changes, send_state])(*rng.sample(stores, 2))
+            exchange(*stores)
+            assert shown(a) == shown(b) == shown(c), seed
+
+
+@pytest.mark.parametrize("again", [False, True])
+def test_replicas_agree_in_either_order_of_a_delete_and_a_serial_write(again):
+    with open_store(1, now_ms=NOW_MS) as a, open_store(2, now_ms=NOW_MS) as b, open_store(3, now_ms=NOW_MS) as c:
+        for store in (a, b, c):
+            store.set_policies({b"": "delete-wins"})
+        run_weakly(a, "SET k 1")
+        exchange(a, b, c)
+        for store, later_ms in ((b, 10), (a, 20), (c, 30)):
+            store.set_time(NOW_MS + later_ms)
+        run_weakly(b, "DEL k")
+        run(a, "SET k serial", again=again)
+        run_weakly(c, "SET k weak")
+        for sender, receiver in ((a, c), (b, c), (b, a)):
+            send_changes(sender, receiver)
+        exchange(a, b, c)
+        assert shown(a) == shown(b) == shown(c)
+        assert a.get(b"k") == (b"serial" if again else None)

@@ -230,6 +230,26 @@ def test_what_a_read_has_shown_no_late_write_contradicts(starts_anew: bool) -> N
     script.run(play)
 
 
+@pytest.mark.parametrize("then", [(b"SET", b"first", b"GET"), (b"GET",)])
+def test_an_unaccepted_delete_defeats_no_later_operation_under_delete_wins(then):
+    script = Script()
+
+    async def play():
+        for node in range(3):
+            script.nodes[node].store.set_policies({b"": "delete-wins"})
+        await script.ask(0, b"SET", b"first", b"GET")
+        await script.write_alone(0, b"DEL")
+        await trio.sleep(1)
+        script.cut((0, 1), (0, 2))
+        assert await script.ask(1, *then) == b"first"
+        script.cut()
+        for node in (1, 2):
+            script.bring(0, node)
+        assert [await script.ask(node, b"GET") for node in range(3)] == [b"first"] * 3
+
+    script.run(play)
+
+
 def test_who_stands_still_with_a_reservation_writes_nothing_late() -> None:
     script = Script()
 
