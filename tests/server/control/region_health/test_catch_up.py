@@ -10,6 +10,7 @@ import pytest
 
 from everwrite.server.control.region_health.catch_up import PASSES_MAX, PATIENCE_SECONDS, Agreement, Arrears
 from everwrite.server.control.region_health.health import Finding, Health, Report, State
+from everwrite.server.replication.protocol import protocol
 
 OWN, US, EU = 1 << 16 | 1, 2 << 16 | 1, 3 << 16 | 1
 
@@ -54,7 +55,8 @@ class Store:
 
 def peer(region: str, origin: int, connection: int, applied: dict[int, int]) -> Any:
     """One that is connected, and has said how far it has each log."""
-    session = SimpleNamespace(connection=connection, state=None, hello=SimpleNamespace(applied=applied))
+    state = protocol.State.STREAMING
+    session = SimpleNamespace(connection=connection, state=state, hello=SimpleNamespace(applied=applied))
     return SimpleNamespace(region=region, origin=origin, receiver=SimpleNamespace(session=session), sender=None)
 
 
