@@ -132,7 +132,11 @@ class Cluster:
         """Run the routine commands that a status report asks for."""
         status = " ".join(status.split())
         for number in set(re.findall(r"`everwrite database discard (\d+)`", status)):
-            self.tool("database", "discard", number, at=FIRST_REGION)
+            _, text = self.tool("database", "discard", number, at=FIRST_REGION)
+            older = re.findall(r"r\d+-\d+", text.partition("this release: upgrade")[2])
+            for node in [node for node in self.nodes if node.name in older]:
+                self.upgrade(node)
+                self.wait_ready()
         for region in set(re.findall(r"upgrade (\w+), whose release keeps the voters", status)):
             for home in self.homes():
                 if (home["region"], home["failover"]) == (region, "automatic"):
@@ -162,6 +166,11 @@ class Cluster:
     def start(self, nodes):
         self.launch(nodes)
         self.wait_started(nodes)
+
+    def upgrade(self, node):
+        self.stop([node])
+        node.python = self.python
+        self.start([node])
 
     def wait_started(self, nodes):
         for node in nodes:

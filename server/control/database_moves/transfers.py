@@ -26,7 +26,7 @@ from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionEr
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.control.config_sync.config_agent import Wish, refused
-from everwrite.server.control.database_moves.messages import Clear, Discard, LateKey, ListLate, Transfer
+from everwrite.server.control.database_moves.messages import Clear, Discard, Done, LateKey, ListLate, Transfer
 from everwrite.server.control.database_moves.seals import Seal
 from everwrite.server.requests.homes.moves import Fence, Move, complete
 
@@ -193,7 +193,7 @@ class Transfers:
     async def list_late(self, seal: Seal, start: bytes) -> tuple[list[LateKey], bytes | None]:
         """A page of a seal's late writes from the stored key `start` on, and the start of the next page."""
         database, records = _subject_of(seal)
-        done = await self._jobs.run_everywhere(ListLate(database, seal.positions, start, records=records))
+        done = await self._run(ListLate(database, seal.positions, start, records=records))
         end = min((each.start for each in done if each.start is not None), default=None)
         late = (key for each in done for key in each.late if end is None or key.key < end)
         return sorted(late, key=lambda each: each.key), end
@@ -286,7 +286,11 @@ class Transfers:
 
     async def _clear(self, job: Clear) -> int:
         async with self._opened_for(job):
-            return sum(each.keys for each in await self._jobs.run_everywhere(job))
+            return sum(each.keys for each in await self._run(job))
+
+    async def _run(self, job: Clear | ListLate) -> list[Done]:
+        # Release 0.3 ignores `records`, and would report that there are none.
+        return await self._jobs.run_everywhere(job, self._homes.older_nodes(self._region) if job.records else ())
 
     @asynccontextmanager
     async def _opened_for(self, job: Clear) -> AsyncIterator[None]:

@@ -127,9 +127,7 @@ def upgrade(run, rng, fault):
     cluster = run.cluster
     old = [node for node in cluster.nodes if node.python != cluster.python]
     for node in old:
-        cluster.stop([node])
-        node.python = cluster.python
-        cluster.start([node])
+        cluster.upgrade(node)
         if node is not old[-1]:
             cluster.wait_ready()
     with fault:  # new features turn on now

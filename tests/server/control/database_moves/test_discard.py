@@ -45,9 +45,10 @@ class Node:
         self.document = SimpleNamespace(settings=changed({}, instance.changes()), leader="b", version=1)
         self.table, self.seals, self.is_stalled = HomeTable(self.store, "b", {}), Seals(self.store, bool), False
         self.seals.add(Seal(*self._name, unused, "a", 9, {}))
+        self.replicas = ["b0"]
         node: Any = self
         others: Any = SimpleNamespace(
-            node="b0", shares=lambda partitions=(0,), without=(): {"b0": frozenset(partitions)} if partitions else {},
+            node="b0", shares=self._shares,
             partition_of=lambda _key: 0, table=self.table, drained=dict, announce=AsyncMock(),
             older_nodes=lambda region: ["old"] * (region == older), survey=AsyncMock(return_value=Findings()),
         )  # fmt: skip
@@ -56,6 +57,10 @@ class Node:
             node, others, others, self._jobs, self.seals, region="b", regions=lambda: {"a": ["a/a0"]}, expelled=list,
             now_ms=int,
         )  # fmt: skip
+
+    def _shares(self, partitions=(0,), without=()):
+        able = [each for each in self.replicas if each not in without]
+        return {} if not partitions else {able[0]: frozenset(partitions)} if able else None
 
     @property
     def instance(self) -> Instance:
@@ -68,7 +73,8 @@ class Node:
         self.document.settings = changed(self.document.settings, wish.changes)
         self.document.version += 1
 
-    async def ask(self, _node: str, _kind: int, payload: bytes, _seconds: float) -> Outcome:
+    async def ask(self, node: str, _kind: int, payload: bytes, _seconds: float) -> Outcome:
+        assert node != "old", "release 0.3 ignores the records of a job"
         job = msgspec.msgpack.decode(payload, type=Clear)
         try:
             return Outcome(msgspec.msgpack.encode(await self._jobs.run_here(job)))
@@ -102,6 +108,14 @@ def test_a_sealed_generation_is_opened_for_a_leader_on_release_0_3(older: str) -
 def test_other_discards_need_no_majority_of_the_regions(instance: Instance, older: str) -> None:
     node = Node(instance, 0, older)
     assert (play(node.discard), node.document.version) == (1, 1)
+
+
+def test_late_records_need_an_upgraded_replica():
+    node, seal = Node(SEALED, 0, "b"), Seal(0, ALL_REGIONS, 0, "a", 9, {}, database_prefix(2), 7)
+    node.replicas = ["old"]
+    for step in (lambda: node.transfers.list_late(seal, b""), lambda: node.transfers._delete(seal, {}, force=True)):
+        with pytest.raises(Unavailable, match="that runs this release: upgrade old"):
+            play(step)
 
 
 def test_an_interrupted_copy_is_opened_too() -> None:

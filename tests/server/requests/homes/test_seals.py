@@ -185,4 +185,4 @@ def test_an_interrupted_copy_of_release_0_3_becomes_a_fence_and_is_deleted() -> 
     transfers = Transfers(node, node, node, node, node, region="b", regions=dict, expelled=list, now_ms=int)
     trio.run(transfers.waive_copy, Move(PREFIX, 7, 1, "b", {1: 5}, seal_ms=9, former="a"))
     assert node.announce.call_args.args[0].fences == (Fence("a", 8, {1: 5}),)
-    node.run_everywhere.assert_awaited_once_with(Clear(instance_id(2, ALL_REGIONS, 2)))
+    node.run_everywhere.assert_awaited_once_with(Clear(instance_id(2, ALL_REGIONS, 2)), ())
