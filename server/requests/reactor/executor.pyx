@@ -16,7 +16,7 @@ from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, 
 from everwrite.server.commands.resp.dispatch cimport (
     FEATURE_REDIS_TYPES, Command, Family, arity_fits, check_call, command_of, find_command, reply_unknown, run_command,
 )
-from everwrite.server.commands.resp.replies cimport is_word
+from everwrite.server.commands.resp.replies cimport damage_in, is_word
 from everwrite.server.commands.resp.resp cimport (
     REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_array, reply_bulk, reply_error, reply_integer, reply_raw,
 )
@@ -133,6 +133,16 @@ cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t repl
         return False
     c.credit = 0    # its quorum read is repeated
     return True
+
+
+cdef inline void _report_partial_write(Executor executor, Connection* c, size_t reply_at) noexcept nogil:
+    """Replace the damage error of a command that has written, because that error means that nothing was done."""
+    if reply_at >= c.output.size or c.output.data[reply_at] != c'-':
+        return
+    if damage_in(slice_of(c.output.data + reply_at, c.output.size - reply_at)) < 0:
+        c.output.size = reply_at
+        reply_error(executor.call.reply, b"WRITETIMEOUT the command met damaged data after it had changed some of its "
+                    b"keys: repeat it (received 0, required 1)")
 
 
 cdef inline void _blame_damage(Executor executor, Connection* c, size_t reply_at, bint may_have_written) noexcept nogil:
@@ -797,6 +807,8 @@ cdef class Executor:
             self.counters.commands_processed -= 1
             return
         changed = self.store.keyspace.last_timestamp() != before
+        if changed:
+            _report_partial_write(self, c, first)
         _blame_damage(self, c, first, changed or command.family == Family.FAMILY_WRITE)
         if self.blocking.queue_count and (changed or self.blocking.may_block[command.index]):
             self.blocking.note_write(command, &c.parser)
