@@ -23,7 +23,7 @@ cdef int check_overridden_state(Keyspace keys) noexcept nogil:
     cdef size_t i
     for i in range(keys.theirs.size):
         row = &keys.theirs.rows[i]
-        # Only an override sets a floor beyond the counter. Its notice has named the same write.
+        # An override sets such a floor, and its notice names the same write. So can an expiry and a session.
         if row.counter < row.floor <= row.seen and not row.floor_total:
             held = rows_find(keys.head.rows, keys.head.size, row.origin)
             notice = _newest_notice(&keys.theirs)
@@ -36,7 +36,7 @@ cdef Dot _newest_notice(const Head* head) noexcept nogil:
     cdef Dot newest = Dot(0, 0)
     cdef size_t i
     for i in range(head.size):
-        if newest.timestamp < head.rows[i].seen < head.rows[i].context:
+        if has_notice_mark(head.rows[i].seen) and newest.timestamp < head.rows[i].seen < head.rows[i].context:
             newest = Dot(head.rows[i].origin, head.rows[i].seen)
     return newest
 

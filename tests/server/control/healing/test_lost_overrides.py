@@ -12,6 +12,7 @@ from everwrite.bindings import access
 from everwrite.bindings.discarded import LOST, OVERRIDE, Discarded, keep_notes, take_notes
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import StorageError
+from everwrite.replica.read_repair import write_after
 from everwrite.server.commands.handlers import overriding
 from everwrite.server.commands.handlers.overriding import Override, override_key
 from everwrite.server.control.healing import lost_overrides
@@ -103,6 +104,24 @@ def test_a_region_without_the_lost_write_notes_what_the_override_may_undo(race, 
 
     apac.map(b"k")[b"a"] = b"afterwards"
     join_state(us, apac, b"k")
+    assert not overridden(apac)
+
+
+def test_an_expiry_between_session_writes_is_no_override():
+    now_ms = 1_700_000_000_000
+    us, eu, apac = (open_store(number, now_ms=now_ms) for number in (1, 2, 3))
+    keep_notes(apac)
+    us.map(b"k")[b"a"] = b"expires"
+    access.expire_at(us, b"k", now_ms + 10)
+    send_changes(us, eu)
+    for store in us, eu, apac:
+        store.set_time(now_ms + 20)
+    for writer, other in (eu, us), (us, eu), (eu, us):
+        send_changes(other, writer)
+        write_after(writer, [b"k"], other.applied)
+        writer.map(b"k")[b"a"] = b"in a session"
+    apac.map(b"k")[b"b"] = b"concurrent"
+    join_state(eu, apac, b"k")
     assert not overridden(apac)
 
 
