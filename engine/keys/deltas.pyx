@@ -274,7 +274,8 @@ cdef bint takes_updates(Keyspace keys) noexcept nogil:
 
 
 cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
-    cdef bint wins = may_win and keys.delete_wins(keys.loaded_key())
+    # A SERIAL delete that was never accepted may arrive after the writes that have followed it.
+    cdef bint wins = may_win and not keys.is_serial and keys.delete_wins(keys.loaded_key())
     # Otherwise concurrent updates survive the delete, and must still expire.
     cdef int64_t deadline = head_deadline(&keys.head) if takes_updates(keys) and not wins else 0
     cdef int status = delta_begin_delete(keys) if wins else delta_begin(keys)

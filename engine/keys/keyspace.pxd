@@ -165,6 +165,7 @@ cdef class Keyspace:
     cdef uint32_t volatile_databases    # ... which evicts only keys with a TTL
     cdef bint has_other_regions
     cdef uint64_t policies_since        # the timestamp at which they were first set after opening
+    cdef bint is_serial                 # consensus has ordered this command after all older writes, seen or not
     cdef bint has_older_peers           # which cannot decode stamps, bit writes and conditions
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region
     cdef bint defers_clears             # the store's user calls `op_free`; see freeing.pxd

@@ -1,14 +1,14 @@
 """Commands that may only write with a timestamp of a certain window: the store's part of SERIAL (reservations.py)."""
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memset
 
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.state cimport SPACE_USER, head_deadline
+from everwrite.crdt.state cimport SPACE_USER
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.deltas cimport put_tombstone
-from everwrite.keys.strings cimport op_get, op_set, set_register
+from everwrite.keys.strings cimport op_get, set_register
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command, command_of, reply_unknown, run_command
 from everwrite.server.commands.resp.replies cimport damage_in, reply_status
@@ -76,14 +76,12 @@ def newest_register(Store store not None, bytes key not None):
     return newest.timestamp, newest.origin
 
 
-cdef int _write_again(Store store, Slice key, Buffer* scratch, bint deletes_first) noexcept nogil:
+cdef int _write_again(Store store, Slice key, Buffer* scratch) noexcept nogil:
     """Write what a key shows, so that it is newer than all that was written before. A Status.
 
     It writes a register under any policy: an older write of unknown outcome must not arrive as a sibling.
-    Under delete-wins that write may be a delete, which only a newer delete disarms: `deletes_first`.
     """
     cdef Slice value
-    cdef int64_t deadline
     cdef int status = op_get(store.keyspace, key, &value)
     if status == Status.ERR_WRONG_TYPE:
         return Status.OK
@@ -97,14 +95,7 @@ cdef int _write_again(Store store, Slice key, Buffer* scratch, bint deletes_firs
         scratch.size = 0
         if put_bytes(scratch, value.data, value.size) != 0:
             return Status.ERR_MEMORY
-        if not deletes_first:
-            return min(set_register(store.keyspace, key, buffer_slice(scratch)), 0)
-        status = store.keyspace.begin(key)
-        if status >= 0:
-            deadline = head_deadline(&store.keyspace.head)
-            status = put_tombstone(store.keyspace)
-            if status >= 0:
-                status = op_set(store.keyspace, key, buffer_slice(scratch), 0, deadline, NULL, NULL)
+        status = set_register(store.keyspace, key, buffer_slice(scratch))
     return status if status < 0 else Status.OK
 
 
@@ -116,16 +107,13 @@ cdef bint _is_whole(Store store, Slice key) noexcept nogil:
     )
 
 
-def run_windowed(
-    Store store not None, list words not None, int protocol, uint64_t end=0, *, bint again=False, bint settled=True
-):
+def run_windowed(Store store not None, list words not None, int protocol, uint64_t end=0, *, bint again=False):
     """Run a command of Redis about one key; what it writes has a timestamp before `end`.
 
     What it writes comes to one whole write, of value and deadline: so what is newer leaves nothing of it. Returns
     (reply, whether it has written), or None when it would have written too late: nothing was done then. With `again`
-    what the key shows is written even if the command writes nothing. Unless `settled`, an older write of unknown
-    outcome may still arrive. Durable on return, as any write. Raises what a write raises that can't be made durable,
-    and the `StorageError` of a damaged table.
+    what the key shows is written even if the command writes nothing. Durable on return, as any write. Raises what a
+    write raises that can't be made durable, and the `StorageError` of a damaged table.
     """
     cdef Call call
     cdef Reply reply
@@ -133,7 +121,7 @@ def run_windowed(
     cdef const Command* command
     cdef Slice* args = bytes_slices(words)
     cdef uint64_t before
-    cdef bint wrote = False, late = False, disarms
+    cdef bint wrote = False, late = False
     cdef int status = Status.OK
     buffer_init(&output)
     buffer_init(&scratch)
@@ -158,11 +146,12 @@ def run_windowed(
             else:
                 status = atomic_begin(store.keyspace)
                 if status == Status.OK:
+                    store.keyspace.is_serial = True
                     run_command(store, command, &call)
                     wrote = store.keyspace.last_timestamp() != before
-                    disarms = not settled and store.keyspace.delete_wins(args[1])
-                    if (again and not wrote) or (wrote and (disarms or not _is_whole(store, args[1]))):
-                        status = _write_again(store, args[1], &scratch, disarms)
+                    if (again and not wrote) or (wrote and not _is_whole(store, args[1])):
+                        status = _write_again(store, args[1], &scratch)
+                    store.keyspace.is_serial = False
                     wrote = store.keyspace.last_timestamp() != before
                     late = wrote and store.keyspace.last_timestamp() >= end
                     if late or status < 0 or reply.failed or call.aborted:

@@ -299,7 +299,6 @@ class Serial:
             self._give_back(key, reserved)
             raise
         ran: list[tuple[_Operation, bytes, bool]] = []
-        wrote = False
         for operation in batch:
             if self._store.now_ms() << 16 >= operation.until:
                 operation.end(_too_late(self.rounds.required(key)))
@@ -310,15 +309,14 @@ class Serial:
                 continue
             # If the store stops now, its log may have the write. The reservation then has to run out.
             operation.begun = True
-            done = self._run(operation.words, operation.protocol, min(end, operation.until), settled=settled or wrote)
-            if done is None:
+            if (done := self._run(operation.words, operation.protocol, min(end, operation.until))) is None:
                 operation.begun = False
                 break
             ran.append((operation, *done))
-            wrote |= done[1]
+        wrote = any(each[2] for each in ran)
         if ran and not wrote and not settled:
             # What was told holds only once it is newer than all that may turn up.
-            wrote = self._run([b"GET", key], 3, end, again=True, settled=False) is not None
+            wrote = self._run([b"GET", key], 3, end, again=True) is not None
             if not wrote:
                 for operation, _, _ in ran:
                     operation.begun = False
@@ -340,10 +338,10 @@ class Serial:
             operation.end(reply)
         return bool(ran)
 
-    def _run(self, words: list[bytes], protocol: int, end: int, **options: bool) -> tuple[bytes, bool] | None:
+    def _run(self, words: list[bytes], protocol: int, end: int, *, again: bool = False) -> tuple[bytes, bool] | None:
         """As `run_windowed`, but also None if the command needs a damaged table: nothing was done then either."""
         try:
-            done: tuple[bytes, bool] | None = run_windowed(self._store, words, protocol, end, **options)
+            done: tuple[bytes, bool] | None = run_windowed(self._store, words, protocol, end, again=again)
         except StorageError as error:
             if not awaits_repair(error, self._store.failed_with):
                 raise

@@ -13,7 +13,7 @@ WRITES = ("SET k 5", "SET k 6 EX 1000", "INCRBY k 7", "DEL k", "EXPIRE k 2000")
 
 
 def run(store, command, *, again=False):
-    return run_windowed(store, command.encode().split(), 2, END, again=again, settled=not again)[0]
+    return run_windowed(store, command.encode().split(), 2, END, again=again)[0]
 
 
 def run_weakly(store, command):
@@ -56,16 +56,15 @@ def test_a_concurrent_write_at_a_weaker_level_is_still_a_sibling():
         assert run(serial, "GET k").startswith(b"-SIBLINGS")
 
 
-@pytest.mark.parametrize(("delete", "write"), [(run, run_weakly), (run_weakly, run)])
-def test_a_delete_wins_between_levels(delete, write):
+def test_a_delete_at_a_weaker_level_wins_against_a_serial_write():
     with open_store(1, now_ms=NOW_MS) as deleter, open_store(2, now_ms=NOW_MS) as writer:
         for store in (deleter, writer):
             store.set_policies({b"": "delete-wins"})
         run(deleter, "SET k 1")
         exchange(deleter, writer)
-        delete(deleter, "DEL k")
+        run_weakly(deleter, "DEL k")
         writer.set_time(NOW_MS + 100)
-        write(writer, "SET k 2")
+        run(writer, "SET k 2")
         exchange(deleter, writer)
         assert shown(deleter) == shown(writer) == [b"$-1\r\n", b":-2\r\n"]
 
@@ -107,4 +106,18 @@ def test_replicas_agree_in_either_order_of_a_delete_and_a_serial_write(again):
             send_changes(sender, receiver)
         exchange(a, b, c)
         assert shown(a) == shown(b) == shown(c)
-        assert a.get(b"k") == (b"serial" if again else None)
+        assert a.get(b"k") is None
+
+
+@pytest.mark.parametrize("first", ["SET k 1", "GET k"])
+def test_a_serial_read_defeats_no_later_write(first):
+    with open_store(1, now_ms=NOW_MS) as reader, open_store(2, now_ms=NOW_MS + 100) as writer:
+        for store in (reader, writer):
+            store.set_policies({b"": "delete-wins"})
+        run(reader, first)
+        exchange(reader, writer)
+        run(reader, "GET k", again=True)
+        writer.set_time(NOW_MS + 200)
+        run_weakly(writer, "SET k later")
+        exchange(reader, writer)
+        assert reader[b"k"] == writer[b"k"] == b"later"
