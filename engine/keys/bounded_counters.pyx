@@ -30,6 +30,17 @@ cdef uint64_t _load_big(const uint8_t* at) noexcept nogil:
     return value
 
 
+cdef int _scan_elements(Keyspace keys) noexcept nogil:
+    """Read the blocks in which the loaded key's counter would lie. A Status."""
+    cdef Walk walk
+    cdef Slice name
+    cdef int status = min(keys.walk_elements(KIND_BOUNDED, &walk), 0) or 1
+    while status > 0:
+        status = walk_next(&walk, keys.lsm, &name)
+    walk_free(&walk, keys.lsm)
+    return status
+
+
 cdef class BoundedCounters:
     """Bounded counter operations on a keyspace, and the counter that was read last."""
 
@@ -263,6 +274,9 @@ cdef class BoundedCounters:
         cdef size_t i
         cdef int kind = self.read(key)
         cdef int status
+        if kind == 0:
+            # Callers read the new counter back, and damage must fail them before the write.
+            kind = _scan_elements(self.keys)
         if kind < 0:
             return kind
         value[0] = self.value() if self.generation_count else minimum
