@@ -227,7 +227,9 @@ class RegionalDatabases:
         for each in instances_in(settings):
             if not each.is_global or each.number in regional:
                 continue
-            if each.copied != self._arrived.get(each.number, "") and each.sealed_ms >= self._new_since_ms:
+            if each.sealed_ms < self._new_since_ms:
+                self._arrived[each.number] = each.copied
+            elif each.copied != self._arrived.get(each.number, ""):
                 self._awaited.append(each)
                 settings = changed(settings, each._replace(generation=each.previous).changes())
         return settings

@@ -137,6 +137,9 @@ def test_a_new_node_never_shows_a_generation_that_was_sealed_before_it(name, sea
     sealed = region.sealed._replace(sealed_ms=int((time.time() + sealed_after_seconds) * 1000))
     region.nodes[name].subject.follow(changed({}, sealed.changes()))
     assert region.switched() == [name] * selects
+    # A later failover without a copy changes only the time.
+    region.nodes[name].subject.follow(changed({}, sealed._replace(sealed_ms=sealed.sealed_ms + 10**6).changes()))
+    assert region.switched() == [name] * selects
 
 
 def test_a_region_holds_a_copy_although_one_replica_lags() -> None:
