@@ -66,13 +66,15 @@ def printable_start(key):
 
 
 def make_dump(run, region):
-    """An RDB file with new keys for each lane. Returns its path, and its values by their place in `region`."""
+    """An RDB file with new keys for each lane. Returns its path, its values by place in `region`, and their lanes."""
     reference, path = _empty_reference(run), run.cluster.new_path("dump")
     lanes = [lane for lane in run.plan.lanes if not lane.is_cache]
+    lane_of = {}
     for index, lane in enumerate(lanes):
         with Connection(reference, lane.database) as connection:
             for name in REDIS_TYPES:
-                connection.call(*words_of(TYPES[name][0], lane, [lane.key(f"{path.name}.{index}.{name}")]))
+                lane_of[key := lane.key(f"{path.name}.{index}.{name}")] = lane
+                connection.call(*words_of(TYPES[name][0], lane, [key]))
     run.cluster.must("export", path, f"--from={url(reference)}")
     places = {lane.place(region) for lane in lanes}
-    return path, {place: place.share(read_database(reference, place.database)) for place in places}
+    return path, {place: place.share(read_database(reference, place.database)) for place in places}, lane_of

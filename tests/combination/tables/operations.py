@@ -15,6 +15,7 @@ from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
 from tests.combination.findings import until
+from tests.combination.ledger import OneOf
 from tests.combination.tables.clusters import REPLICAS, TOPOLOGIES
 from tests.combination.tables.data import ALIAS_DATABASE, SWAP_DATABASES, Place
 
@@ -356,9 +357,11 @@ def export(run, rng, fault):
 @operation("import", "import", quiet=True)
 def import_(run, rng, fault):
     node = rng.choice(run.cluster.nodes)
-    path, contents = copies.make_dump(run, node.region)
+    path, contents, lane_of = copies.make_dump(run, node.region)
     for place, values in contents.items():
-        run.ledger.replace(place, run.ledger.settled[place] | values)
+        for key, value in values.items():
+            # An import writes at the default level, like a client: a failover may set its last keys aside.
+            run.ledger.expect(place, key, OneOf(value), replace(lane_of[key], level="LOCAL_QUORUM"))
     run.load.resume()
     with fault:
         run.cluster.must("import", path, f"--to={copies.url(node)}")
