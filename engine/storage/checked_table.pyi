@@ -2,9 +2,10 @@ from typing import Self, final
 
 from everwrite.fs.files import Files
 
-__all__ = ["CheckedTable", "is_damage", "is_unreadable_table"]
+__all__ = ["CheckedTable", "is_damage", "is_failed_read", "is_unreadable_table"]
 
 def is_unreadable_table(error: BaseException) -> bool: ...
+def is_failed_read(error: BaseException) -> bool: ...
 def is_damage(error: BaseException) -> bool: ...
 
 @final

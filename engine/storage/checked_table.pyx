@@ -17,7 +17,7 @@ from everwrite.util.status cimport Status, check, fault_corrupt
 
 from everwrite.errors import CorruptionError, StorageError
 
-__all__ = ["CheckedTable", "is_damage", "is_unreadable_table"]
+__all__ = ["CheckedTable", "is_damage", "is_failed_read", "is_unreadable_table"]
 
 
 def is_damage(error):
@@ -27,11 +27,16 @@ def is_damage(error):
     )
 
 
+def is_failed_read(error):
+    """Whether an exception comes from reading a file. A failed write or sync can have the same errno."""
+    return isinstance(error, CorruptionError) or (
+        isinstance(error, StorageError) and str(error.strerror).startswith("reading")
+    )
+
+
 def is_unreadable_table(error):
     """Whether an exception comes from reading a table file, so that a table repair may remove its cause."""
-    return isinstance(error, StorageError) and ".table" in str(error) and (
-        isinstance(error, CorruptionError) or str(error.strerror).startswith("reading")
-    )
+    return is_failed_read(error) and ".table" in str(error)
 
 
 # __dealloc__ needs `files`.

@@ -5,7 +5,7 @@ from libc.stdio cimport snprintf
 from libc.string cimport strlen, strncasecmp
 
 from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, IF_LESS, IF_SET, Kind
-from everwrite.keys.atomic cimport atomic_begin, atomic_end
+from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.bit_writes cimport bit_write_bytes, op_bits_begin
 from everwrite.keys.collections cimport op_cardinality
 from everwrite.keys.generic cimport (
@@ -62,16 +62,12 @@ cdef bint is_type_name(Slice name, int kind) noexcept nogil:
 
 
 cdef int delete_key(Store store, const Call* call, Slice key) noexcept nogil:
-    cdef bint atomic = store.keyspace.atomic
     cdef int status = op_delete(store.keyspace, key)
-    if status != Status.ERR_TOO_LARGE or call.depth or not store.log.grouping:
+    if status != Status.ERR_TOO_LARGE or call.depth or not store.keyspace.atomic:
         return status
     last_fault().offset = 0
-    status = (atomic_end(store.keyspace) if atomic else store.log.batch_end()) or op_delete(store.keyspace, key)
-    if atomic:
-        return atomic_begin(store.keyspace) or status
-    store.log.batch_begin()
-    return status
+    status = atomic_end(store.keyspace) or op_delete(store.keyspace, key)
+    return atomic_begin(store.keyspace) or status
 
 
 cdef int delete_unseen(Store store, Call* call, Slice key) noexcept nogil:
@@ -84,11 +80,9 @@ cdef int delete_unseen(Store store, Call* call, Slice key) noexcept nogil:
 cdef void run_del(Store store, Call* call) noexcept nogil:
     cdef size_t i
     cdef int64_t removed = 0
-    cdef int status = 0, ended = 0
-    cdef bint groups = call.count > 2 and not store.log.grouping
-    if groups:
-        store.log.batch_begin()
-    for i in range(1, call.count):
+    cdef bint alone = call.count > 2 and not store.keyspace.atomic
+    cdef int status = atomic_begin(store.keyspace) if alone else Status.OK
+    for i in range(1, call.count if status == Status.OK else 1):
         if call.internal:
             status = op_clear(store.keyspace, call.args[i])     # the enclosing command replaces the key
         else:
@@ -96,9 +90,11 @@ cdef void run_del(Store store, Call* call) noexcept nogil:
         if status < 0:
             break
         removed += status
-    if groups:
-        ended = store.log.batch_end()
-    reply_count(call.reply, status if status < 0 else ended, removed)
+    if alone and status < 0:
+        atomic_rollback(store.keyspace)
+    elif alone:
+        status = atomic_end(store.keyspace)
+    reply_count(call.reply, status, removed)
 
 
 cdef void run_exists(Store store, Call* call) noexcept nogil:

@@ -10,7 +10,7 @@ from typing import Final
 from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.integrity.node_state import REBUILDING, mirror_name
-from everwrite.storage.checked_table import is_damage
+from everwrite.storage.checked_table import is_damage, is_failed_read
 
 __all__ = ["Quarantine", "needs_new_store"]
 
@@ -24,7 +24,7 @@ def needs_new_store(directory: Path, error: BaseException) -> bool:
     """Whether `error`, from opening the store in `directory`, shows damage to its identity, manifest or log."""
     if isinstance(error, CorruptionError):
         path = Path(error.path)
-    elif isinstance(error, StorageError) and is_damage(error) and str(error.strerror).startswith("reading"):
+    elif isinstance(error, StorageError) and is_damage(error) and is_failed_read(error):
         path = Path(error.filename)
     else:
         return False

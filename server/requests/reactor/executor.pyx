@@ -16,7 +16,7 @@ from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, 
 from everwrite.server.commands.resp.dispatch cimport (
     FEATURE_REDIS_TYPES, Command, Family, arity_fits, check_call, command_of, find_command, reply_unknown, run_command,
 )
-from everwrite.server.commands.resp.replies cimport damage_in, is_word
+from everwrite.server.commands.resp.replies cimport is_word
 from everwrite.server.commands.resp.resp cimport (
     REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_array, reply_bulk, reply_error, reply_integer, reply_raw,
 )
@@ -47,7 +47,7 @@ from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.server.requests.routing.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
 from everwrite.server.requests.routing.script_scope cimport ScriptScope
-from everwrite.server.requests.routing.stopped_store cimport reply_stopped, stopped_by_damage
+from everwrite.server.requests.routing.stopped_store cimport correct_damage_error, reply_stopped, stopped_by_damage
 from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_EXEC, VERB_MULTI
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
@@ -133,23 +133,6 @@ cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t repl
         return False
     c.credit = 0    # its quorum read is repeated
     return True
-
-
-cdef inline void _report_partial_write(Executor executor, Connection* c, size_t reply_at) noexcept nogil:
-    """Replace the damage error of a command that has written, because that error means that nothing was done."""
-    if reply_at >= c.output.size or c.output.data[reply_at] != c'-':
-        return
-    if damage_in(slice_of(c.output.data + reply_at, c.output.size - reply_at)) < 0:
-        c.output.size = reply_at
-        reply_error(executor.call.reply, b"WRITETIMEOUT the command met damaged data after it had changed some of its "
-                    b"keys: repeat it (received 0, required 1)")
-
-
-cdef inline void _blame_damage(Executor executor, Connection* c, size_t reply_at, bint may_have_written) noexcept nogil:
-    """Replace an error reply by a transient one if damage has stopped the store."""
-    if reply_at < c.output.size and c.output.data[reply_at] == c'-' and stopped_by_damage(executor.store):
-        c.output.size = reply_at
-        reply_stopped(&executor.connections.reply_writer, executor.store, may_have_written)
 
 
 cdef inline bint _may_change_muting(const Connection* c, const Command* command) noexcept nogil:
@@ -711,7 +694,7 @@ cdef class Executor:
             if _waits_for_repair(self, c, start, self.store.keyspace.last_timestamp()):
                 c.output.size = start
                 return False
-            _blame_damage(self, c, start, False)
+            correct_damage_error(&self.connections.reply_writer, start, self.store, False, False)
             if asked == ASK_MIXED:
                 self.forwarder.gather(c, data, size)
                 return False
@@ -807,9 +790,7 @@ cdef class Executor:
             self.counters.commands_processed -= 1
             return
         changed = self.store.keyspace.last_timestamp() != before
-        if changed:
-            _report_partial_write(self, c, first)
-        _blame_damage(self, c, first, changed or command.family == Family.FAMILY_WRITE)
+        correct_damage_error(self.call.reply, first, self.store, command.family == Family.FAMILY_WRITE, changed)
         if self.blocking.queue_count and (changed or self.blocking.may_block[command.index]):
             self.blocking.note_write(command, &c.parser)
         if self.call.blocks and self.blocking.may_block[command.index] and self._block(c, first):

@@ -1,20 +1,18 @@
 """The replies of a node whose store has stopped; see stopped_store.pxd."""
 
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.replies cimport reply_status
+from everwrite.server.commands.resp.replies cimport damage_in, reply_status
 from everwrite.server.commands.resp.resp cimport Reply, reply_error
+from everwrite.util.coding cimport slice_of
 from everwrite.util.status cimport Status
 
-from everwrite.errors import CorruptionError, LogCutError
-from everwrite.storage.checked_table import is_damage
+from everwrite.errors import LogCutError
+from everwrite.storage.checked_table import is_damage, is_failed_read
 
 
 cdef bint _failed_on_damage(Store store) noexcept with gil:
     failure = store.errors.failure
-    # A failed write or sync has the same errno as a failed read.
-    return isinstance(failure, (CorruptionError, LogCutError)) or (
-        is_damage(failure) and str(failure.strerror).startswith("reading")
-    )
+    return isinstance(failure, LogCutError) or is_damage(failure) and is_failed_read(failure)
 
 
 cdef bint stopped_by_damage(Store store) noexcept nogil:
@@ -29,3 +27,15 @@ cdef void reply_stopped(Reply* reply, Store store, bint may_have_written) noexce
                     b"survives is unknown (received 0, required 1)")
     else:
         reply_error(reply, b"LOADING the node has met damaged data, and restarts to repair it; nothing was done")
+
+
+cdef void correct_damage_error(Reply* reply, size_t at, Store store, bint writes, bint changed) noexcept nogil:
+    if at >= reply.out.size or reply.out.data[at] != c'-':
+        return
+    if stopped_by_damage(store):
+        reply.out.size = at
+        reply_stopped(reply, store, writes or changed)
+    elif changed and damage_in(slice_of(reply.out.data + at, reply.out.size - at)) < 0:
+        reply.out.size = at
+        reply_error(reply, b"WRITETIMEOUT the command met damaged data after it had changed some of its keys: "
+                    b"repeat it (received 0, required 1)")

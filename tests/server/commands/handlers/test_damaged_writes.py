@@ -52,9 +52,11 @@ def test_no_write_fails_after_an_effect(tmp_path):
 
 
 @pytest.mark.parametrize("words", [("DEL", "x", LARGE), ("UNLINK", "x", LARGE), ("MSET", "x", 2, LARGE, 2)])
-def test_a_command_that_has_changed_an_earlier_key_says_so(tmp_path, words):
+def test_the_change_of_an_earlier_key_is_rolled_back(tmp_path, words):
     damage_the_elements(tmp_path)
     with served(tmp_path) as host, host.connect() as peer:
         peer.ask("SET", "x", 1)
-        assert peer.ask(*words).startswith(PARTIAL)
-        assert peer.ask("DEL", LARGE, "x").startswith(DAMAGED)
+        assert peer.ask(*words).startswith(DAMAGED)
+        assert peer.ask("GET", "x") == b"$1\r\n1\r\n"
+    with served(tmp_path) as host, host.connect() as peer:
+        assert peer.ask("GET", "x") == b"$1\r\n1\r\n"

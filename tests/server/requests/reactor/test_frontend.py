@@ -397,10 +397,13 @@ def test_a_full_disk_refuses_writes_and_nothing_else(durability: str) -> None:
             assert ask(host, peer, "SET", "k", "old") == b"+OK\r\n"
             space.at = 1
             # Larger than what is reserved of the log.
-            for write in (("SET", "k", "x" * MIB), ("MSET", "k", "x" * MIB, "l", 1), ("HSET", "h", "f", "x" * MIB)):
+            for write in (("SET", "k", "x" * MIB), ("MSET", "l", 1, "k", "x" * MIB), ("HSET", "h", "f", "x" * MIB)):
                 answer = ask(host, peer, *write)
                 assert answer.startswith(b"-MISCONF Errors writing to the log: the disk is full"), write[0]
                 assert store.statistics()["read_only"] == 1
+            goes_on = "redis.call('SET', 'm', 1) return redis.pcall('MSET', 'l', 1, 'k', ARGV[1]).err"
+            assert b"the disk is full" in ask(host, peer, "EVAL", goes_on, 0, "x" * MIB)
+            assert ask(host, peer, "GET", "m") == b"$1\r\n1\r\n"
             assert ask(host, peer, "GET", "k") == b"$3\r\nold\r\n"
             assert ask(host, peer, "EXISTS", "l", "h") == b":0\r\n"
             assert b"aof_last_write_status:err" in ask(host, peer, "INFO", "persistence")
