@@ -14,7 +14,7 @@ from tests.combination import checks, copies, erasure, residency, users
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
-from tests.combination.findings import until
+from tests.combination.findings import Stuck, until
 from tests.combination.ledger import OneOf
 from tests.combination.tables.clusters import REPLICAS, TOPOLOGIES
 from tests.combination.tables.data import ALIAS_DATABASE, SWAP_DATABASES, Place
@@ -307,7 +307,15 @@ def flush(run, rng, fault, command):
     backup, before = cluster.new_path("backup"), dict(ledger.settled)
     flushed = [place for place in run.places(flushing) if command == "FLUSHALL" or place.database == database]
     cluster.must("backup", backup, at=backed_up)
-    with fault:
+    try:
+        with fault:
+            cluster.command(flushing, database, command)
+    except Stuck as error:
+        # Release 0.3 repeats a page of keys that cannot reach their home in time. After an upgrade the flush must end.
+        if (node := cluster.first_up(flushing)).python == cluster.python or "flush is incomplete" not in str(error):
+            raise
+        cluster.upgrade(node)
+        cluster.wait_ready()
         cluster.command(flushing, database, command)
     for place in flushed:
         ledger.replace(place, {})
