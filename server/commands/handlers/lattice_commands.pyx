@@ -4,6 +4,7 @@ from libc.stdint cimport INT64_MIN, int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.state cimport KIND_BOUNDED, KIND_MULTI, KIND_STRING, head_deadline, head_count, row_live, wide_t
+from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.generic cimport op_expire_at, op_type
 from everwrite.keys.keyspace cimport SetFlag
 from everwrite.keys.siblings cimport op_sibling_write, op_siblings
@@ -197,6 +198,25 @@ cdef void add_to_bounded(Store store, Call* call, int64_t amount) noexcept nogil
         reply_integer(call.reply, value)
 
 
+cdef int _end_own_group(Store store, int status) noexcept nogil:
+    if status >= 0:
+        return atomic_end(store.keyspace)
+    atomic_rollback(store.keyspace)
+    return status
+
+
+cdef int _create_empty(Store store, Slice key, int64_t minimum) noexcept nogil:
+    """Only an increment creates a bounded counter, so it is taken back in the same group."""
+    cdef int64_t value = 0
+    cdef bint alone = not store.keyspace.atomic
+    cdef int status = atomic_begin(store.keyspace) if alone else Status.OK
+    if status >= 0:
+        status = store.bounded_counters.increment(key, minimum, 1, &value)
+    if status >= 0:
+        status = store.bounded_counters.decrement(key, 1, &value)
+    return _end_own_group(store, status) if alone else status
+
+
 cdef void run_bounded(Store store, Call* call) noexcept nogil:
     """EW.BCOUNTER key [MIN minimum [ADD amount]]: value, minimum and this node's rights."""
     cdef int64_t minimum = 0, amount = 0, value = 0
@@ -222,11 +242,10 @@ cdef void run_bounded(Store store, Call* call) noexcept nogil:
     if call.count == 2 and kind == 0:
         reply_null(call.reply)
         return
-    if kind == 0 or amount:
-        # Only an increment creates it.
-        status = store.bounded_counters.increment(call.args[1], minimum, <uint64_t>(amount if amount else 1), &value)
-        if status >= 0 and amount == 0:
-            status = store.bounded_counters.decrement(call.args[1], 1, &value)
+    if amount:
+        status = store.bounded_counters.increment(call.args[1], minimum, <uint64_t>amount, &value)
+    elif kind == 0:
+        status = _create_empty(store, call.args[1], minimum)
     if status >= 0:
         status = store.bounded_counters.read(call.args[1])
     if status < 0:
@@ -261,8 +280,7 @@ cdef int64_t _share(Store store, Slice key, int64_t limit) noexcept with gil:
 cdef int _open_quota(Store store, Slice key, int64_t limit, int64_t until_ms) noexcept nogil:
     """Add this store's share to a quota, unless it has."""
     cdef int64_t value = 0, share, deadline
-    cdef int ended = Status.OK
-    cdef bint alone = not store.log.grouping
+    cdef bint alone = not store.keyspace.atomic
     cdef int status = store.bounded_counters.read(key)
     # A request that was under way for long is about a window that is over.
     if status < 0 or (status > 0 and _has_share(store)) or until_ms <= store.clock.now_ms():
@@ -271,15 +289,13 @@ cdef int _open_quota(Store store, Slice key, int64_t limit, int64_t until_ms) no
     share = _share(store, key, limit)
     if share <= 0:
         return Status.OK
-    if alone:
-        store.log.batch_begin()
-    status = store.bounded_counters.increment(key, 0, <uint64_t>share, &value)
+    status = atomic_begin(store.keyspace) if alone else Status.OK
+    if status >= 0:
+        status = store.bounded_counters.increment(key, 0, <uint64_t>share, &value)
     if status >= 0 and until_ms > deadline:
         # Never earlier: what others count would be over, and everybody would get another share.
         status = op_expire_at(store.keyspace, key, until_ms)
-    if alone:
-        ended = store.log.batch_end()
-    return min(status, ended, 0)
+    return _end_own_group(store, status) if alone else min(status, 0)
 
 
 def open_quota(Store store not None, bytes key not None, int64_t limit, int64_t until_ms):

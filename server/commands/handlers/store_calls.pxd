@@ -4,6 +4,7 @@ cimport cython
 
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.server.commands.resp.resp cimport Reply
 
 
 @cython.final
@@ -19,3 +20,6 @@ cdef class StoreCall:
 
 # The native handler of every row whose handler is a Python function.
 cdef void run_python(Store store, Call* call) noexcept nogil
+# Answer an exception about damage or a full disk as a native handler does, so that the command waits for a repair, or
+# its client tries another node. False for other exceptions.
+cdef bint reply_disk_fault(Reply* reply, error) except -1

@@ -20,7 +20,7 @@ import logging
 
 import hiredis
 
-from everwrite.errors import CorruptionError, EverwriteError, WrongTypeError
+from everwrite.errors import CorruptionError, EverwriteError, ReadOnlyError, WrongTypeError
 from everwrite.server.commands.resp.arguments import WRONG_TYPE, CommandError
 from everwrite.server.commands.resp.resp import Error, encode, format_float
 from everwrite.storage.checked_table import is_damage
@@ -31,6 +31,16 @@ HANDLERS = {}
 
 cdef void run_python(Store store, Call* call) noexcept nogil:
     _run_handler(store, call)
+
+
+cdef bint reply_disk_fault(Reply* reply, error) except -1:
+    if is_damage(error):
+        reply_status(reply, Status.ERR_CORRUPT if isinstance(error, CorruptionError) else Status.ERR_IO)
+    elif isinstance(error, ReadOnlyError):
+        reply_status(reply, Status.ERR_READ_ONLY)
+    else:
+        return False
+    return True
 
 
 cdef void _run_handler(Store store, Call* call) noexcept with gil:
@@ -52,10 +62,8 @@ cdef void _run_handler(Store store, Call* call) noexcept with gil:
         reply = encode(WRONG_TYPE)
     except EverwriteError as error:
         call.aborted = True
-        if is_damage(error):
-            # As from a native handler, so that the command waits for the repair.
+        if reply_disk_fault(call.reply, error):
             handle.call = NULL
-            reply_status(call.reply, Status.ERR_CORRUPT if isinstance(error, CorruptionError) else Status.ERR_IO)
             return
         reply = encode(Error(f"ERR {error}"))
     except MemoryError:

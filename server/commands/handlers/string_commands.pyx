@@ -6,7 +6,7 @@ from libc.string cimport memcmp, strlen
 
 from everwrite.crdt.change cimport Patch
 from everwrite.crdt.state cimport KIND_BOUNDED, MAX_VALUE
-from everwrite.keys.atomic cimport Savepoint, atomic_begin, atomic_end, atomic_mark, atomic_rewind, atomic_rollback
+from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.bit_writes cimport (
     BIT_WRITE_BYTES_MAX, op_bits_begin, op_write_bits, read_bits, size_with_bits, takes_bit_writes,
 )
@@ -302,7 +302,6 @@ cdef void run_mset(Store store, Call* call) noexcept nogil:
     cdef size_t i
     cdef int status = Status.OK
     cdef Slice old
-    cdef Savepoint start
     cdef bint found = False, alone = not store.keyspace.atomic
     if call.count % 2 == 0:
         reply_error(call.reply, b"ERR wrong number of arguments for 'mset' command")
@@ -310,8 +309,6 @@ cdef void run_mset(Store store, Call* call) noexcept nogil:
     if alone:
         status = atomic_begin(store.keyspace)
         store.log.values_stay = True
-    else:
-        atomic_mark(store.keyspace, &start)
     for i in range(1, call.count, 2):
         if status >= 0:
             status = op_set(store.keyspace, call.args[i], call.args[i + 1], 0, 0, &old, &found)
@@ -319,8 +316,6 @@ cdef void run_mset(Store store, Call* call) noexcept nogil:
         status = atomic_end(store.keyspace) if alone else Status.OK
     elif alone:
         atomic_rollback(store.keyspace)
-    else:
-        atomic_rewind(store.keyspace, &start)
     if status < 0:
         reply_status(call.reply, status)
     else:

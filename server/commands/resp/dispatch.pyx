@@ -207,8 +207,8 @@ cdef void _refuse_large_group(Call* call, size_t mark) noexcept nogil:
         reply_error(call.reply, b"ERR the writes exceed the 144 MiB of an atomic group; nothing was done")
 
 
-cdef inline bint _has_failed_read(const Fault* fault) noexcept nogil:
-    return fault.refused == Status.ERR_CORRUPT or fault.refused == Status.ERR_IO
+cdef inline bint _has_disk_fault(const Fault* fault) noexcept nogil:
+    return fault.refused in (Status.ERR_CORRUPT, Status.ERR_IO, Status.ERR_READ_ONLY)
 
 
 cdef bint _admit(Store store, const Command* command, Call* call) noexcept nogil:
@@ -249,12 +249,12 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     if status == Status.OK:
         if call.depth == 0:
             fault.offset = fault.refused = 0
-        if not _has_failed_read(fault):
+        if not _has_disk_fault(fault):
             if store.keyspace.claims is None:
                 command.run(store, call)
             else:
                 run_claiming(store, command, call)
-        if _has_failed_read(fault):
+        if _has_disk_fault(fault):
             # Another replica would have succeeded, so a transaction or script must not go on without this command.
             call.aborted, status = True, fault.refused
         elif writes and fault.offset == GROUP_BYTES_LIMIT:

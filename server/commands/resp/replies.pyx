@@ -61,6 +61,7 @@ cdef void reply_status(Reply* reply, int status) noexcept nogil:
         reply_error(reply, b"MISCONF Errors writing to the log: the store stopped after an earlier failure; "
                     b"fix the disk and restart the node")
     elif status == Status.ERR_READ_ONLY:
+        last_fault().refused = status  # for `run_checked`
         # Not READONLY: on that, clients go looking for another master. On a full disk Redis says MISCONF as well.
         reply_error(reply, b"MISCONF Errors writing to the log: the disk is full (or no file descriptor is free): "
                     b"nothing was changed, and reads go on; writes work again by themselves once there is room")

@@ -11,7 +11,7 @@ from everwrite.crdt.state cimport SPACE_SYSTEM, Row
 from everwrite.keys.atomic cimport Savepoint, atomic_begin, atomic_end, atomic_mark, atomic_rewind
 from everwrite.keys.coalescing cimport coalescing_begin, coalescing_end
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.store_calls cimport StoreCall
+from everwrite.server.commands.handlers.store_calls cimport StoreCall, reply_disk_fault
 from everwrite.server.commands.resp.dispatch cimport Call, client_key
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits, oom_error
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Reply, reply_error, reply_raw
@@ -36,7 +36,7 @@ import logging
 
 from hiredis import Reader
 
-from everwrite.errors import EverwriteError
+from everwrite.errors import EverwriteError, ReadOnlyError
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.commands.scripting import catalog, headers
@@ -459,6 +459,8 @@ cdef class Interpreter:
         except CommandError as error:
             reply = encode(error.reply)
         except (EverwriteError, MemoryError) as error:
+            if reply_disk_fault(call.reply, error):
+                return False
             reply = encode(Error(f"ERR the script could not be loaded: {error!r}"))
         except Exception:
             logging.getLogger("everwrite.scripts").exception("loading a script failed")
@@ -494,6 +496,8 @@ cdef class Interpreter:
             return 0
         try:
             self.catalog.remember_script(body)
+        except ReadOnlyError:
+            pass    # the script may only read
         finally:
             if groups:
                 atomic_end(self.store.keyspace)

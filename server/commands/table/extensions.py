@@ -17,7 +17,7 @@ ROWS: tuple[Row, ...] = (
         "Create or read a bounded counter: EW.BCOUNTER key [MIN minimum [ADD amount]]",
         keys=(key(1, "RW access update"),), run=Native("lattice_commands", "run_bounded"),
         merge=merges.RIGHTS),
-    Row("ew.quota", -4, "write denyoom fast", "", "0.1.0",
+    Row("ew.quota", -4, "write denyoom fast atomic", "", "0.1.0",
         "Consume from a quota that all regions share: EW.QUOTA key limit seconds [amount]",
         keys=(key(1, "RW access update"),), run=Native("lattice_commands", "run_quota"),
         merge=merges.RIGHTS),

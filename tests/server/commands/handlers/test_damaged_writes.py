@@ -1,5 +1,6 @@
 """A write that fails on a damaged table has no effect, so that a node can run it again after the repair."""
 
+import hashlib
 import random
 import shutil
 from types import SimpleNamespace
@@ -60,3 +61,18 @@ def test_the_change_of_an_earlier_key_is_rolled_back(tmp_path, words):
         assert peer.ask("GET", "x") == b"$1\r\n1\r\n"
     with served(tmp_path) as host, host.connect() as peer:
         assert peer.ask("GET", "x") == b"$1\r\n1\r\n"
+
+
+def test_a_damaged_script_gives_the_error_that_waits_for_a_repair(tmp_path):
+    bodies = [b"return #'%s'" % random.Random(seed).randbytes(10_000).hex().encode() for seed in range(9)]
+    with served(tmp_path) as host, host.connect() as peer:
+        for body in bodies:
+            peer.ask("EVAL", body, 0)
+        host.store.compact()
+    [table] = (tmp_path / "tables").glob("*.table")
+    data = bytearray(table.read_bytes())
+    data[len(data) // 2] ^= 0xFF
+    table.write_bytes(data)
+    with served(tmp_path) as host, host.connect() as peer:
+        replies = {peer.ask("EVALSHA", hashlib.sha1(body).hexdigest(), 0)[: len(DAMAGED)] for body in bodies}
+    assert replies == {b":20000\r\n", DAMAGED}

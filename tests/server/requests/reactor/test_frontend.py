@@ -401,9 +401,6 @@ def test_a_full_disk_refuses_writes_and_nothing_else(durability: str) -> None:
                 answer = ask(host, peer, *write)
                 assert answer.startswith(b"-MISCONF Errors writing to the log: the disk is full"), write[0]
                 assert store.statistics()["read_only"] == 1
-            goes_on = "redis.call('SET', 'm', 1) return redis.pcall('MSET', 'l', 1, 'k', ARGV[1]).err"
-            assert b"the disk is full" in ask(host, peer, "EVAL", goes_on, 0, "x" * MIB)
-            assert ask(host, peer, "GET", "m") == b"$1\r\n1\r\n"
             assert ask(host, peer, "GET", "k") == b"$3\r\nold\r\n"
             assert ask(host, peer, "EXISTS", "l", "h") == b":0\r\n"
             assert b"aof_last_write_status:err" in ask(host, peer, "INFO", "persistence")

@@ -1,0 +1,92 @@
+"""A write that a full disk refuses has no effect, wherever in the command the space ends."""
+
+from contextlib import contextmanager
+from functools import cache
+from types import SimpleNamespace
+
+import pytest
+
+import everwrite
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.fs.watched_files import WatchedFiles
+from tests.combination.clients import words_of
+from tests.combination.tables.commands import CASES
+from tests.faults.full_disk import Space
+from tests.server.requests.reactor.test_frontend import ask
+from tests.support.serving import Serving, request
+
+LANE = SimpleNamespace(names="plain")
+FULL = b"the disk is full"
+STEP_BYTES = 30  # less than any change
+
+
+@contextmanager
+def full_disk(padding_bytes):
+    """A server that has only the rest of its log's reserve, less a padding. Yields None if that does not fit."""
+    space = Space(at=1 << 30)
+    with everwrite.open("/db", "os", files=WatchedFiles(MemoryFiles(), space), background=False) as store:
+        host = Serving(store)
+        with host.connect() as peer:
+            ask(host, peer, "SET", "first", 1)
+            space.at = 1
+            yield (host, peer) if FULL not in ask(host, peer, "SET", "padding", bytes(padding_bytes)) else None
+        space.returned = True
+        host.frontend.close_all()
+
+
+@cache
+def largest_padding():
+    size = 0
+    for bit in reversed(range(22)):
+        with full_disk(size | 1 << bit) as fits:
+            size |= bool(fits) << bit
+    return size
+
+
+def first_refusal(commands, padding_bytes):
+    """The name of the first command that is refused, or None."""
+    with full_disk(padding_bytes) as (host, peer):
+        for words in commands:
+            before = host.store.user_changes
+            if FULL in (reply := ask(host, peer, *words)):
+                assert reply.startswith(b"-MISCONF"), words
+                assert host.store.user_changes == before, words
+                return words[0]
+    return None
+
+
+def refused_commands(sequences):
+    """Run each sequence with more and more space, until it fits."""
+    padding, refused = largest_padding(), set()
+    for commands in sequences:
+        for room in range(0, 1500, STEP_BYTES):
+            if (name := first_refusal(commands, padding - room)) is None:
+                break
+            refused.add(name)
+    return refused
+
+
+def test_commands_of_several_changes():
+    increments = request("INCR", "a") + request("INCR", "b")
+    sequences = [
+        [("MSET", "a", 1, "b", 2), ("DEL", "a", "b")],
+        [("EW.BCOUNTER", "a", "MIN", 0)],
+        [("EW.QUOTA", "a", 10, 86400)],
+        [("EW.GROUP", increments, "a", "b")],
+        [("EVAL", "redis.pcall('INCR', 'a') redis.pcall('INCR', 'b')", 0)],
+        [("JSON.MSET", "a", "$", "1", "b", "$", "2")],
+    ]
+    assert refused_commands(sequences) == {words[0] for commands in sequences for words in commands}
+
+
+def test_a_new_script_can_read():
+    with full_disk(largest_padding()) as (host, peer):
+        assert FULL in ask(host, peer, "SET", "a", 1)
+        assert ask(host, peer, "EVAL", "return redis.call('GET', 'first')", 0) == b"$1\r\n1\r\n"
+
+
+@pytest.mark.soak
+def test_every_command():
+    # EW.CAS needs an event loop.
+    cases = [" & ".join(case.commands).split(" & ") for case in CASES if "EW.CAS" not in " ".join(case.commands)]
+    assert len(refused_commands([words_of(each, LANE, [b"a", b"b"]) for each in case] for case in cases)) > 100
