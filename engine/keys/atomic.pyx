@@ -18,7 +18,8 @@ cdef int atomic_begin(Keyspace keys) noexcept nogil:
     _save_counts(keys, &keys.counts)
     if keys.errors.failed:
         return Status.ERR_FAILED
-    if keys.errors.refused:
+    # On a full disk the group may still read, and each write is refused. A snapshot shares its parent's tables.
+    if keys.errors.refused and (keys.errors.refused != Status.ERR_READ_ONLY or keys.mutex_owner is not None):
         return keys.errors.refused
     keys.lsm.active.undo = &keys.undo
     keys.atomic = True

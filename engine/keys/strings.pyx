@@ -7,6 +7,7 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_register
 from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
+from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.bit_writes cimport op_fold_bits
 from everwrite.keys.claims cimport CLAIM_NX
 from everwrite.keys.deltas cimport (
@@ -113,7 +114,6 @@ cdef int op_increment(Keyspace keys, Slice key, int64_t amount, int64_t* result)
     cdef uint8_t number[24]
     cdef int64_t current = 0
     cdef bint alone = not keys.log.grouping
-    cdef int ended = Status.OK
     cdef int status = _increment(keys, key, amount, result)
     if status != Status.ERR_WRONG_TYPE or not keys.has_policies or keys.begin(key) != Kind.KIND_MULTI:
         return status
@@ -126,14 +126,14 @@ cdef int op_increment(Keyspace keys, Slice key, int64_t amount, int64_t* result)
     if (amount > 0 and current > INT64_MAX - amount) or (amount < 0 and current < INT64_MIN - amount):
         return fault_key(Status.ERR_OVERFLOW, key)
     value = slice_of(number, write_decimal(number, current))
-    if alone:
-        keys.log.batch_begin()
-    status = set_register(keys, key, value)
+    status = atomic_begin(keys) if alone else Status.OK
+    if status >= 0:
+        status = set_register(keys, key, value)
     if status >= 0:
         status = _increment(keys, key, amount, result)
-    if alone:
-        ended = keys.log.batch_end()
-    return min(status, ended) if status < 0 or ended < 0 else status
+    if alone and status < 0:
+        atomic_rollback(keys)
+    return atomic_end(keys) if alone and status >= 0 else status
 
 
 cdef int _increment(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:

@@ -316,6 +316,8 @@ cdef void run_mset(Store store, Call* call) noexcept nogil:
         status = atomic_end(store.keyspace) if alone else Status.OK
     elif alone:
         atomic_rollback(store.keyspace)
+    else:
+        call.aborted = True
     if status < 0:
         reply_status(call.reply, status)
     else:

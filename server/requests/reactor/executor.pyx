@@ -47,7 +47,7 @@ from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.server.requests.routing.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
 from everwrite.server.requests.routing.script_scope cimport ScriptScope
-from everwrite.server.requests.routing.stopped_store cimport correct_damage_error, reply_stopped, stopped_by_damage
+from everwrite.server.requests.routing.stopped_store cimport correct_disk_error, reply_stopped, stopped_by_damage
 from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_EXEC, VERB_MULTI
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
@@ -694,7 +694,7 @@ cdef class Executor:
             if _waits_for_repair(self, c, start, self.store.keyspace.last_timestamp()):
                 c.output.size = start
                 return False
-            correct_damage_error(&self.connections.reply_writer, start, self.store, False, False)
+            correct_disk_error(&self.connections.reply_writer, start, self.store, False, False)
             if asked == ASK_MIXED:
                 self.forwarder.gather(c, data, size)
                 return False
@@ -790,7 +790,7 @@ cdef class Executor:
             self.counters.commands_processed -= 1
             return
         changed = self.store.keyspace.last_timestamp() != before
-        correct_damage_error(self.call.reply, first, self.store, command.family == Family.FAMILY_WRITE, changed)
+        correct_disk_error(self.call.reply, first, self.store, command.family == Family.FAMILY_WRITE, changed)
         if self.blocking.queue_count and (changed or self.blocking.may_block[command.index]):
             self.blocking.note_write(command, &c.parser)
         if self.call.blocks and self.blocking.may_block[command.index] and self._block(c, first):

@@ -1,9 +1,11 @@
 """The replies of a node whose store has stopped; see stopped_store.pxd."""
 
+from libc.string cimport memcmp
+
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.replies cimport damage_in, reply_status
 from everwrite.server.commands.resp.resp cimport Reply, reply_error
-from everwrite.util.coding cimport slice_of
+from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
 
 from everwrite.errors import LogCutError
@@ -29,13 +31,19 @@ cdef void reply_stopped(Reply* reply, Store store, bint may_have_written) noexce
         reply_error(reply, b"LOADING the node has met damaged data, and restarts to repair it; nothing was done")
 
 
-cdef void correct_damage_error(Reply* reply, size_t at, Store store, bint writes, bint changed) noexcept nogil:
+cdef bint _is_about_disk(Slice error, Store store) noexcept nogil:
+    return damage_in(error) < 0 or (
+        store.errors.refused != Status.ERR_FAILED and error.size > 9 and memcmp(error.data, b"-MISCONF ", 9) == 0
+    )
+
+
+cdef void correct_disk_error(Reply* reply, size_t at, Store store, bint writes, bint changed) noexcept nogil:
     if at >= reply.out.size or reply.out.data[at] != c'-':
         return
     if stopped_by_damage(store):
         reply.out.size = at
         reply_stopped(reply, store, writes or changed)
-    elif changed and damage_in(slice_of(reply.out.data + at, reply.out.size - at)) < 0:
+    elif changed and _is_about_disk(slice_of(reply.out.data + at, reply.out.size - at), store):
         reply.out.size = at
-        reply_error(reply, b"WRITETIMEOUT the command met damaged data after it had changed some of its keys: "
-                    b"repeat it (received 0, required 1)")
+        reply_error(reply, b"WRITETIMEOUT the command met damaged data or a full disk after it had changed some of "
+                    b"its keys: repeat it (received 0, required 1)")

@@ -12,6 +12,7 @@ from everwrite.fs.watched_files import WatchedFiles
 from tests.combination.clients import words_of
 from tests.combination.tables.commands import CASES
 from tests.faults.full_disk import Space
+from tests.server.commands.handlers.test_oversized import long_name
 from tests.server.requests.reactor.test_frontend import ask
 from tests.support.serving import Serving, request
 
@@ -21,17 +22,25 @@ STEP_BYTES = 30  # less than any change
 
 
 @contextmanager
-def full_disk(padding_bytes):
-    """A server that has only the rest of its log's reserve, less a padding. Yields None if that does not fit."""
-    space = Space(at=1 << 30)
+def connected(space):
     with everwrite.open("/db", "os", files=WatchedFiles(MemoryFiles(), space), background=False) as store:
         host = Serving(store)
-        with host.connect() as peer:
-            ask(host, peer, "SET", "first", 1)
-            space.at = 1
-            yield (host, peer) if FULL not in ask(host, peer, "SET", "padding", bytes(padding_bytes)) else None
-        space.returned = True
-        host.frontend.close_all()
+        try:
+            with host.connect() as peer:
+                yield host, peer
+        finally:
+            space.returned = True
+            host.frontend.close_all()
+
+
+@contextmanager
+def full_disk(padding_bytes):
+    """A server that has only the rest of its log's reserve, less a padding. Yields None if that does not fit."""
+    with connected(space := Space(at=1 << 30)) as (host, peer):
+        host.store.set_policies({b"siblings": "siblings"})
+        ask(host, peer, "SET", "first", 1)
+        space.at = 1
+        yield (host, peer) if FULL not in ask(host, peer, "SET", "padding", bytes(padding_bytes)) else None
 
 
 @cache
@@ -70,6 +79,7 @@ def test_commands_of_several_changes():
     increments = request("INCR", "a") + request("INCR", "b")
     sequences = [
         [("MSET", "a", 1, "b", 2), ("DEL", "a", "b")],
+        [("SET", "siblings", 5), ("INCR", "siblings")],
         [("EW.BCOUNTER", "a", "MIN", 0)],
         [("EW.QUOTA", "a", 10, 86400)],
         [("EW.GROUP", increments, "a", "b")],
@@ -83,6 +93,43 @@ def test_a_new_script_can_read():
     with full_disk(largest_padding()) as (host, peer):
         assert FULL in ask(host, peer, "SET", "a", 1)
         assert ask(host, peer, "EVAL", "return redis.call('GET', 'first')", 0) == b"$1\r\n1\r\n"
+
+
+def test_a_transaction_is_rolled_back():
+    with full_disk(largest_padding() - 1000) as (host, peer):
+        for words in ("MULTI",), ("INCR", "first"), ("SET", "b", bytes(2000)):
+            ask(host, peer, *words)
+        assert ask(host, peer, "EXEC").startswith(b"-MISCONF")
+        assert ask(host, peer, "MGET", "first", "b") == b"*2\r\n$1\r\n1\r\n$-1\r\n"
+
+
+def test_commands_that_only_read_work_after_a_flush_has_lacked_space():
+    class TableSpace(Space):
+        def __call__(self, operation, path, size):
+            return super().__call__(operation, path, size) if b"/tables" in path else None
+
+    with connected(space := TableSpace(at=1 << 30)) as (host, peer):
+        ask(host, peer, "SET", "first", 1)
+        ask(host, peer, "EW.QUOTA", "q", 1, 86400 * 365)
+        space.at = 1
+        with pytest.raises(everwrite.StorageError, match="No space"):
+            host.store.compact()
+        host.store.maintain()
+        assert FULL in ask(host, peer, "EVAL", "return redis.call('SET', 'first', 2)", 0)
+        assert ask(host, peer, "EVAL", "return redis.call('GET', 'first')", 0) == b"$1\r\n1\r\n"
+        assert ask(host, peer, "EW.QUOTA", "q", 1, 86400 * 365).startswith(b"*3\r\n:0\r\n")
+        assert ask(host, peer, "DEL", "a", "b") == b":0\r\n"
+
+
+@pytest.mark.soak
+def test_a_delete_of_several_steps_says_that_it_has_begun():
+    with connected(space := Space(at=1 << 30)) as (host, peer):
+        for number in range(2550):
+            ask(host, peer, "HINCRBY", "counted", long_name(number), 1)
+        ask(host, peer, "SET", "small", 1)
+        space.at = 1
+        assert ask(host, peer, "DEL", "small", "counted").startswith(b"-WRITETIMEOUT the command met")
+        assert ask(host, peer, "EXISTS", "small", "counted") == b":1\r\n"
 
 
 @pytest.mark.soak
