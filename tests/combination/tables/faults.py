@@ -122,12 +122,17 @@ def is_one_replica(shape, target):
     return target in ("leader", "follower")
 
 
+def _switches(node):
+    """Outside the node's folder: links beside this file keep old tables, which a search for erased keys would find."""
+    return node.folder.with_name(f"{node.name}.switches")
+
+
 def _prepare(node, kind):
     """Read errors need a library in the node's process, from its next start on. Returns whether that is new."""
     if kind != "read error" or preload.VARIABLE in node.variables:
         return False
-    preload.Switches(node.folder / "switches").close()
-    node.variables |= {"LD_PRELOAD": str(preload.build(node.folder)), preload.VARIABLE: str(node.folder / "switches")}
+    preload.Switches(_switches(node)).close()
+    node.variables |= {"LD_PRELOAD": str(preload.build(node.folder)), preload.VARIABLE: str(_switches(node))}
     return True
 
 
@@ -137,7 +142,7 @@ def _damage(cluster, node, path, kind, rng, *, tail=False):
         damage(PosixFiles(), path, kind, rng, tail=tail)
         return
     used = len(Path(path).read_bytes().rstrip(b"\0")) or 1
-    with closing(preload.Switches(node.folder / "switches")) as switches:
+    with closing(preload.Switches(_switches(node))) as switches:
         switches.fail_reads(Path(path), used - 1 if tail else rng.randrange(used))
 
 
