@@ -4,6 +4,7 @@ An operation is a function of `(run, rng, fault)`. It starts just after a checkp
 is `quiet`. It enters `fault` once, around the part that the step's fault is to overlap.
 """
 
+import re
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
@@ -288,13 +289,14 @@ operation("early residency", needs=lambda shape: shape.mixed)(residency.refuse_b
 
 
 def _restore(run, *options, at):
+    """Returns the output in the last region."""
     run.load.replace_registers()
     for lane in run.plan.lanes:
         if lane.lifetime == "noeviction":  # a full database would refuse the restore
             run.cluster.must("config", "set", f"databases.{lane.database}.maxmemory=0", at=FIRST_REGION)
     for region in at[:-1]:
         run.cluster.tool("restore", *options, at=region)
-    run.cluster.must("restore", *options, at=at[-1])
+    return run.cluster.must("restore", *options, at=at[-1])
 
 
 @operation("flush all", "FLUSHALL", quiet=True, command="FLUSHALL")
@@ -322,7 +324,9 @@ def flush(run, rng, fault, command):
     run.load.forget_versions()
     checks.checkpoint(run)
     # The restore may be refused in the region that is backed up, but not in the one that flushed.
-    _restore(run, backup, "--before-flush", "--existing=overwrite", at=[*dict.fromkeys([backed_up, flushing])])
+    said = _restore(run, backup, "--before-flush", "--existing=overwrite", at=[*dict.fromkeys([backed_up, flushing])])
+    for advice in re.findall(r"did not record the region of the flush: restore it with (.+) at a node", said):
+        cluster.must("restore", backup, *advice.split(), "--existing=overwrite", at=flushing)
     for place in flushed:
         ledger.replace(place, ledger.settled[place] | before[place])
     checks.await_replication(cluster)
