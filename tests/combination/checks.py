@@ -82,10 +82,14 @@ def _inspect(run):
     return contents, [problem for problem in problems if problem not in run.known_problems]
 
 
-def _lost_writes(run, place, values):
-    evicts = any(
+def _evicts(run, place):
+    return any(
         lane.is_cache and lane.lifetime != "noeviction" and lane.database == place.database for lane in run.plan.lanes
     )
+
+
+def _lost_writes(run, place, values):
+    evicts = _evicts(run, place)
     if evicts and (size := sum(len(key) + len(value.content or b"") for key, value in values.items())) > CACHE_BYTES:
         yield "eviction keeps the limit", str(place), f"{size} bytes, with a limit of {CACHE_BYTES}"
 
@@ -127,9 +131,12 @@ def restart(run, rng):
 
 
 def final_backup(run, rng):
-    path = run.cluster.new_path("backup")
-    run.cluster.must("backup", path, at=rng.choice(run.cluster.nodes))
-    copies.check_backup(run, path, rng.choice(run.cluster.regions), run.ledger.settled)
+    cluster, path, before = run.cluster, run.cluster.new_path("backup"), dict(run.ledger.settled)
+    cluster.must("backup", path, at=rng.choice(cluster.nodes))
+    # A new leader of a sharded region evicts down to its share after 5 s, also without writes.
+    for place in filter(partial(_evicts, run), run.places()):
+        run.ledger.replace(place, place.share(read_database(cluster.first_up(place.region), place.database)))
+    copies.check_backup(run, path, rng.choice(cluster.regions), before)
 
 
 def _is_clean(cluster):
