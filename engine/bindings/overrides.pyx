@@ -19,14 +19,16 @@ from everwrite.keys.delete_wins cimport stamps_writes
 from everwrite.keys.deltas cimport delta_begin, delta_begin_delete, delta_end, put_element, put_tombstone
 from everwrite.keys.elements cimport put_next_written
 from everwrite.keys.field_ttls cimport put_field_ttl
+from everwrite.keys.generic cimport op_expire_at
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
+from everwrite.keys.strings cimport set_register
 from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_read_content
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Reader, Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, reader_of, slice_of,
+    Reader, Slice, buffer_slice, empty_slice, get_slice, put_bytes, put_slice, put_u8, put_u64, reader_of, slice_of,
 )
 from everwrite.util.status cimport check
 
@@ -196,10 +198,20 @@ def _override_locked(Store store, bytes key, dict positions, Store source):
         store._check(keys.begin(name))
         store._check(delta_begin_delete(keys) if stamps_writes(keys) else delta_begin(keys))
         store._check(put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice()) or delta_end(keys))
-        if kind:
+        if kind == Kind.KIND_STRING:
+            store._check(_write_register(keys, name, &content))
+        elif kind:
             store._check(op_add_content(store, name, &content))
     finally:
         content_free(&content)
+
+
+cdef int _write_register(Keyspace keys, Slice name, Content* content) noexcept:
+    """Also in a bucket with siblings, where concurrent increments would become a sibling of a plain SET."""
+    cdef Reader element = reader_of(buffer_slice(&content.elements))
+    get_slice(&element)     # its empty name
+    cdef int status = set_register(keys, name, get_slice(&element))
+    return op_expire_at(keys, name, content.expiry_ms) if status >= 0 and content.expiry_ms else status
 
 
 cdef Row* _row_in(Head* head, uint64_t origin) except NULL:

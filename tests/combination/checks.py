@@ -10,6 +10,7 @@ from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection, Refused
 from tests.combination.contents import differences, read_database, shown
 from tests.combination.findings import HANG_SECONDS, Stuck, until
+from tests.combination.ledger import Sum
 from tests.combination.tables.clusters import REPLICAS
 from tests.combination.tables.data import CACHE_BYTES, PROBE_DATABASE
 
@@ -105,6 +106,8 @@ def _lost_writes(run, place, values):
             continue
         if not (lane and run.may_lose(lane, place)):
             yield "acknowledged writes survive", str(lane or place), text
+        elif isinstance(expectation, Sum) and key in values and values[key].type != "string":
+            yield "counters stay counters", str(lane), text
         elif key not in values and copies.printable_start(key) not in unreplicated(lane.scope == "automatic bucket"):
             yield "unreachable data is reported", str(lane), text
         elif key in values and values[key].ttl_days == 0:

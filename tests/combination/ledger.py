@@ -78,6 +78,8 @@ class Sum(_Updates):
     UNKNOWN_MAX = 10
 
     def allows(self, value):
+        if self.base and self.base.type != "string":
+            return False
         sums = {int(self.base.content if self.base else 0) + sum(self.acknowledged)}
         for amount in self.unknown:
             sums |= {each + amount for each in sums}

@@ -19,6 +19,7 @@ from everwrite.server.control.healing import lost_overrides
 from everwrite.server.replication.leadership.remote_losses import RemoteLosses
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.server.requests.conflicts.lost_writes import LostWrites
+from tests.server.commands.handlers.test_windowed import run_weakly
 from tests.support.stores import join_state, open_store, send_changes
 
 
@@ -64,6 +65,26 @@ async def test_an_override_spares_or_reports_a_later_write(written, monkeypatch,
     assert eu[b"k"] == (b"later" if written == "before" else b"old")
     assert ("lost_writes_merged" in caplog.text) == (written == "before")
     assert [note.loser_value for note in overridden(eu)] == [b"later"] * (written == "meanwhile")
+
+
+@pytest.mark.parametrize("policy", ["lww", "siblings"])
+def test_a_counter_merges_with_increments_that_are_concurrent_with_its_override(policy):
+    former, owner, other = stores = [open_store(number) for number in (1, 2, 3)]
+    for store in stores:
+        store.set_policies({b"": policy})
+    run_weakly(former, "INCRBY k 1")
+    run_weakly(former, "EXPIRE k 1000")
+    for store in owner, other:
+        send_changes(former, store)
+    run_weakly(former, "INCRBY k 10")
+    run_weakly(other, "INCRBY k 100")
+    override_key(owner, b"k", Override([LateWrite(b"k", former.origin, former.applied[former.origin], b"", False)], {}))
+    send_changes(other, owner)
+    for store in other, former:
+        join_state(owner, store, b"k")
+    for store in stores:
+        assert run_weakly(store, "INCRBY k 1000") == b":1101\r\n"
+        assert int(run_weakly(store, "TTL k")[1:]) > 0
 
 
 def overridden(store):
