@@ -80,9 +80,7 @@ cdef int lookup_group(Store store, list keys, Py_ssize_t start, Py_ssize_t stop,
     cdef Py_ssize_t at
     cdef int status = Status.OK
     cdef list late = None
-    if not store.trylock():
-        with nogil:
-            store.lock()
+    store.lock()
     try:
         for at in range(start, stop):
             while slot < stop and slot < at + SLOT_AHEAD:
@@ -248,9 +246,7 @@ cdef object delete_many(Store store, keys):
 cdef int run_batch(Store store, list keys, list values) except -1:
     """Run operations together, or none of them; see `write_batch`."""
     cdef int status
-    if not store.trylock():
-        with nogil:
-            store.lock()
+    store.lock()
     if store.keyspace.atomic:
         # Inside of another batch's operation: a part of that.
         try:

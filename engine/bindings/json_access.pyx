@@ -43,10 +43,7 @@ cdef class Documents:
         cdef int status = Status.OK
         if self.entered:
             raise LocalProtocolError("the context has been entered already")
-        # A command handler has the lock already, and need not give up the GIL.
-        if not self.store.trylock():
-            with nogil:
-                self.store.lock()
+        self.store.lock()
         self.nested = self.store.keyspace.atomic
         if self.writable and self.nested:
             atomic_mark(self.store.keyspace, &self.savepoint)

@@ -102,9 +102,7 @@ cdef class Scan:
         if self.it == NULL or self.store.errors.forked:
             # In a forked child, other threads of the parent may have held the locks that this would need.
             return
-        if not self.store.trylock():
-            with nogil:
-                self.store.lock()
+        self.store.lock()
         self.store.keyspace.lsm.iterator_free(self.it)
         self.it = NULL
         self.store.unlock()
@@ -142,9 +140,7 @@ cdef class Scan:
         cdef int status
         if self.store.errors.failed:
             self.store._check(Status.ERR_FAILED)
-        if not self.store.trylock():
-            with nogil:
-                self.store.lock()
+        self.store.lock()
         self.at = self.chunk.size = 0
         if not self.waits and self.store.keyspace.lsm.active.pending_count <= UNORDERED_FEW:
             self.store.keyspace.lsm.set_cached_only(True)

@@ -36,13 +36,6 @@ StreamSummary = namedtuple("StreamSummary", "length added last max_deleted write
 StreamWriter = namedtuple("StreamWriter", "id first last gap_start gap_end", module=__name__)
 
 
-cdef inline void _lock(Store store) noexcept:
-    # A command handler has the lock already, and need not give up the GIL.
-    if not store.trylock():
-        with nogil:
-            store.lock()
-
-
 cdef bytes _id_bytes(StreamId value):
     cdef uint8_t stored[STREAM_ID_BYTES]
     store_id(stored, value)
@@ -91,7 +84,7 @@ def summary(Store store not None, bytes key not None):
     """The stream's `StreamSummary`, or None if the key does not exist."""
     cdef Summary found
     cdef size_t i
-    _lock(store)
+    store.lock()
     try:
         if not store._check(op_stream_load(store.keyspace, bytes_slice(key), &found)):
             return None
@@ -123,7 +116,7 @@ def entries(Store store not None, bytes key not None, low=MIN_ID, high=MAX_ID, c
     cdef bint backwards = reverse
     cdef EntryWalk walk
     found = []
-    _lock(store)
+    store.lock()
     try:
         if not store._check(keys.begin_as(bytes_slice(key), KIND_STREAM)) or wanted == 0:
             return found
@@ -142,7 +135,7 @@ def entries(Store store not None, bytes key not None, low=MIN_ID, high=MAX_ID, c
 
 def record(Store store not None, bytes key not None, bytes name not None):
     """The values of an element, oldest first: none if it is absent, several after concurrent writes."""
-    _lock(store)
+    store.lock()
     try:
         found = store._check(store.keyspace.load_as(bytes_slice(key), KIND_STREAM, bytes_slice(name)))
         return _entry_values(store.keyspace) if found else []
@@ -160,7 +153,7 @@ def records(Store store not None, bytes key not None, bytes prefix not None, byt
     cdef Slice rest
     found = []
     edge = prefix + start
-    _lock(store)
+    store.lock()
     try:
         if not store._check(keys.begin_as(bytes_slice(key), KIND_STREAM)) or len(prefix) > MAX_KEY:
             return found
@@ -210,7 +203,7 @@ def write(Store store not None, bytes key not None, dict elements not None, *, l
     cdef bint writes = last is not None or max_deleted is not None or added is not None
     for value in elements.values():
         writes |= value is not None
-    _lock(store)
+    store.lock()
     try:
         if not store._check(op_stream_load(keys, bytes_slice(key), &current)) and not writes:
             return
@@ -230,7 +223,7 @@ def write(Store store not None, bytes key not None, dict elements not None, *, l
             status = delta_end(keys)
     finally:
         store.unlock()
-    _lock(store)
+    store.lock()
     store.committer.checked_release(status)
 
 
@@ -245,7 +238,7 @@ def add(Store store not None, bytes key not None, items, entry_id=None):
         raise ValueError("an entry needs at least one field, and a value for each")
     cdef Slice* slices = bytes_slices(items)
     memset(&untrimmed, 0, sizeof(Trim))
-    _lock(store)
+    store.lock()
     status = op_stream_add(store.keyspace, bytes_slice(key), &entry, mode, slices, count, True, &untrimmed)
     free(slices)
     return _id_bytes(entry) if store.committer.checked_release(status) == ADD_DONE else None
@@ -258,6 +251,6 @@ def trim(Store store not None, bytes key not None, uint64_t max_length):
     memset(&rule, 0, sizeof(Trim))
     rule.rule = TRIM_MAX_LENGTH
     rule.max_length = max_length
-    _lock(store)
+    store.lock()
     store.committer.checked_release(op_stream_trim(store.keyspace, bytes_slice(key), &rule, &removed))
     return removed

@@ -29,7 +29,7 @@ from everwrite.storage.undo cimport Undo
 from everwrite.storage.walk cimport Walk
 from everwrite.util.coding cimport Buffer, Slice, buffer_slice, slice_of
 from everwrite.util.status cimport Status, fault_key
-from everwrite.util.threads cimport pthread_mutex_lock, pthread_mutex_t, pthread_mutex_trylock, pthread_mutex_unlock
+from everwrite.util.threads cimport pthread_mutex_t, pthread_mutex_trylock, pthread_mutex_unlock
 
 
 cdef enum SetFlag:
@@ -243,7 +243,11 @@ cdef class Keyspace:
             self.claims.add(CLAIM_POP, key, self.clock.last)
 
     cdef inline void lock(self) noexcept nogil:
-        pthread_mutex_lock(self.mutex)
+        """Take the lock. A caller that has the GIL releases it while it waits."""
+        if pthread_mutex_trylock(self.mutex) != 0:
+            self._wait_for_lock()
+
+    cdef void _wait_for_lock(self) noexcept nogil
 
     cdef inline bint trylock(self) noexcept nogil:
         return pthread_mutex_trylock(self.mutex) == 0

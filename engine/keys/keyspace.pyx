@@ -26,7 +26,7 @@ from everwrite.storage.undo cimport undo_free, undo_init
 from everwrite.storage.walk cimport Walk, walk_prepare, walk_use_run
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
-from everwrite.util.threads cimport ew_recursive_mutex_init, pthread_mutex_destroy
+from everwrite.util.threads cimport ew_recursive_mutex_init, pthread_mutex_destroy, pthread_mutex_lock
 
 
 # Iterators in the same garbage cycle need the tables and the lock while they are deallocated.
@@ -72,15 +72,17 @@ cdef class Keyspace:
         free(self.leaves)
         pthread_mutex_destroy(&self.own_mutex)
 
+    cdef void _wait_for_lock(self) noexcept nogil:
+        # The lock's holder may be waiting for the GIL.
+        with nogil:
+            pthread_mutex_lock(self.mutex)
+
     cdef int write_log(self, bint sync) noexcept nogil:
         cdef int status = Status.OK
         if self.log.wal is None:
             return Status.ERR_CLOSED
         if self.log.wal.end != self.log.wal.written:
-            if not self.trylock():
-                # Some callers have the GIL, for which the lock's holder may be waiting.
-                with nogil:
-                    self.lock()
+            self.lock()
             status = self.log.wal.flush()
             self.unlock()
         if status >= 0 and sync and self.log.wal.durable < self.log.wal.written:

@@ -96,9 +96,7 @@ cdef class Receiver:
                 )
             if status < 0:
                 raise ProtocolError("malformed batch: a change in it can't be decoded; nothing of it was applied")
-        if not self.keys.trylock():
-            with nogil:
-                self.keys.lock()
+        self.keys.lock()
         try:
             self.keys.errors.check_usable()
             self._admit(envelope, newest)

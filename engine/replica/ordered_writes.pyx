@@ -86,7 +86,7 @@ cdef class OrderedWrites:
     def set_uncommitted(self, ranges, int bits):
         """Keep these writes out of table files, and out of streams that are for committed writes only."""
         cdef WriteRanges writes = WriteRanges(ranges, bits)
-        self._lock()
+        self.keys.lock()
         self.keys.uncommitted, self.keys.commits_unknown = writes, False
         self.keys.unlock()
 
@@ -96,7 +96,7 @@ cdef class OrderedWrites:
         found = set()
         if self.keys.exported.size == 0:
             return found
-        self._lock()
+        self.keys.lock()
         try:
             r = reader_of(buffer_slice(&self.keys.exported))
             while reader_left(&r):
@@ -180,7 +180,7 @@ cdef class OrderedWrites:
         cdef Keyspace keys = self.keys
         cdef Buffer frame
         buffer_init(&frame)
-        self._lock()
+        self.keys.lock()
         try:
             for key in purged:
                 frame.size = 0
@@ -218,7 +218,7 @@ cdef class OrderedWrites:
     cdef _roll_back(self, list ranges, int bits):
         cdef Keyspace keys = self.keys
         with keys.lsm.flush_lock.work:
-            self._lock()
+            self.keys.lock()
             try:
                 if keys.rolled_back_end > keys.log.wal.start and keys.rolled_back.bits == bits:
                     ranges += keys.rolled_back.items
@@ -231,8 +231,3 @@ cdef class OrderedWrites:
                 self.store.maintenance.freeze()
             finally:
                 keys.unlock()
-
-    cdef void _lock(self) noexcept:
-        if not self.keys.trylock():
-            with nogil:
-                self.keys.lock()

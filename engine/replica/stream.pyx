@@ -508,9 +508,7 @@ cdef class Stream:
         limit = self._limit_with_gil()
         if self.reader.position >= limit:
             return True
-        if not self.store.keyspace.trylock():
-            with nogil:
-                self.store.lock()
+        self.store.lock()
         if idle := self._has_all():
             _skip(self, limit)
         self.store.unlock()

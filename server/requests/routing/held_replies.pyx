@@ -241,8 +241,7 @@ cdef class HeldReplies:
                 if _spans(c)[at].timestamp > self.synced:
                     self._fail(_spans(c) + at, FAILURE_COMMIT)
         # On a full disk reads go on, and see these writes.
-        with nogil:  # `set_leaders` has the GIL, for which the lock's holder may be waiting
-            self.store.lock()
+        self.store.lock()
         self.synced = self.store.keyspace.last_timestamp()
         self.store.unlock()
 

@@ -113,9 +113,7 @@ cdef bint _has_uncommitted(Leaders leaders, Keyspace keys, Slice key) noexcept n
     cdef int partition
     if not keys.uncommitted.overlaps(dot.origin, 0, keys.clock.last_ordered):
         return False
-    if not keys.trylock():
-        with nogil:  # a caller may have the GIL, for which the lock's holder may be waiting
-            keys.lock()
+    keys.lock()
     if keys.load(SPACE_USER, key) > 0:
         dot.timestamp = head_context(&keys.head, dot.origin)
         found = keys.uncommitted.has(keys.placement, dot, buffer_slice(&keys.key))
