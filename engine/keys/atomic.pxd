@@ -23,6 +23,8 @@ cdef struct Savepoint:
 cdef int atomic_begin(Keyspace keys) noexcept nogil  # OK, or why nothing can be written
 cdef int atomic_end(Keyspace keys) noexcept nogil  # logs the group; an error: all of it was taken back
 cdef int atomic_rollback(Keyspace keys) noexcept nogil  # an error leaves the store failed
+# End the group, or roll it back if `status` is an error. Returns OK or the error.
+cdef int atomic_finish(Keyspace keys, int status) noexcept nogil
 cdef void atomic_mark(Keyspace keys, Savepoint* savepoint) noexcept nogil
 # Roll back to a savepoint of the open group, which stays open. An error leaves the store failed.
 cdef int atomic_rewind(Keyspace keys, const Savepoint* savepoint) noexcept nogil

@@ -50,6 +50,13 @@ cdef int atomic_rollback(Keyspace keys) noexcept nogil:
     return keys.errors.fail(status) if status < 0 else Status.OK
 
 
+cdef int atomic_finish(Keyspace keys, int status) noexcept nogil:
+    if status >= 0:
+        return atomic_end(keys)
+    atomic_rollback(keys)
+    return status
+
+
 cdef void atomic_mark(Keyspace keys, Savepoint* savepoint) noexcept nogil:
     _save_counts(keys, &savepoint.counts)
     savepoint.notes = keys.undo.count

@@ -7,7 +7,7 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_register
 from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
-from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.bit_writes cimport op_fold_bits
 from everwrite.keys.claims cimport CLAIM_NX
 from everwrite.keys.deltas cimport (
@@ -131,9 +131,7 @@ cdef int op_increment(Keyspace keys, Slice key, int64_t amount, int64_t* result)
         status = set_register(keys, key, value)
     if status >= 0:
         status = _increment(keys, key, amount, result)
-    if alone and status < 0:
-        atomic_rollback(keys)
-    return atomic_end(keys) if alone and status >= 0 else status
+    return atomic_finish(keys, status) if alone else status
 
 
 cdef int _increment(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:

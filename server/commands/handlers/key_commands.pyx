@@ -5,7 +5,7 @@ from libc.stdio cimport snprintf
 from libc.string cimport strlen, strncasecmp
 
 from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, IF_LESS, IF_SET, Kind
-from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_finish
 from everwrite.keys.bit_writes cimport bit_write_bytes, op_bits_begin
 from everwrite.keys.collections cimport op_cardinality
 from everwrite.keys.generic cimport (
@@ -90,10 +90,8 @@ cdef void run_del(Store store, Call* call) noexcept nogil:
         if status < 0:
             break
         removed += status
-    if alone and status < 0:
-        atomic_rollback(store.keyspace)
-    elif alone:
-        status = atomic_end(store.keyspace)
+    if alone:
+        status = atomic_finish(store.keyspace, status)
     reply_count(call.reply, status, removed)
 
 

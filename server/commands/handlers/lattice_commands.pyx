@@ -4,7 +4,7 @@ from libc.stdint cimport INT64_MIN, int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.state cimport KIND_BOUNDED, KIND_MULTI, KIND_STRING, head_deadline, head_count, row_live, wide_t
-from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.generic cimport op_expire_at, op_type
 from everwrite.keys.keyspace cimport SetFlag
 from everwrite.keys.siblings cimport op_sibling_write, op_siblings
@@ -198,13 +198,6 @@ cdef void add_to_bounded(Store store, Call* call, int64_t amount) noexcept nogil
         reply_integer(call.reply, value)
 
 
-cdef int _end_own_group(Store store, int status) noexcept nogil:
-    if status >= 0:
-        return atomic_end(store.keyspace)
-    atomic_rollback(store.keyspace)
-    return status
-
-
 cdef int _create_empty(Store store, Slice key, int64_t minimum) noexcept nogil:
     """Only an increment creates a bounded counter, so it is taken back in the same group."""
     cdef int64_t value = 0
@@ -214,7 +207,7 @@ cdef int _create_empty(Store store, Slice key, int64_t minimum) noexcept nogil:
         status = store.bounded_counters.increment(key, minimum, 1, &value)
     if status >= 0:
         status = store.bounded_counters.decrement(key, 1, &value)
-    return _end_own_group(store, status) if alone else status
+    return atomic_finish(store.keyspace, status) if alone else status
 
 
 cdef void run_bounded(Store store, Call* call) noexcept nogil:
@@ -295,7 +288,7 @@ cdef int _open_quota(Store store, Slice key, int64_t limit, int64_t until_ms) no
     if status >= 0 and until_ms > deadline:
         # Never earlier: what others count would be over, and everybody would get another share.
         status = op_expire_at(store.keyspace, key, until_ms)
-    return _end_own_group(store, status) if alone else min(status, 0)
+    return atomic_finish(store.keyspace, status) if alone else min(status, 0)
 
 
 def open_quota(Store store not None, bytes key not None, int64_t limit, int64_t until_ms):

@@ -3,7 +3,7 @@
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.state cimport KIND_SEQUENCE
-from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.collections cimport op_cardinality, op_remove_elements
 from everwrite.keys.generic cimport op_clear
 from everwrite.keys.sequences cimport Items, Where
@@ -364,9 +364,7 @@ cdef int _trim(Store store, Slice key, int64_t front, int64_t back) noexcept nog
     status = _drop_items(store, key, False, front)
     if status == Status.OK:
         status = _drop_items(store, key, True, back)
-    if grouped and status < 0:
-        atomic_rollback(store.keyspace)
-    return atomic_end(store.keyspace) if grouped and status == Status.OK else status
+    return atomic_finish(store.keyspace, status) if grouped else status
 
 
 cdef void run_ltrim(Store store, Call* call) noexcept nogil:

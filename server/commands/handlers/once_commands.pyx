@@ -7,7 +7,7 @@ from everwrite.crdt.databases cimport (
     DATABASES, REGION_TAG_MASK, database_number, database_of, put_database_prefix, without_database,
 )
 from everwrite.crdt.digest cimport whole_key_partition
-from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.atomic cimport atomic_begin, atomic_finish, atomic_rollback
 from everwrite.keys.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command, Family, check_call, command_of, run_checked
@@ -195,11 +195,7 @@ cdef void _run_recorded(
         # Nothing was done that would have to be remembered.
         atomic_rollback(store.keyspace)
         return
-    status = _record(store, call, call.args[1], inner.args[1], salt, hash, mark)
-    if status < 0:
-        atomic_rollback(store.keyspace)
-    else:
-        status = atomic_end(store.keyspace)
+    status = atomic_finish(store.keyspace, _record(store, call, call.args[1], inner.args[1], salt, hash, mark))
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, status)

@@ -6,7 +6,7 @@ from libc.stdlib cimport qsort, strtod
 from libc.string cimport memcpy
 
 from everwrite.crdt.state cimport KIND_SORTED_SET, MAX_KEY, head_count
-from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.collections cimport op_cardinality, op_remove_elements
 from everwrite.keys.generic cimport op_clear
 from everwrite.keys.keyspace cimport Keyspace
@@ -119,12 +119,10 @@ cdef int _add_in_turn(
     for i in range(given.count):
         status = op_sorted_set_add(keys, key, &given.members[i], &given.scores[i], 1, options, &one_added, &one_changed)
         if status < 0:
-            if own_group:
-                atomic_rollback(keys)
-            return status
+            break
         added[0] += one_added
         changed[0] += one_changed
-    return atomic_end(keys) if own_group else Status.OK
+    return atomic_finish(keys, status) if own_group else min(status, 0)
 
 
 cdef void _increment_score(Keyspace keys, Call* call, Slice member, double amount, int options) noexcept nogil:

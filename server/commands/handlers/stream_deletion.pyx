@@ -5,7 +5,7 @@ from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 from everwrite.crdt.stream_format cimport (
     STREAM_GROUP, StreamId, id_equal, id_higher, id_increment, id_less, id_max, stream_id,
 )
-from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.consumer_groups cimport (
     ConsumerGroup, group_free, group_init, group_load_stream, group_save, group_select, records_open,
 )
@@ -304,6 +304,4 @@ cdef int trim_referenced(Keyspace keys, Call* call, const Trim* trim, int refere
     status = _trim_in_batches(keys, call, &group, trim, references, removed)
     group_free(&group)
     call.aborted = status < 0 and keys.last_timestamp() != before
-    if alone and status < 0:
-        atomic_rollback(keys)
-    return atomic_end(keys) if alone and status >= 0 else status
+    return atomic_finish(keys, status) if alone else status

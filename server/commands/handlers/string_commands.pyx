@@ -6,7 +6,7 @@ from libc.string cimport memcmp, strlen
 
 from everwrite.crdt.change cimport Patch
 from everwrite.crdt.state cimport KIND_BOUNDED, MAX_VALUE
-from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.bit_writes cimport (
     BIT_WRITE_BYTES_MAX, op_bits_begin, op_write_bits, read_bits, size_with_bits, takes_bit_writes,
 )
@@ -312,11 +312,9 @@ cdef void run_mset(Store store, Call* call) noexcept nogil:
     for i in range(1, call.count, 2):
         if status >= 0:
             status = op_set(store.keyspace, call.args[i], call.args[i + 1], 0, 0, &old, &found)
-    if status >= 0:
-        status = atomic_end(store.keyspace) if alone else Status.OK
-    elif alone:
-        atomic_rollback(store.keyspace)
-    else:
+    if alone:
+        status = atomic_finish(store.keyspace, status)
+    elif status < 0:
         call.aborted = True
     if status < 0:
         reply_status(call.reply, status)
