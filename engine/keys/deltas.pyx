@@ -164,10 +164,10 @@ cdef int reset_increments(Keyspace keys, Slice key) noexcept nogil:
     return status
 
 
-cdef int _put_clears(Keyspace keys, int mask, bint deletes) noexcept nogil:
+cdef int _put_clears(Keyspace keys, int mask, bint keeps_ttls) noexcept nogil:
     cdef size_t start = keys.delta.size
     cdef int status = _put_element_resets(keys, mask, GROUP_BYTES_LIMIT)
-    if deletes and keys.delta.size > start and not keys.delete_wins(keys.loaded_key()):
+    if keeps_ttls and keys.delta.size > start:
         # The fields are being counted. Concurrent increments survive a delete, and must still expire.
         mask &= ~(1 << Kind.KIND_FIELD_TTL)
     if mask and status == Status.OK:
@@ -177,11 +177,14 @@ cdef int _put_clears(Keyspace keys, int mask, bint deletes) noexcept nogil:
     return status
 
 
-cdef int put_resets(Keyspace keys) noexcept nogil:
-    """Beside a register write: floors of the counter and removal of every element that was observed."""
+cdef int put_resets(Keyspace keys, bint wins=False) noexcept nogil:
+    """Beside a register write: floors of the counter and removal of every element that was observed.
+
+    `wins`: the write is a delete that defeats concurrent updates.
+    """
     cdef int mask = head_live_kinds(&keys.head)
     cdef int status = put_floors(&keys.delta, keys.head.rows, keys.head.size)
-    return status if status < 0 else _put_clears(keys, mask, True)
+    return status if status < 0 else _put_clears(keys, mask, not wins)
 
 
 cdef int _put_lifetime_floor(Keyspace keys) noexcept nogil:
@@ -282,7 +285,7 @@ cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
     if status == Status.OK:
         status = put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
     if status == Status.OK:
-        status = put_resets(keys)
+        status = put_resets(keys, wins)
     if status == Status.OK and deadline:
         status = put_expiry(&keys.delta, deadline)
     if status == Status.OK:
@@ -315,8 +318,7 @@ cdef int put_eviction(Keyspace keys) noexcept nogil:
     cdef int status = _begin_update(keys, wins) or put_seen(&keys.delta, NULL, 0)
     if wins:
         status = status or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
-        status = status or put_floors(&keys.delta, keys.head.rows, keys.head.size)
-        status = status or _put_clears(keys, head_live_kinds(&keys.head), False)
+        status = status or put_resets(keys, True)
     elif keys.absent:
         status = status or put_removals(keys, Kind.KIND_NONE)
     elif takes_updates(keys) and head_deadline(&keys.head) and keys.is_shared_in(volatile_databases, keys.loaded_key()):

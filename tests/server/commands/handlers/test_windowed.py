@@ -5,6 +5,7 @@ from itertools import product
 
 import pytest
 
+from everwrite.bindings import access
 from everwrite.server.commands.handlers.windowed import run_windowed
 from tests.support.stores import exchange, join_state, open_store, send_changes
 
@@ -67,6 +68,24 @@ def test_a_delete_at_a_weaker_level_wins_against_a_serial_write():
         run(writer, "SET k 2")
         exchange(deleter, writer)
         assert shown(deleter) == shown(writer) == [b"$-1\r\n", b":-2\r\n"]
+
+
+@pytest.mark.parametrize("policy", ["lww", "delete-wins"])
+@pytest.mark.parametrize(("way", "removal"), [(run, "DEL k"), (run_weakly, "SET k text")])
+def test_an_increment_that_survives_a_removal_keeps_its_field_ttl(policy, way, removal):
+    with open_store(1, now_ms=NOW_MS) as remover, open_store(2, now_ms=NOW_MS) as writer:
+        for store in (remover, writer):
+            store.set_policies({b"": policy})
+        run_weakly(remover, "HINCRBY k f 1")
+        assert access.field_expire_at(remover, b"k", b"f", NOW_MS + 5000)
+        exchange(remover, writer)
+        way(remover, removal)
+        writer.set_time(NOW_MS + 100)
+        run_weakly(writer, "HINCRBY k f 2")
+        exchange(remover, writer)
+        for store in (remover, writer):
+            assert run_weakly(store, "HGET k f") == b"$1\r\n2\r\n"
+            assert run_weakly(store, "HPEXPIRETIME k FIELDS 1 f") == b"*1\r\n:%d\r\n" % (NOW_MS + 5000)
 
 
 @pytest.mark.parametrize("policy", ["lww", "delete-wins"])
