@@ -233,7 +233,7 @@ cdef int _write_change(Keyspace keys, int kind, Reader* elements, Reader* expiri
         status = 0 if is_copy else _has_write(keys, kind, name, value)
         if status == 0:
             status = put_element(keys, kind, name, ELEMENT_WRITE, value, 0, not (is_copy or 1 << kind & JOINED_KINDS))
-            if status >= 0 and kind == Kind.KIND_MAP and (expiry_ms or not is_copy):
+            if status >= 0 and kind == Kind.KIND_MAP:
                 status = put_field_ttl(keys, name, expiry_ms)
         # A change adds one write to an element, and every write of a joined kind counts.
         ahead = elements[0]

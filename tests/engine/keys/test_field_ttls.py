@@ -6,6 +6,7 @@ import pytest
 
 import everwrite
 from everwrite.bindings import access
+from everwrite.bindings.contents import copy_key
 from everwrite.tools.doctor import salvage
 from tests.support.sampling import seeds
 from tests.support.stores import assert_join_laws, exchange, join_state, open_store, send_changes
@@ -145,6 +146,17 @@ def test_increments_that_survive_a_delete_still_expire(pair, delete):
     assert merged(a, b)[b"n"] == (b"2", 10)
     at(10, a, b)
     assert shown(a) == {}
+
+
+def test_a_copy_drops_the_field_ttls_of_its_target(pair):
+    a, b = pair
+    a.map(b"source")[b"n"] = b"7"
+    assert copy_key(a, b"source", KEY)
+    a.delete(b"source")
+    assert merged(a, b) == {b"n": (b"7", None)}
+    a.map(KEY).pop(b"n")
+    b.map(KEY).increment(b"n", 2)
+    assert merged(a, b) == {b"n": (b"2", None)}
 
 
 def test_increments_of_an_ended_lifetime_do_not_count_in_the_next(pair):
