@@ -126,8 +126,12 @@ cdef class WalWriter(WalAppender):
 
     def segments(self):
         """The segment files, oldest first: a list of (start, end) positions. The last one ends at `written`."""
+        cdef size_t i
+        # Before the lock: a new list can start the garbage collector, whose finalizers may release the GIL.
+        cdef list starts = []
         pthread_mutex_lock(&self._state)
-        starts = [self._older[i].start for i in range(self._older_count)]
+        for i in range(self._older_count):
+            starts.append(self._older[i].start)
         starts.append(self._current.start)
         written = self.written
         pthread_mutex_unlock(&self._state)

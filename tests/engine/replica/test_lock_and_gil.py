@@ -1,4 +1,4 @@
-"""A thread that has the GIL must not block on the store's lock, whose holder may be waiting for the GIL."""
+"""A thread that has the GIL must not block on a lock whose holder may be waiting for the GIL."""
 
 import subprocess
 import sys
@@ -33,8 +33,43 @@ with everwrite.open("source", durability="os") as source, everwrite.open("db") a
     view.close()
     print(db[b"k"].decode())
 """
+FINALIZERS = """
+import faulthandler, gc, threading
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.wal.recovery import open_log
+
+faulthandler.dump_traceback_later(30, exit=True)
+writer = open_log(MemoryFiles(), "/wal", 1, replay_from=0).writer
+
+class Garbage:
+    def __del__(self):
+        thread = threading.Thread(target=writer.segments)
+        thread.start()
+        thread.join()
+
+kept = []
+for threshold in range(1, 20):
+    kept.append([[] for _ in range(100)])  # empties the free list
+    gc.collect(0)
+    garbage = Garbage()
+    garbage.cycle = garbage
+    del garbage
+    gc.set_threshold(threshold)
+    segments = writer.segments()
+    gc.set_threshold(700)
+gc.collect()
+print(len(segments))
+"""
+
+
+def output_of(program, folder):
+    done = subprocess.run([sys.executable, "-c", program], cwd=folder, capture_output=True, text=True, check=False)
+    return done.stdout, done.stderr
+
+
+def test_no_finalizer_runs_under_the_lock_of_the_log(tmp_path):
+    assert output_of(FINALIZERS, tmp_path) == ("1\n", "")
 
 
 def test_a_committed_view_advances_while_another_thread_uses_the_store(tmp_path):
-    done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.stdout, done.stderr) == ("299\n", "")
+    assert output_of(PROGRAM, tmp_path) == ("299\n", "")
