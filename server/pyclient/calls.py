@@ -146,6 +146,13 @@ class BaseClient(Calls[Mode]):
         leaders known, whether another region than home is asked (1 or 0), retries so far."""
         return self._pools.get().statistics()
 
+    def stay_home(self, enabled: bool = True) -> None:
+        """Turn failover to other regions off, or with `enabled=False` on again.
+
+        Calls then fail while the home region is down. Use it with regional keys, of which each region has its own.
+        """
+        self._pools.get().stay_home(enabled)
+
     async def _exchange(self, wanted: Sequence[Command[Any]], options: Options, only: Address | None = None) -> Answer:
         return await self._pools.get().run(wanted, options, only, None)
 

@@ -201,6 +201,11 @@ class Pool:
         with self._lock:
             return self._idle.statistics(self._requests)
 
+    def stay_home(self, enabled: bool) -> None:
+        """See `Client.stay_home`."""
+        with self._lock:
+            self._requests.router.stay_home(enabled)
+
     async def run(
         self, wanted: Sequence[Command[Any]], options: Options, only: Address | None, session: SessionState | None
     ) -> Answer:

@@ -487,3 +487,19 @@ def test_there_is_always_somebody_to_ask_in_time(events: Sequence[tuple[str, str
         (made.failed if what == "fail" else made.succeeded)(address, now)
     others = [each for nodes in NODES.values() for each in nodes if each != HOME[0]]
     assert made.choose(now + 100, tried=others) == HOME[0], "what was given is never forgotten"
+
+
+@pytest.mark.parametrize("state", ["healthy", "unhealthy"])
+def test_a_client_that_stays_home_asks_no_other_region(state):
+    parent, made = informed(), router()
+    flee(parent, 1.0)
+    parent.stay_home(True)
+    assert (parent.away, parent.choose(1.0)) == (False, None)
+    made.inherit(parent)
+    made.learn(HOME[0], news(us=state), 1.0)
+    fail(made, 1.0, HOME[0])
+    assert made.choose(1.0) == HOME[1]
+    fail(made, 1.0, HOME[1])
+    assert (made.away, made.choose(1.0)) == (False, None)
+    made.stay_home(False)
+    assert made.choose(1.0) in EU

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 import redis
 
 from everwrite import open as open_store
-from tests.cluster.processes import HOST, Background, everwrite, running_node, running_region
+from tests.cluster.processes import HOST, Background, client, everwrite, running_lab, running_node, running_region
 from tests.support import eventually
 
 
@@ -99,6 +99,34 @@ def test_a_secured_sink_publishes_a_snapshot_and_resumes(broker, tmp_path):
         assert "the cursor has expired" in run(status=1)
         assert run("--snapshot=when_needed") == 1
         reader.until(lambda: reader.strings == {b"order:3": "new"})
+
+
+def test_a_sink_of_regional_keys_waits_for_its_region(broker, tmp_path):
+    with ExitStack() as stack:
+        lab, readers, sinks = stack.enter_context(running_lab(tmp_path, regions=2)), [], []
+
+        def write(region, database, key):
+            with client(lab.port(region), db=database) as writer:
+                eventually(lambda: succeeds(writer.mset, {key: region}))
+
+        node = f"--node={HOST}:{lab.port('us-east', 'http')}"
+        everwrite("config", "set", "databases.1.scope=regional", node, cwd=tmp_path)
+        write("eu-west", 1, "other")
+        for database, topic in enumerate(["global", "regional"]):
+            write("us-east", database, "before")
+            options = f"--brokers={broker.address}", f"--from={HOST}:{lab.port('us-east')}/{database}"
+            sinks.append(stack.enter_context(running_sink(tmp_path, topic, "kafka-sink", topic, *options)))
+            eventually(lambda: "event=snapshot_end" in sinks[-1].output(), seconds=90)
+            readers.append(stack.enter_context(closing(Reader(broker, topic))))
+
+        lab.control("kill", "us-east")
+        write("eu-west", 0, "meanwhile")
+        readers[0].until(lambda: b"meanwhile" in readers[0].strings)
+        eventually(lambda: any(f"event={name}" in sinks[1].output() for name in ("feed_failed", "rewind")))
+        lab.control("start", "us-east")
+        write("us-east", 1, "after")
+        readers[1].until(lambda: len(readers[1].strings.keys() - {b"before"}))
+        assert readers[1].strings == {b"before": "us-east", b"after": "us-east"}
 
 
 def test_nothing_is_lost_when_a_node_the_sink_or_the_broker_dies(broker, tmp_path):

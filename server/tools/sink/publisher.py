@@ -16,9 +16,10 @@ from msgspec.structs import replace
 
 from everwrite.client import Client
 from everwrite.client.feed import TRANSIENT
+from everwrite.crdt.database_keys import is_regional_id
 from everwrite.errors import ConfigError, EverwriteError, TooLargeError, shown_key
 from everwrite.feed.consumer import Fetched
-from everwrite.feed.cursor import SnapshotMode
+from everwrite.feed.cursor import SnapshotMode, decode_cursor
 from everwrite.feed.events import CONTROL, Change
 from everwrite.server.common.settings.version import software_version
 from everwrite.server.replication.replicator.kafka_client import kafka_library
@@ -238,6 +239,10 @@ def _timed_out() -> Exception:
     return error
 
 
+def _has_regional_keys(cursor: str) -> bool:
+    return bool(cursor) and any(is_regional_id(shard.database or 0) for shard in decode_cursor(cursor))
+
+
 class _Prefetcher:
     """Reads the feed in a thread, a page ahead, so that the node and the producer work at the same time."""
 
@@ -278,6 +283,8 @@ class _Prefetcher:
                         retry_for=0,
                         full_state=options.full_state,
                     )
+                # Another region's feed would replace the topic's regional keys with its own.
+                self._client.stay_home(_has_regional_keys(feed.cursor))
                 events = feed.poll(POLL_SECONDS if options.follow else 0)
                 self._pages.put(Fetched(events, feed.cursor, feed.caught_up))
             except TRANSIENT as error:
