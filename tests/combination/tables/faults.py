@@ -160,6 +160,19 @@ def _start_damaged(cluster, node):
     cluster.wait_started([node])
 
 
+def _asks_for_restore(node, logged):
+    """Release 0.3 starts with damage before its checkpoint, and then drops every peer that needs that part."""
+    with suppress(Stuck):
+        return until(lambda: "[event=corruption peer=" in node.background.output()[logged:], "a report", 5)
+    return False
+
+
+def _start_empty(cluster, node):
+    shutil.rmtree(node.folder / "data")
+    cluster.launch(cluster.being_replaced)  # two lost replicas would leave no majority
+    cluster.start([node])
+
+
 def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
     """Damage a file of a crashed node, which repairs itself. Beside earlier releases it may have to be emptied."""
     [node] = victims
@@ -172,6 +185,7 @@ def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
     heals = was_active(RingFile(data, "features"), Feature.REFETCH)
     _prepare(node, kind)
     _damage(cluster, node, path, kind, rng, tail=tail)
+    logged = len(node.background.output())
     yield
     try:
         _start_damaged(cluster, node)
@@ -179,9 +193,11 @@ def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
         named = "wal" if path.endswith(".log") else path.rpartition("/")[2]
         if heals or node.background.process.poll() is None or named not in node.background.output().splitlines()[-1]:
             raise
-        shutil.rmtree(data)
-        cluster.launch(cluster.being_replaced)  # two lost replicas would leave no majority
-        cluster.start(victims)
+        _start_empty(cluster, node)
+    else:
+        if node.python != cluster.python and _asks_for_restore(node, logged):
+            cluster.kill(victims)
+            _start_empty(cluster, node)
     shutil.rmtree(data / "damaged", ignore_errors=True)  # as the status asks
 
 
