@@ -5,7 +5,7 @@ import re
 import time
 from functools import cache, partial
 
-from tests.combination import copies
+from tests.combination import copies, scripts
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection, Refused
 from tests.combination.contents import differences, read_database, shown
@@ -26,6 +26,7 @@ def checkpoint(run):
     cluster.wait_ready()
     _await_writes(run.load.writers, HANG_SECONDS)
     await_replication(cluster)
+    scripts.await_everywhere(cluster)
     started = changed = time.monotonic()
     last = None
     while True:
@@ -75,8 +76,8 @@ def _inspect(run):
             problems += [("replicas converge", f"{place}, {node.name} and {first.region}", text) for text in wrong]
         problems += _lost_writes(run, place, values)
         problems += [("the feed replays", str(place), text) for text in run.feeds[place].differences(values)]
-        if run.sink and place == run.sink.place:
-            problems += [("the sink replays", str(place), text) for text in run.sink.differences(values)]
+        if place in run.sinks:
+            problems += [("the sink replays", str(place), text) for text in run.sinks[place].differences(values)]
     for key, (lane, place) in run.load.published.items():
         if key in run.heard and key not in contents[place] and not run.may_lose(lane, place):
             problems.append(("subscribers hear only commits", str(lane), repr(key)))
@@ -139,7 +140,7 @@ def final_backup(run, rng):
     # A new leader of a sharded region evicts down to its share after 5 s, also without writes.
     for place in filter(partial(_evicts, run), run.places()):
         run.ledger.replace(place, place.share(read_database(cluster.first_up(place.region), place.database)))
-    copies.check_backup(run, path, rng.choice(cluster.regions), before)
+    copies.check_backup(run, path, rng.choice(cluster.regions), before, idle=True)
 
 
 def _is_clean(cluster):
@@ -153,17 +154,26 @@ def _is_clean(cluster):
     return True
 
 
+def _has_settled_keys(run, place):
+    values = place.share(read_database(run.cluster.first_up(place.region), place.database, "ONE"))
+    for key, expectation, lane in run.ledger.violations(place, values):
+        if lane is None and (key in values or not _evicts(run, place)):
+            raise Refused(f"{key!r}: {shown(values.get(key))}, not {expectation}")
+    return True
+
+
 def next_failure(run, rng):
-    """The status becomes clean, and then the cluster survives the loss of a region, or else of a leader."""
+    """The status becomes clean, and then the cluster survives the loss of a region, or of a leader."""
     cluster, writers = run.cluster, run.load.writers
     # Flap damping can multiply the waits for recovery by 16.
     until(partial(_is_clean, cluster), "the status is clean", 200)
-    if len(cluster.regions) > 2:
+    replicated = len(cluster.up(FIRST_REGION)) >= REPLICAS
+    if len(cluster.regions) > 2 and not (replicated and rng.random() < 0.3):
         automatic = any(lane.failover == "automatic" for lane in run.plan.lanes)
         region = cluster.automatic_home() if automatic else rng.choice(cluster.regions)
         victims = cluster.up(region)
         writers = [each for each in writers if each.region != region and each.lane.failover != "manual"]
-    elif len(cluster.up(FIRST_REGION)) >= REPLICAS:
+    elif replicated:
         victims = [cluster.leader()]
         writers = [each for each in writers if each.lane.level != "ALL"]
     else:
@@ -172,6 +182,8 @@ def next_failure(run, rng):
     survivor = cluster.first_up()
     try:
         _await_writes(writers, FAILOVER_SECONDS)
+        for place in sorted({writer.place for writer in writers}):
+            until(partial(_has_settled_keys, run, place), f"{place} has its keys", FAILOVER_SECONDS)
         cluster.must("config", "lead", survivor.region, at=survivor, seconds=FAILOVER_SECONDS)
         cluster.must("config", "set", "features.alerts=off", at=survivor)
     except Stuck as error:

@@ -10,21 +10,12 @@ import hiredis
 from tests.combination.connection import Connection, Failed, Refused, Rejected, checked
 from tests.combination.contents import as_map, differences, read_keys, string
 from tests.combination.ledger import Anything, Contended, GrowingSet, OneOf, Register, Sum, WholeLogin
+from tests.combination.scripts import CALLS, SCRIPT
 from tests.combination.tables.commands import cases_of
 from tests.combination.tables.data import DAY_MS, GLOBAL_LEVELS, MOVE_DATABASE, NAMES, Place
 from tests.combination.worker import Worker
 
 CHANNEL = "committed"
-SCRIPT = """
-    local first = 1
-    for at, word in ipairs(ARGV) do
-        if word == '&' then
-            redis.call(unpack(ARGV, first, at - 1))
-            first = at + 1
-        end
-    end
-    return redis.call(unpack(ARGV, first))
-"""
 TOUCH_LOGIN = """
     if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('HSET', KEYS[1], 'user', ARGV[1]) end
     redis.call('HSET', KEYS[1], 'seen', ARGV[1])
@@ -54,12 +45,12 @@ def words_of(command, lane, keys, last_reply=None):
 
 
 def _send(connection, form, words, keys):
-    if "&" in words and form != "script":
+    if "&" in words and form not in CALLS:
         words = ["EVAL", SCRIPT, len(keys), *keys, *words]
     if form == "command" or words[0] in UNWRAPPED:
         return connection.call(*words)
-    if form == "script":
-        return connection.call("EVAL", SCRIPT, len(keys), *keys, *words)
+    if form in CALLS:
+        return connection.call(form, CALLS[form], len(keys), *keys, *words)
     return checked(connection.pipeline([["MULTI"], words, ["EXISTS", *keys], ["EXEC"]])[-1][0])
 
 
@@ -139,7 +130,8 @@ class Writer(Client):
         commands = list(case.commands)
         if lane.level != "ONE" and lane.lifetime == "ttl":
             commands.insert(1, f"PEXPIRE A {3 * DAY_MS}")
-        form = "command" if lane.level == "SERIAL" else self.rng.choice(["command", "command", "transaction", "script"])
+        forms = ["command", "command", "transaction", self.rng.choice([*CALLS])]
+        form = "command" if lane.level == "SERIAL" else self.rng.choice(forms)
         title = f"{connection.node.name}, as {form}: {'; '.join(commands)} on {keys}"
         try:
             values = self._compare_with_reference(case, commands, keys, form)
@@ -206,6 +198,7 @@ class Writer(Client):
             return
         self.run.load.registers[key] = self.lane
         self._update(Register, "SET", key, value)
+        self.run.load.acknowledged[key].append(value)
         self.version = key, value, self.connection.call("EW.TOKEN") if self.lane.level == "session" else None
 
     def write_shared(self):

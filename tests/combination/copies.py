@@ -22,16 +22,19 @@ def _empty_reference(run):
     return run.cluster.reference
 
 
-def compare(run, tool, place, before, copy):
-    """A copy that was made between two checkpoints must have every key that is the same in both."""
+def compare(run, tool, place, before, copy, *, idle=False):
+    """A copy that was made between two checkpoints must have every key that is the same in both.
+
+    If the clients were `idle`, any other key in it must be one that was evicted since the first checkpoint.
+    """
     after, copy = run.ledger.settled[place], place.share(copy)
-    stable = {key: value for key, value in before.items() if after.get(key) == value}
-    compared = copy if before is after else {key: copy[key] for key in stable.keys() & copy.keys()}
+    stable = {key: value for key, value in before.items() if after.get(key) == value or (idle and key in copy)}
+    compared = copy if idle else {key: copy[key] for key in stable.keys() & copy.keys()}
     for text in differences(compared, stable):
         run.report("tools do their whole job", f"{tool}, {place}", text)
 
 
-def check_backup(run, path, region, before):
+def check_backup(run, path, region, before, *, idle=False):
     reference = _empty_reference(run)
     regional = [f"databases.{each.database}" for each in run.places(region) if each.database in REGIONAL_DATABASES]
     regional += [f"buckets.{prefix}" for prefix in run.plan.regional_prefixes]
@@ -39,7 +42,7 @@ def check_backup(run, path, region, before):
         run.cluster.must("config", "set", *scopes, at=reference)
     run.cluster.must("restore", path, "--no-config", f"--from-region={region}", "--existing=replace", at=reference)
     for place in run.places(region):
-        compare(run, "backup", place, before[place], read_database(reference, place.database))
+        compare(run, "backup", place, before[place], read_database(reference, place.database), idle=idle)
 
 
 def check_export(run, path, region, before, said):

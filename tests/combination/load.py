@@ -1,5 +1,6 @@
 """All clients of a run."""
 
+from collections import defaultdict
 from contextlib import ExitStack, contextmanager
 
 from tests.combination.clients import Reader, Writer
@@ -15,6 +16,7 @@ class Load:
         self.writers, self._readers = [], []
         self.generation = 0
         self.registers = {}  # key -> lane, for keys whose values only grow
+        self.acknowledged = defaultdict(list)  # key -> values, of the same keys
         self.published = {}  # key -> (lane, place), since the last checkpoint
         self._run = run
 

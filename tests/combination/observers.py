@@ -2,6 +2,7 @@
 
 import time
 from contextlib import suppress
+from dataclasses import replace
 
 from everwrite.feed.events import unpack
 from tests.combination.clients import CHANNEL
@@ -10,6 +11,8 @@ from tests.combination.contents import Value, days_until, differences
 from tests.combination.tables.data import PROBE_DATABASE
 from tests.combination.worker import Worker
 from tests.support.mirror import Mirror
+
+PAUSE_SECONDS_MAX = 1.5
 
 
 def _comparable(value):
@@ -39,6 +42,9 @@ class Replay:
                 value = max(change.value) if change.type == "multi" else change.value
                 if value < (newest := self._newest.get(change.key, b"")):
                     text = f"{time.strftime('%T')} {change.key!r}: {value!r} ({change.id}) follows {newest!r}"
+                    if not any(value < each <= newest for each in self._run.load.acknowledged[change.key]):
+                        # A write that timed out has at most a local quorum, so a failover may undo it.
+                        lane = replace(lane, level="LOCAL_QUORUM")
                     self._run.suspect(lane, self._place, f"the {self._source} is ordered", text)
                 self._newest[change.key] = value
 
@@ -106,21 +112,21 @@ class Subscriber(Worker):
 
 
 class Probe(Worker):
-    """Writes at one node while its leader fails. An error means that the pause has exceeded `request_timeout_ms`."""
+    """Writes at one node while its leader fails. Each write must succeed within the promised pause."""
 
     def __init__(self, run, node):
         super().__init__(run, node.name, node.region, PROBE_DATABASE)
-        self._node, self._succeeded = node, time.monotonic()
+        self._node = node
 
     def choose_node(self):
         return self._node
 
     def act(self):
+        started, failure = time.monotonic(), None
         try:
             self.connection.call("INCR", f"probe:{self.name}")
         except Failed as error:
-            self.run.report(
-                "a leader's failure is masked", self.name, f"after {time.monotonic() - self._succeeded:.1f} s: {error}"
-            )
-            raise
-        self._succeeded = time.monotonic()
+            failure = error
+            self.disconnect()
+        if (seconds := time.monotonic() - started) > PAUSE_SECONDS_MAX or failure:
+            self.run.report("a leader's failure is masked", self.name, f"after {seconds:.2f} s: {failure or 'a reply'}")

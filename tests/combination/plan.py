@@ -110,13 +110,14 @@ def build(seed, steps, pick):
     count = clusters.REGIONS[regions]
     layout = pick("layout", [name for name, sizes in clusters.LAYOUTS.items() if len(sizes) <= count])
     transports = [name for name in clusters.TRANSPORTS if name != "kafka" or one_in(2, "kafka")]
+    has_peers = count > 1 or clusters.LAYOUTS[layout][0] > 1
     plan = Plan(
         seed,
         regions,
         layout,
         topology=pick("topology", clusters.TOPOLOGIES) if count > 2 else "mesh",
         transport=pick("transport", transports) if count > 1 else "direct",
-        release=pick("release", clusters.RELEASES) if one_in(2, "mixed") and count > 1 else "current",
+        release=pick("release", clusters.RELEASES) if one_in(2, "mixed") and has_peers else "current",
         consumer=pick("consumer", clusters.CONSUMERS) if one_in(2, "sink") else "feed",
     )
     direct = plan.transport != "kafka"

@@ -7,6 +7,7 @@ from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection, Rejected
 from tests.combination.contents import differences, read_database
 from tests.combination.findings import Stuck, until
+from tests.combination.tables.data import Place
 from tests.support.markers import contains, files_with
 
 DATABASE, BUCKET = 12, "restricted:"
@@ -61,7 +62,7 @@ class Markers:
         return (message[:40] for message in reversed(messages) if contains(message, self.marker))
 
     def in_sink(self, region):
-        said, records = self.run.sink.snapshot(self.cluster.first_up(region), DATABASE)
+        said, records = self.run.sinks[Place(0)].snapshot(self.cluster.first_up(region), DATABASE)
         return [f"the topic of a sink: {said}"] * (self.marker in records)
 
     def restrict(self, regions):
@@ -144,7 +145,7 @@ def restrict_and_release(run, rng, fault):
     for region in (markers.outside, markers.allowed[0]):
         cluster.must("repair", "--thorough", at=region)
     cluster.must("backup", backup, at=markers.outside)
-    if run.sink:
+    if run.sinks:
         until(lambda: markers.in_sink(markers.allowed[0]), "the control: an allowed region's sink has the marker")
         leaks += markers.in_sink(markers.outside)
     for path in DIAGNOSTICS:

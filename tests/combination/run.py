@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from itertools import chain
 
-from tests.combination import checks
+from tests.combination import checks, scripts
 from tests.combination.cluster import FIRST_REGION, Cluster
 from tests.combination.connection import Failed
 from tests.combination.contents import string
@@ -45,7 +45,7 @@ class Run:
         self.findings, self.known_problems = [], set()
         self.steps_finished = 0
         self.written = defaultdict(set)  # lane -> types with an acknowledged write
-        self.feeds, self.sink, self.heard = {}, None, set()
+        self.feeds, self.sinks, self.heard = {}, {}, set()
         self.taken_over = set()  # places, since the last checkpoint
         self._folder, self._python, self._old_python = folder, python, old_python
         self._timed, self._progress = timed, progress
@@ -59,7 +59,6 @@ class Run:
             stack.callback(self._follow, [])  # last, when no paused node can keep a client waiting
             try:
                 self._start(stack)
-                self._configure(self._rng("setup"))
                 for step in self.plan.steps:
                     self._perform(step)
                 for name, check in final.items():
@@ -140,8 +139,14 @@ class Run:
         cluster.start(cluster.nodes)
         cluster.reference.wait_ready()
         cluster.wait_ready()
+        self._configure(self._rng("setup"))
         if plan.consumer == "sink":
-            self.sink = stack.enter_context(closing(Sink(self, broker)))
+            for place in {Place(0), *(lane.place(FIRST_REGION) for lane in plan.lanes)}:
+                self.sinks[place] = stack.enter_context(closing(Sink(self, broker, place)))
+        self.follow_regions()
+        self._begin("no fault")
+        self.load.advance(150)
+        checks.checkpoint(self)
 
     def _configure(self, rng):
         cluster, lanes, settings = self.cluster, self.plan.lanes, set()
@@ -169,10 +174,7 @@ class Run:
             cluster.command(home, place.database, "MSET", *chain(*ballast.items()))
             for key, value in ballast.items():
                 self.ledger.expect(place, key, OneOf(string(value)), lane)
-        self.follow_regions()
-        self._begin("no fault")
-        self.load.advance(150)
-        checks.checkpoint(self)
+        scripts.load(cluster)
 
     def _follow(self, regions):
         self.load.follow(regions)

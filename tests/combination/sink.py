@@ -1,4 +1,4 @@
-"""`everwrite kafka-sink` for database 0, and a consumer that replays its topic."""
+"""`everwrite kafka-sink` for one place, and a consumer that replays its topic."""
 
 import base64
 import json
@@ -8,9 +8,6 @@ from everwrite.feed.events import Change
 from tests.cluster.processes import HOST, Background
 from tests.combination.findings import Stuck, until
 from tests.combination.observers import Replay
-from tests.combination.tables.data import Place
-
-TOPIC = "changes"
 
 
 def _change(record):
@@ -32,22 +29,20 @@ def _change(record):
 
 
 class Sink:
-    place = Place(0)
-
-    def __init__(self, run, broker):
+    def __init__(self, run, broker, place):
         import confluent_kafka
         from confluent_kafka.admin import AdminClient, NewTopic
 
         cluster, settings = run.cluster, {"bootstrap.servers": broker.address}
         self._cluster, self._settings = cluster, settings
-        admin = AdminClient(settings)
-        admin.create_topics([NewTopic(TOPIC, 1)])[TOPIC].result()
-        self._replay = Replay(run, self.place, "sink")
+        topic, admin = f"sink-{place.database}{place.region}", AdminClient(settings)
+        admin.create_topics([NewTopic(topic, 1)])[topic].result()
+        self._replay = Replay(run, place, "sink")
         self._consumer = confluent_kafka.Consumer(settings | {"group.id": "test", "isolation.level": "read_committed"})
-        self._consumer.assign([confluent_kafka.TopicPartition(TOPIC, 0, confluent_kafka.OFFSET_BEGINNING)])
-        nodes = ",".join(f"{HOST}:{node.redis_port}" for node in cluster.nodes)
-        options = [f"--brokers={broker.address}", f"--from=redis://{nodes}", "--snapshot=when_needed"]
-        self._sink = Background(["kafka-sink", TOPIC, *options], cluster.folder, "sink", python=cluster.python)
+        self._consumer.assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
+        nodes = ",".join(f"{HOST}:{node.redis_port}" for node in cluster.up(place.region))
+        options = [f"--brokers={broker.address}", f"--from=redis://{nodes}/{place.database}", "--snapshot=when_needed"]
+        self._sink = Background(["kafka-sink", topic, *options], cluster.folder, topic, python=cluster.python)
 
     def snapshot(self, node, database):
         """The output of another sink, which publishes a node's database once, and the bytes of its records."""

@@ -4,10 +4,13 @@ from dataclasses import replace
 
 import pytest
 
+from everwrite.feed.events import Change
 from tests.combination.contents import Value, string
 from tests.combination.ledger import Contended, GrowingSet, Ledger, OneOf, Register, Sum
+from tests.combination.observers import Replay
 from tests.combination.pairs import pairs_of, report
 from tests.combination.plan import Plan, Step, draw
+from tests.combination.run import Run
 from tests.combination.shrink import shrink
 from tests.combination.steering import steer
 from tests.combination.tables.data import Lane, Place
@@ -43,6 +46,20 @@ def test_the_ledger_finds_lost_changed_and_invented_keys():
     ledger.expect(place, "deleted", OneOf(None), LANES[0])
     found = dict.fromkeys(["kept", "deleted", "invented"], value) | {"expires": string(b"x", 1)}
     assert [key for key, *_ in ledger.violations(place, found)] == ["deleted", "expires", "invented", "lost"]
+
+
+@pytest.mark.parametrize("taken_over", [False, True])
+@pytest.mark.parametrize("acknowledged", [False, True])
+def test_a_feed_may_undo_a_global_write_only_if_it_timed_out_at_a_former_owner(acknowledged, taken_over, tmp_path):
+    run, place = Run(PLAN, tmp_path), Place(1, "r0")
+    run.load.registers[b"k"] = replace(LANES[1], level="GLOBAL_QUORUM")
+    run.load.acknowledged[b"k"] = [b"1", *[b"2"] * acknowledged]
+    run.taken_over.update([place] * taken_over)
+    replay = Replay(run, place, "feed")
+    replay.apply([Change("set", b"k", type="string", value=b"%d" % each, part=at) for at, each in enumerate([1, 2, 1])])
+    replay.mirror.close()
+    run.close_period()
+    assert [each.check for each in run.findings] == ["the feed is ordered"] * (acknowledged or not taken_over)
 
 
 def test_fewer_steps_are_a_prefix_of_the_plan():

@@ -11,6 +11,7 @@ from everwrite.server.tools.cmdline.cli import cli
 from tests.combination.contents import READERS
 from tests.combination.pairs import pairs_of
 from tests.combination.plan import draw
+from tests.combination.scripts import CALLS
 from tests.combination.tables import clusters, data
 from tests.combination.tables.commands import CASES, TYPES
 from tests.combination.tables.faults import FAULTS, TARGETS
@@ -27,10 +28,10 @@ def test_every_type_is_written_and_read():
 
 
 def test_every_mutating_redis_command_is_in_a_table():
-    commands = OPERATED | {command.lstrip("~") for case in CASES for command in case.commands}
+    commands = OPERATED | {*CALLS} | {command.lstrip("~") for case in CASES for command in case.commands}
     used = {"|".join(command.lower().split()[:words]) for command in commands for words in (1, 2)}
-    mutating = {row.name for row in TABLE if "write" in row.flags and "internal" not in row.flags}
-    assert {"set", "xgroup|create"} <= mutating
+    mutating = {row.name for row in TABLE if row.writes and "internal" not in row.flags}
+    assert {"set", "xgroup|create", "fcall"} <= mutating
     assert not mutating - used
 
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tests.combination import checks, copies, erasure, residency, users
+from tests.combination import checks, copies, erasure, residency, scripts, users
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
@@ -392,7 +392,9 @@ def swap(run, rng, fault):
         run.load.advance()
 
 
-@operation("functions", "FUNCTION LOAD", "FUNCTION DELETE", "FUNCTION RESTORE", "FUNCTION FLUSH")
+@operation(
+    "functions", "FUNCTION LOAD", "FUNCTION DELETE", "FUNCTION RESTORE", "FUNCTION FLUSH", "SCRIPT LOAD", "SCRIPT FLUSH"
+)
 def functions(run, rng, fault):
     cluster = run.cluster
 
@@ -403,9 +405,11 @@ def functions(run, rng, fault):
             f"FUNCTION {words[0]} reaches every region",
         )
 
-    change("LOAD", "REPLACE", LIBRARY, libraries=1)
+    change("LOAD", "REPLACE", LIBRARY, libraries=2)
     payload = cluster.command(FIRST_REGION, 0, "FUNCTION", "DUMP")
-    change("DELETE", "combination", libraries=0)
+    change("DELETE", "combination", libraries=1)
     with fault:
-        change("RESTORE", payload, "REPLACE", libraries=1)
+        change("RESTORE", payload, "REPLACE", libraries=2)
     change("FLUSH", libraries=0)
+    cluster.command(FIRST_REGION, 0, "SCRIPT", "FLUSH")
+    scripts.load(cluster)
