@@ -185,7 +185,7 @@ def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
     heals = was_active(RingFile(data, "features"), Feature.REFETCH)
     _prepare(node, kind)
     _damage(cluster, node, path, kind, rng, tail=tail)
-    logged = len(node.background.output())
+    logged = len(cluster.logs()[node.name])
     yield
     try:
         _start_damaged(cluster, node)
