@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from tests.combination import users
 from tests.combination.cluster import FIRST_REGION
-from tests.combination.connection import Connection, Rejected
+from tests.combination.connection import Connection, Refused, Rejected
 from tests.combination.contents import differences, read_database
 from tests.combination.findings import Stuck, until
 from tests.combination.tables.data import Place
@@ -71,7 +71,9 @@ class Markers:
     def wait(self, *, restricted):
         def is_done(node):
             status = self.cluster.get(node, "/v1/cluster")["residency"]
-            return status and status["hold"] if restricted else status is None
+            if not (status and status["hold"] if restricted else status is None):
+                raise Refused(f"{node.name}: {status}")
+            return True
 
         until(lambda: all(map(is_done, self.cluster.nodes)), "the change of residency ends")
 
