@@ -124,6 +124,19 @@ def abandoned_instances_are_reported(run, region, said):
                 run.report("unreachable data is reported", str(place), f"{len(values)} keys; expel said: {said}")
 
 
+def purges_end(run, rng):
+    """Garbage collection waits for every node to drop the partitions that it has handed off."""
+    cluster = run.cluster
+
+    def has_purged(node):
+        ring = cluster.get(node, "/v1/status").get("ring") or {}
+        return not (ring.get("leaving") or ring.get("purging"))
+
+    # Release 0.3 waits for acknowledgements that peers behind a gateway never send.
+    for node in [each for each in cluster.nodes if each.python == cluster.python]:
+        until(partial(has_purged, node), f"{node.name} purges its former partitions")
+
+
 def restart(run, rng):
     """Every node restarts, some after a crash, and has the same data."""
     cluster = run.cluster
@@ -196,4 +209,4 @@ def no_tracebacks(run):
             run.report("nodes log no traceback", name, match[0][-900:])
 
 
-FINAL = {"restart": restart, "final backup": final_backup, "next failure": next_failure}
+FINAL = {"purges": purges_end, "restart": restart, "final backup": final_backup, "next failure": next_failure}

@@ -176,7 +176,9 @@ class ResidencyAgent:
         if not self._membership.quiet():
             return "waiting for all rings to be stable"
         if phase >= Phase.BACKFILL and (residency.missing or not self._membership.vouches):
-            left = self._filling.survey_left()
+            left, ring = self._filling.survey_left(), self._filling.status()
+            if ring["leaving"] or ring["purging"]:
+                return "waiting to hand off and purge rebalanced partitions"
             return f"backfilling, {plural(left, 'partition')} to compare" if left else "waiting for links to all nodes"
         if self._is_resyncing() or conversations & self._filling.reconciliations.running():
             return "waiting for a resync or repair to end"

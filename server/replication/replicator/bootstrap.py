@@ -81,7 +81,7 @@ class Filling:
         self._vectors = False
         self._filled: set[int] = set()
         self._fills = Fills(store, membership, horizon, settings.request_timeout)
-        self._hand_off = HandOff(store, membership, settings.leaving_patience)
+        self._hand_off = HandOff(store, membership, reporter, settings.leaving_patience)
         self._survey = Survey(store, membership, settings.leaving_patience)
         self._comparisons = Comparisons(membership, settings, rng, self._filled)
         # What an operator asks for, what a proof needs, and what a node that was away does.

@@ -2,7 +2,8 @@
 
 Sans-I/O; a caller of the scheduler. A partition is reconciled with all of its new replicas, or with a quorum of them
 when some have been down for long. It is purged once every peer that may still follow this node's log has acknowledged
-that log, because until then a peer may pull the partition's states.
+that log, because until then a peer may pull the partition's states. A peer that gets the log through a gateway sends no
+acknowledgements, so its report counts instead.
 
 Invariant: a partition is either yet to be handed off, or to be purged, or neither.
 """
@@ -12,10 +13,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import Final
 
+import msgspec
+
 from everwrite.api.reconciled import Reconciled
+from everwrite.crdt.clock import covers, merge
+from everwrite.crdt.stability import report_name
 from everwrite.server.common.placement.ring import bitmap_of, quorum_of
 from everwrite.server.replication.protocol.membership import Membership
+from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.reports import Reporter
+from everwrite.server.replication.protocol.system_entries import ReportEntry
 from everwrite.server.replication.replicator.scheduler import Job, connected_peers
 
 __all__ = ["HandOff"]
@@ -26,11 +34,12 @@ PURGE_KEYS: Final = 1000
 class HandOff:
     """See the module. `patience`: seconds for which those are waited for who hold a partition now and are away."""
 
-    def __init__(self, store: ReplicatedStore, membership: Membership, patience: float) -> None:
+    def __init__(self, store: ReplicatedStore, membership: Membership, reporter: Reporter, patience: float) -> None:
         self.handed_off = 0
         self.purged = 0
         self._store = store
         self._membership = membership
+        self._reporter = reporter
         self._patience = patience
         # Who has what is handed off already, and since when it is.
         self._leaving: dict[int, set[str]] = {}
@@ -108,16 +117,35 @@ class HandOff:
 
     def ready(self, busy: Collection[int]) -> set[int]:
         """What is to be purged now: not what is `busy` being compared, and would only come back."""
+        if not self._purging:
+            return set()
         ring, own = self._membership.ring, self._membership.identity.node
-        # Whoever the ring has left out nobody follows any more, once they have learned of it.
         peers = [peer for peer in self._membership.peers if not peer.former]
-        acked = [peer.acked for peer in peers if (ring is not None and own in ring.nodes) or peer.sender is not None]
+        held = [peer.acked for peer in peers if peer.sender is not None]
+        # Whoever the ring has left out nobody follows any more, once they have learned of it.
+        if ring is not None and own in ring.nodes:
+            held += self._poll_reports([peer for peer in peers if peer.sender is None])
         return {
             partition
             for partition, marks in self._purging.items()
-            if partition not in busy
-            and all(each.get(origin, 0) >= stamp for each in acked for origin, stamp in marks.items())
+            if partition not in busy and all(covers(each, marks) for each in held)
         }
+
+    def _poll_reports(self, peers: Iterable[Peer]) -> list[dict[int, int]]:
+        """The vectors that these peers are known to hold. Asks for new reports if a purge needs more."""
+        store, needed = self._store, merge(*self._purging.values())
+        vectors, lagging_clocks_ms = [], []
+        for peer in peers:
+            entry = store.system_get(report_name(peer.origin >> 16)) if peer.origin else None
+            report = msgspec.msgpack.decode(entry, type=ReportEntry) if entry else ReportEntry({})
+            # As for an acknowledgement, only durability `always` waits for the fsync.
+            vectors.append(merge(peer.acked, report.applied, {} if store.durability == "always" else report.unsynced))
+            if not covers(vectors[-1], needed):
+                lagging_clocks_ms.append(report.clock_ms)
+        # One request at a time, so that a peer that is down does not cause a report every second.
+        if lagging_clocks_ms and min(lagging_clocks_ms) >= self._reporter.wanted_ms:
+            self._reporter.report_clock(wanted_ms=store.now_ms())
+        return vectors
 
     def begin_purge(self, ready: set[int]) -> bool:
         """From now on these aren't whole any more; whether some of them were."""
