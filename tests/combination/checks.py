@@ -129,8 +129,8 @@ def purges_end(run, rng):
     cluster = run.cluster
 
     def has_purged(node):
-        ring = cluster.get(node, "/v1/status").get("ring") or {}
-        return not (ring.get("leaving") or ring.get("purging"))
+        ring = cluster.get(node, "/v1/status")["ring"]
+        return not (ring["leaving"] or ring["purging"])
 
     # Release 0.3 waits for acknowledgements that peers behind a gateway never send.
     for node in [each for each in cluster.nodes if each.python == cluster.python]:

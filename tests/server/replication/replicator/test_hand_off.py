@@ -1,0 +1,45 @@
+"""Purges beside an unsharded region, where only one node follows each log."""
+
+import pytest
+
+from everwrite.crdt.clock import covers
+from everwrite.server.common.placement.plan import Change
+from everwrite.server.common.placement.ring import RingNode
+from tests.server.replication.replicator.test_horizon_trust import FOUNDERS, TwoRegions
+
+
+def grow(network):
+    def answer_requests_for_reports():
+        for node in network.alive():
+            node.store.set_time(node.clock_ms())
+            node.perform(node.replicator.expire(network.now, 5)[1])
+
+    network.every(0.5, answer_requests_for_reports)
+    network.start("eu-f", 20, FOUNDERS)
+    network.rebalance(Change(add=(RingNode("eu-f-0", "eu-f:1"),)))
+
+
+def figure(network, name):
+    return sum(node.replicator.statistics()[f"partitions_{name}"] for node in network.alive())
+
+
+def test_an_idle_region_purges_and_garbage_collection_resumes():
+    network = TwoRegions("always")
+    network.add_to_all(b"old")
+    grow(network)
+    network.run(10.0)
+    assert figure(network, "purged_total") == network.nodes["eu-f"].figures()["held"] > 0
+    writer = network.nodes["us-a"]
+    written = {writer.store.origin: writer.set(b"key", b"new")}
+    network.run_until(lambda: covers(writer.store.horizon, written), seconds=60)
+
+
+@pytest.mark.parametrize("absent", ["us-a", "us-b"])
+def test_a_purge_waits_for_a_peer_that_is_down(absent):
+    network = TwoRegions("always")
+    network.nodes[absent].halt()
+    grow(network)
+    network.run(10.0)
+    assert figure(network, "purging") > 0 == figure(network, "purged_total")
+    network.nodes[absent].restart(crash=True)
+    network.run_until(lambda: not figure(network, "purging"), seconds=30)
