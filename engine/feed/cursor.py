@@ -91,6 +91,7 @@ class Shard(msgspec.Struct, array_like=True, frozen=True):
         previewed: By the CRC-32 of a key, the timestamp up to which a whole state has shown its changes ahead of
             `position`. The entry -1 applies to all keys.
         database: The id of the database that a server has read, which includes its generation; None if unknown.
+        regional: Whether the feed covers regional keys; None if unknown.
     """
 
     partitions: Bitmap = b""
@@ -103,6 +104,7 @@ class Shard(msgspec.Struct, array_like=True, frozen=True):
     bookmark: Bookmark | None = None
     previewed: Annotated[dict[int, Unsigned], msgspec.Meta(max_length=PREVIEWED_MAX)] = {}
     database: Annotated[int, msgspec.Meta(ge=0, le=DATABASE_ID_MAX)] | None = None
+    regional: bool | None = None
 
 
 _decoder: Final = msgspec.msgpack.Decoder(Annotated[list[Shard], msgspec.Meta(min_length=1, max_length=4096)])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from ssl import SSLContext
 from typing import Any, ClassVar, TypeVar, Unpack
 
@@ -151,6 +152,7 @@ class BaseClient(Calls[Mode]):
 
         Calls then fail while the home region is down. Use it with regional keys, of which each region has its own.
         """
+        self._settings = replace(self._settings, stays_home=enabled)  # for copies and pickles
         self._pools.get().stay_home(enabled)
 
     async def _exchange(self, wanted: Sequence[Command[Any]], options: Options, only: Address | None = None) -> Answer:

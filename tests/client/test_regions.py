@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import pickle
 import random
 from collections.abc import Sequence
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from everwrite.client import Client
 from everwrite.client.addresses import Address
 from everwrite.client.commands import Safety
 from everwrite.client.news import News, Told, read_news
@@ -503,3 +505,11 @@ def test_a_client_that_stays_home_asks_no_other_region(state):
     assert (made.away, made.choose(1.0)) == (False, None)
     made.stay_home(False)
     assert made.choose(1.0) in EU
+
+
+def test_a_pickled_client_stays_home():
+    with Client(regions={"us": ["127.0.0.1:1"], "eu": ["127.0.0.1:2"]}, home="us") as client:
+        client.stay_home()
+        with pickle.loads(pickle.dumps(client)) as copy:
+            made = copy._pools.get()._requests.router
+            assert made.alone(made.choose(0.0))

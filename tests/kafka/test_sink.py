@@ -4,6 +4,7 @@ import json
 import signal
 from contextlib import ExitStack, closing, contextmanager, suppress
 
+import pytest
 import redis
 
 from everwrite import open as open_store
@@ -101,7 +102,14 @@ def test_a_secured_sink_publishes_a_snapshot_and_resumes(broker, tmp_path):
         reader.until(lambda: reader.strings == {b"order:3": "new"})
 
 
-def test_a_sink_of_regional_keys_waits_for_its_region(broker, tmp_path):
+@pytest.mark.parametrize(
+    "settings",
+    [
+        pytest.param(["databases.1.scope=regional"], marks=pytest.mark.soak),
+        ["buckets.job:.scope=regional", "buckets.job:.keeper=us-east"],
+    ],
+)
+def test_a_sink_of_regional_keys_waits_for_its_region(settings, broker, tmp_path):
     with ExitStack() as stack:
         lab, readers, sinks = stack.enter_context(running_lab(tmp_path, regions=2)), [], []
 
@@ -110,11 +118,16 @@ def test_a_sink_of_regional_keys_waits_for_its_region(broker, tmp_path):
                 eventually(lambda: succeeds(writer.mset, {key: region}))
 
         node = f"--node={HOST}:{lab.port('us-east', 'http')}"
-        everwrite("config", "set", "databases.1.scope=regional", node, cwd=tmp_path)
-        write("eu-west", 1, "other")
-        for database, topic in enumerate(["global", "regional"]):
-            write("us-east", database, "before")
-            options = f"--brokers={broker.address}", f"--from={HOST}:{lab.port('us-east')}/{database}"
+        everwrite("config", "set", *settings, node, cwd=tmp_path)
+        write("eu-west", 1, "job:other")
+        for database, prefix in enumerate(["mean", ""]):
+            write("us-east", database, "job:before")
+            topic = f"{tmp_path.name}-{database}"
+            options = (
+                f"--prefix={prefix}",
+                f"--brokers={broker.address}",
+                f"--from={HOST}:{lab.port('us-east')}/{database}",
+            )
             sinks.append(stack.enter_context(running_sink(tmp_path, topic, "kafka-sink", topic, *options)))
             eventually(lambda: "event=snapshot_end" in sinks[-1].output(), seconds=90)
             readers.append(stack.enter_context(closing(Reader(broker, topic))))
@@ -124,9 +137,9 @@ def test_a_sink_of_regional_keys_waits_for_its_region(broker, tmp_path):
         readers[0].until(lambda: b"meanwhile" in readers[0].strings)
         eventually(lambda: any(f"event={name}" in sinks[1].output() for name in ("feed_failed", "rewind")))
         lab.control("start", "us-east")
-        write("us-east", 1, "after")
-        readers[1].until(lambda: len(readers[1].strings.keys() - {b"before"}))
-        assert readers[1].strings == {b"before": "us-east", b"after": "us-east"}
+        write("us-east", 1, "job:after")
+        readers[1].until(lambda: len(readers[1].strings.keys() - {b"job:before"}))
+        assert readers[1].strings == {b"job:before": "us-east", b"job:after": "us-east"}
 
 
 def test_nothing_is_lost_when_a_node_the_sink_or_the_broker_dies(broker, tmp_path):

@@ -97,6 +97,12 @@ class RegionFeed:
         """The id that a cursor records: that of the region's instance, if the selection has keys in it."""
         return max(self._key_map().listed_ids(selection.database, selection.prefix), key=is_regional_id)
 
+    def _is_regional(self, selection: Selection) -> bool:
+        """Whether the selection covers regional keys. The id does not tell: a prefix's keeper has the global one."""
+        key_map, prefix = self._key_map(), selection.prefix
+        encloses = any(each.startswith(prefix) for each in key_map.prefixes)
+        return encloses or key_map.is_regional(selection.database, prefix)
+
     async def _advance(self, shards: Sequence[Shard], selection: Selection, wait_seconds: float) -> tuple[Page, bool]:
         database = self._id_of(selection)
         failures: dict[str, Expired | str] = {}
@@ -106,7 +112,8 @@ class RegionFeed:
             pages = await self._read_all({node: Read(shard, selection, wait) for node, shard in plan.items()}, failures)
             if len(pages) == len(plan):
                 break
-        after = [replace(page.shard, database=database) for page in pages]
+        regional = self._is_regional(selection)
+        after = [replace(page.shard, database=database, regional=regional) for page in pages]
         rewind = any(page.rewind for page in pages)
         events = with_markers(shards, after, [event for page in pages for event in page.events], rewind=rewind)
         caught_up = not any(page.has_more for page in pages)

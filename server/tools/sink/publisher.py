@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from everwrite.client import Client
 from everwrite.client.feed import TRANSIENT
-from everwrite.crdt.database_keys import is_regional_id
 from everwrite.errors import ConfigError, EverwriteError, TooLargeError, shown_key
 from everwrite.feed.consumer import Fetched
 from everwrite.feed.cursor import SnapshotMode, decode_cursor
@@ -239,8 +238,10 @@ def _timed_out() -> Exception:
     return error
 
 
-def _has_regional_keys(cursor: str) -> bool:
-    return bool(cursor) and any(is_regional_id(shard.database or 0) for shard in decode_cursor(cursor))
+def _has_regional_keys(cursor: str, default: bool) -> bool:
+    """`default` applies to an empty cursor, and to one from a node of release 0.3."""
+    regional = decode_cursor(cursor)[0].regional if cursor else None
+    return default if regional is None else regional
 
 
 class _Prefetcher:
@@ -272,9 +273,12 @@ class _Prefetcher:
                 self._pages.get(timeout=0.01)
 
     def _read(self, options: Options, cursor: str) -> None:
-        feed = None
+        feed, regional = None, False
         while not self._closed.is_set():
             try:
+                # Another region's feed would replace the topic's regional keys with its own.
+                regional = _has_regional_keys(cursor, regional)
+                self._client.stay_home(regional or not cursor)
                 if feed is None:
                     feed = self._client.watch(
                         options.prefix,
@@ -283,10 +287,9 @@ class _Prefetcher:
                         retry_for=0,
                         full_state=options.full_state,
                     )
-                # Another region's feed would replace the topic's regional keys with its own.
-                self._client.stay_home(_has_regional_keys(feed.cursor))
                 events = feed.poll(POLL_SECONDS if options.follow else 0)
-                self._pages.put(Fetched(events, feed.cursor, feed.caught_up))
+                cursor = feed.cursor
+                self._pages.put(Fetched(events, cursor, feed.caught_up))
             except TRANSIENT as error:
                 logger.warning("%s; retrying [event=feed_failed]", error)
                 self._closed.wait(RETRY_SECONDS)
