@@ -91,6 +91,9 @@ class Writer(Client):
         for key in sorted(self.undecided):
             self.connection.call("EXISTS", key)
             self.undecided.remove(key)
+        if self.lane.level != "SERIAL" and not self.lane.is_cache:
+            key = self.lane.key("absent")
+            self.connection.pipeline([(*call, 1, key, "EXISTS", key) for call in CALLS.items()])
         if self.lane.is_cache:
             self.connection.call("DEL", self.lane.key("absent"))
         else:

@@ -10,7 +10,7 @@ from tests.cluster.processes import HOST
 # Longer than any fault, so only a frozen node exceeds it.
 REPLY_SECONDS = 40.0
 NOT_APPLIED = ("UNAVAILABLE", "LOADING", "OVERLOADED", "BEHIND", "READTIMEOUT", "CROSSSLOT", "NORIGHTS", "OOM")
-# Stored code replicates asynchronously. Each checkpoint requires that it has arrived.
+# Stored code replicates asynchronously. Each checkpoint requires that every node and lane can run it.
 NOT_APPLIED += ("NOSCRIPT", "ERR Function not found")
 
 

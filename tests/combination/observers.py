@@ -40,13 +40,19 @@ class Replay:
             if lane and change.op == "set" and (change.key, change.id) not in self._seen:
                 self._seen.add((change.key, change.id))
                 value = max(change.value) if change.type == "multi" else change.value
-                if value < (newest := self._newest.get(change.key, b"")):
-                    text = f"{time.strftime('%T')} {change.key!r}: {value!r} ({change.id}) follows {newest!r}"
-                    if not any(value < each <= newest for each in self._run.load.acknowledged[change.key]):
-                        # A write that timed out has at most a local quorum, so a failover may undo it.
-                        lane = replace(lane, level="LOCAL_QUORUM")
-                    self._run.suspect(lane, self._place, f"the {self._source} is ordered", text)
-                self._newest[change.key] = value
+                newest, newest_id = self._newest.get(change.key, (b"", ""))
+                if value < newest:
+                    self._check_undo(lane, change, value, newest, is_new_write=change.id > newest_id)
+                self._newest[change.key] = value, change.id
+
+    def _check_undo(self, lane, change, value, newest, *, is_new_write):
+        """Only a new write may restate an older value, and only over writes that timed out."""
+        text = f"{time.strftime('%T')} {change.key!r} at {lane.level}: {value!r} ({change.id}) follows {newest!r}"
+        if is_new_write and not any(value < each <= newest for each in self._run.load.acknowledged[change.key]):
+            if lane.level == "SERIAL":  # a read has settled that they did not commit
+                return
+            lane = replace(lane, level="LOCAL_QUORUM")  # all that they had reached, so a failover may undo them
+        self._run.suspect(lane, self._place, f"the {self._source} is ordered", text)
 
     def differences(self, values):
         copy = {

@@ -50,16 +50,19 @@ def test_the_ledger_finds_lost_changed_and_invented_keys():
 
 @pytest.mark.parametrize("taken_over", [False, True])
 @pytest.mark.parametrize("acknowledged", [False, True])
-def test_a_feed_may_undo_a_global_write_only_if_it_timed_out_at_a_former_owner(acknowledged, taken_over, tmp_path):
+@pytest.mark.parametrize("last_timestamp", [1, 4])
+@pytest.mark.parametrize("level", ["GLOBAL_QUORUM", "SERIAL"])
+def test_a_feed_may_undo_only_a_global_write_that_timed_out(level, last_timestamp, acknowledged, taken_over, tmp_path):
     run, place = Run(PLAN, tmp_path), Place(1, "r0")
-    run.load.registers[b"k"] = replace(LANES[1], level="GLOBAL_QUORUM")
+    run.load.registers[b"k"] = replace(LANES[1], level=level)
     run.load.acknowledged[b"k"] = [b"1", *[b"2"] * acknowledged]
     run.taken_over.update([place] * taken_over)
-    replay = Replay(run, place, "feed")
-    replay.apply([Change("set", b"k", type="string", value=b"%d" % each, part=at) for at, each in enumerate([1, 2, 1])])
+    replay, writes = Replay(run, place, "feed"), {2: b"1", 3: b"2", last_timestamp: b"1"}
+    replay.apply([Change("set", b"k", type="string", value=value, timestamp=at) for at, value in writes.items()])
     replay.mirror.close()
     run.close_period()
-    assert [each.check for each in run.findings] == ["the feed is ordered"] * (acknowledged or not taken_over)
+    allowed = last_timestamp == 4 and not acknowledged and (taken_over or level == "SERIAL")
+    assert [each.check for each in run.findings] == ["the feed is ordered"] * (not allowed)
 
 
 def test_fewer_steps_are_a_prefix_of_the_plan():
