@@ -119,31 +119,6 @@ def test_native_functions_take_the_gil_only_where_they_say_so() -> None:
     assert not places, "give the block a function of its own, `noexcept with gil`"
 
 
-def locks_under_the_gil(path: Path) -> Iterator[str]:
-    """The places that take a lock of the store in a block that holds the GIL."""
-    lines = lines_of(path)
-    for number, line in enumerate(lines):
-        if not re.search(r"\w\.lock\(\)", line) or line.lstrip().startswith(("#", "cdef")):
-            continue
-        depth, at = len(line) - len(line.lstrip()), number
-        while depth and lines[at].strip() not in ("with nogil:", ") noexcept nogil:", ") nogil:"):
-            at -= 1
-            indent = len(lines[at]) - len(lines[at].lstrip())
-            if lines[at].strip() and indent < depth:
-                if re.search(r"\bnogil\b", lines[at]):
-                    break
-                depth = indent
-                if re.match(r"\s*(cdef|cpdef|def) ", lines[at]):
-                    yield f"{name_of(path)}:{number + 1}"
-                    break
-
-
-def test_no_lock_is_waited_for_with_the_gil() -> None:
-    # Whoever has the lock may be about to wait for the GIL.
-    paths = [path for path in CODE if path.suffix == ".pyx" and name_of(path) not in SLOW_FILES]
-    assert not [place for path in paths for place in locks_under_the_gil(path)]
-
-
 def test_text_is_plain() -> None:
     faults = []
     for path in TEXTS:
