@@ -124,27 +124,40 @@ class HandOff:
         held = [peer.acked for peer in peers if peer.sender is not None]
         # Whoever the ring has left out nobody follows any more, once they have learned of it.
         if ring is not None and own in ring.nodes:
-            held += self._poll_reports([peer for peer in peers if peer.sender is None])
+            held += self._poll_reports([peer for peer in peers if peer.sender is None and self._stores_keys(peer)])
         return {
             partition
             for partition, marks in self._purging.items()
             if partition not in busy and all(covers(each, marks) for each in held)
         }
 
+    def _stores_keys(self, peer: Peer) -> bool:
+        """False for a ring member without the data role, which follows no other region's log."""
+        ring = self._membership.ring_of(peer.region)
+        return ring is None or peer.node not in ring.nodes or peer.node in ring.data_nodes()
+
+    def _report_of(self, peer: Peer) -> ReportEntry:
+        entry = self._store.system_get(report_name(peer.origin >> 16)) if peer.origin else None
+        try:
+            return msgspec.msgpack.decode(entry or b"", type=ReportEntry)
+        except msgspec.DecodeError:  # none yet, or of a later release
+            return ReportEntry({})
+
     def _poll_reports(self, peers: Iterable[Peer]) -> list[dict[int, int]]:
         """The vectors that these peers are known to hold. Asks for new reports if a purge needs more."""
         store, needed = self._store, merge(*self._purging.values())
         vectors, lagging_clocks_ms = [], []
         for peer in peers:
-            entry = store.system_get(report_name(peer.origin >> 16)) if peer.origin else None
-            report = msgspec.msgpack.decode(entry, type=ReportEntry) if entry else ReportEntry({})
+            report = self._report_of(peer)
             # As for an acknowledgement, only durability `always` waits for the fsync.
             vectors.append(merge(peer.acked, report.applied, {} if store.durability == "always" else report.unsynced))
             if not covers(vectors[-1], needed):
                 lagging_clocks_ms.append(report.clock_ms)
         # One request at a time, so that a peer that is down does not cause a report every second.
-        if lagging_clocks_ms and min(lagging_clocks_ms) >= self._reporter.wanted_ms:
-            self._reporter.report_clock(wanted_ms=store.now_ms())
+        # Nobody answers a request from before the clock was set back.
+        now_ms = store.now_ms()
+        if lagging_clocks_ms and not min(lagging_clocks_ms) < self._reporter.wanted_ms <= now_ms:
+            self._reporter.report_clock(wanted_ms=now_ms)
         return vectors
 
     def begin_purge(self, ready: set[int]) -> bool:

@@ -8,7 +8,7 @@ from everwrite.server.common.placement.ring import RingNode
 from tests.server.replication.replicator.test_horizon_trust import FOUNDERS, TwoRegions
 
 
-def grow(network):
+def grow(network, role="data"):
     def answer_requests_for_reports():
         for node in network.alive():
             node.store.set_time(node.clock_ms())
@@ -16,7 +16,7 @@ def grow(network):
 
     network.every(0.5, answer_requests_for_reports)
     network.start("eu-f", 20, FOUNDERS)
-    network.rebalance(Change(add=(RingNode("eu-f-0", "eu-f:1"),)))
+    network.rebalance(Change(add=(RingNode("eu-f-0", "eu-f:1", roles=(role,)),)))
 
 
 def figure(network, name):
@@ -43,3 +43,12 @@ def test_a_purge_waits_for_a_peer_that_is_down(absent):
     assert figure(network, "purging") > 0 == figure(network, "purged_total")
     network.nodes[absent].restart(crash=True)
     network.run_until(lambda: not figure(network, "purging"), seconds=30)
+
+
+def test_a_purge_does_not_wait_for_a_remote_node_without_data():
+    network = TwoRegions("always")
+    grow(network, "api")
+    added = network.join("us-c", FOUNDERS)
+    network.change(Change(add=(RingNode("us-c-0", "us-c:1"),)))
+    network.run(15.0)
+    assert figure(network, "purged_total") == added.figures()["held"] > 0
