@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from ssl import SSLContext
 from typing import Any, ClassVar, TypeVar, Unpack
 
@@ -130,12 +129,14 @@ class BaseClient(Calls[Mode]):
         )
         self._pools = PerProcess(Pool(self._settings, self._transport))
 
-    def __getstate__(self) -> Settings:
-        return self._settings
+    def __getstate__(self) -> Settings | tuple[Settings, bool]:
+        # Earlier releases write and read the bare settings.
+        return (self._settings, True) if self._pools.get().stays_home else self._settings
 
-    def __setstate__(self, settings: Settings) -> None:
-        self._settings = settings
-        self._pools = PerProcess(Pool(settings, self._transport))
+    def __setstate__(self, state: Settings | tuple[Settings, bool]) -> None:
+        self._settings, stays_home = state if isinstance(state, tuple) else (state, False)
+        self._pools = PerProcess(Pool(self._settings, self._transport))
+        self.stay_home(stays_home)
 
     @procedure
     async def close(self) -> None:
@@ -152,7 +153,6 @@ class BaseClient(Calls[Mode]):
 
         Calls then fail while the home region is down. Use it with regional keys, of which each region has its own.
         """
-        self._settings = replace(self._settings, stays_home=enabled)  # for copies and pickles
         self._pools.get().stay_home(enabled)
 
     async def _exchange(self, wanted: Sequence[Command[Any]], options: Options, only: Address | None = None) -> Answer:

@@ -201,6 +201,11 @@ class Pool:
         with self._lock:
             return self._idle.statistics(self._requests)
 
+    @property
+    def stays_home(self) -> bool:
+        """Whether failover to other regions is off."""
+        return self._requests.router.stays_home
+
     def stay_home(self, enabled: bool) -> None:
         """See `Client.stay_home`."""
         with self._lock:

@@ -112,7 +112,7 @@ class Router:
         self._order = list(self._nodes.values())
         self.leaders = Leaders(rng, database)
         self._leaders_region = home
-        self._stays_home = False
+        self.stays_home = False
 
     @property
     def away(self) -> bool:
@@ -124,8 +124,8 @@ class Router:
 
     def stay_home(self, enabled: bool) -> None:
         """Offer only the nodes of the home region, whatever its health, or allow failover again."""
-        if enabled != self._stays_home:
-            self._stays_home = enabled
+        if enabled != self.stays_home:
+            self.stays_home = enabled
             self._settle(self.home, -math.inf)
 
     def leader(self, now: float, commands: Sequence[Command[Any]], level: str | None) -> Leader | None:
@@ -255,7 +255,7 @@ class Router:
 
     def inherit(self, other: Router) -> None:
         """Start with the nodes that `other` last learned. Safe even if `other` was interrupted in an update."""
-        self.stay_home(other._stays_home)
+        self.stay_home(other.stays_home)
         if other._last_news is not None:
             self.learn(*other._last_news, -math.inf)
 
@@ -311,7 +311,7 @@ class Router:
 
     def _settle(self, region: str, now: float) -> None:
         """Let requests go to this region from now on, unless they must stay home."""
-        self._current, self._since = self.home if self._stays_home else region, now
+        self._current, self._since = self.home if self.stays_home else region, now
         self._back_at = math.inf
         if self.away:
             self._news_at = min(self._news_at, self._asked_at + NEWS_MIN_SECONDS)
@@ -328,7 +328,7 @@ class Router:
             return max(region.rank, STATES["recovering"]) if name == self.home else region.rank, region.distance
 
         places = {name: place(name) for name in self._regions}
-        nodes = [node for node in self._nodes.values() if node.region == self.home or not self._stays_home]
+        nodes = [node for node in self._nodes.values() if node.region == self.home or not self.stays_home]
         self._order = sorted(nodes, key=lambda node: (places[node.region], not node.given))
 
     # -- within -----------------------------------------------------------------------------------

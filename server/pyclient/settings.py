@@ -47,7 +47,6 @@ class Settings:
     request_ids: bool
     database: int = 0
     tls: Tls | None = None
-    stays_home: bool = False
 
     @classmethod
     def make(
@@ -104,7 +103,6 @@ class Settings:
         router = Router(
             self.target.regions, self.target.home, random.Random(), learns=self.learn_nodes, database=self.database
         )
-        router.stay_home(getattr(self, "stays_home", False))  # absent in a pickle of release 0.3
         name = f"everwrite-{os.getpid()}" if self.name is None else self.name
         identity = Identity(name, self.username, self.password, self.database)
         return Requests(router, identity, now, connect_seconds=self.connect_timeout, request_ids=self.request_ids)
