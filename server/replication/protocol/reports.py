@@ -98,6 +98,18 @@ class Reporter:
         if wanted_ms is not None:
             self.wanted_ms = wanted_ms
 
+    def request_reports(self, now_ms: int, clocks_ms: Iterable[int]) -> bool:
+        """Ask the others for new reports, unless the last request is still open. Returns whether it asked.
+
+        `clocks_ms` are the clocks in the newest reports of the awaited members. With one request at a time, a member
+        that is down does not cause a report every second.
+        """
+        # Nobody answers a request from before the clock was set back.
+        if any(clock_ms < self.wanted_ms <= now_ms for clock_ms in clocks_ms):
+            return False
+        self.report_clock(wanted_ms=now_ms)
+        return True
+
     def report_soon(self) -> None:
         """Report the applied vector, although no key has changed."""
         self._owed, self._requested = dict(self._store.applied), True

@@ -138,9 +138,8 @@ class Expiry:
             if (bound := expiry_bound(database.origin, database.applied_dict(), now_ms, written)) is not None:
                 name = keys.encode()
                 self._restricted[name] = keys, bound, before[name][2] if name in before else b""
-                answered = bound.before_ms >= self._reporter.wanted_ms
-                if answered and (database.next_expiry_ms(bound.before_ms) or math.inf) <= now_ms:
-                    self._reporter.report_clock(wanted_ms=now_ms)
+                if (database.next_expiry_ms(bound.before_ms) or math.inf) <= now_ms:
+                    self._reporter.request_reports(now_ms, [bound.before_ms])
 
     def _clocks(self, database: Database) -> dict[str, int]:
         clocks = {}
@@ -205,9 +204,5 @@ class Expiry:
         self._ask_for_reports(now_ms, self._reports)
 
     def _ask_for_reports(self, now_ms: int, stores: Iterable[int]) -> bool:
-        reporter = self._reporter
-        # One request at a time, so that a member that is away does not cause a report every second.
-        answered = all(self._reports[each].clock_ms >= reporter.wanted_ms for each in stores if each in self._reports)
-        if asks := bool(self._reports) and (answered or reporter.wanted_ms > now_ms):
-            reporter.report_clock(wanted_ms=now_ms)
-        return asks
+        clocks_ms = (self._reports[each].clock_ms for each in stores if each in self._reports)
+        return bool(self._reports) and self._reporter.request_reports(now_ms, clocks_ms)

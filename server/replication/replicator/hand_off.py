@@ -145,19 +145,16 @@ class HandOff:
 
     def _poll_reports(self, peers: Iterable[Peer]) -> list[dict[int, int]]:
         """The vectors that these peers are known to hold. Asks for new reports if a purge needs more."""
-        store, needed = self._store, merge(*self._purging.values())
+        needed = merge(*self._purging.values())
         vectors, lagging_clocks_ms = [], []
         for peer in peers:
             report = self._report_of(peer)
-            # As for an acknowledgement, only durability `always` waits for the fsync.
-            vectors.append(merge(peer.acked, report.applied, {} if store.durability == "always" else report.unsynced))
+            # This equals an acknowledgement: with durability `always`, the peer has synced before sending its report.
+            vectors.append(merge(peer.acked, report.applied, report.unsynced))
             if not covers(vectors[-1], needed):
                 lagging_clocks_ms.append(report.clock_ms)
-        # One request at a time, so that a peer that is down does not cause a report every second.
-        # Nobody answers a request from before the clock was set back.
-        now_ms = store.now_ms()
-        if lagging_clocks_ms and not min(lagging_clocks_ms) < self._reporter.wanted_ms <= now_ms:
-            self._reporter.report_clock(wanted_ms=now_ms)
+        if lagging_clocks_ms:
+            self._reporter.request_reports(self._store.now_ms(), lagging_clocks_ms)
         return vectors
 
     def begin_purge(self, ready: set[int]) -> bool:

@@ -34,6 +34,17 @@ def test_an_idle_region_purges_and_garbage_collection_resumes():
     network.run_until(lambda: covers(writer.store.horizon, written), seconds=60)
 
 
+def test_a_purge_does_not_wait_for_the_fsync_of_a_peer_with_weaker_durability():
+    network = TwoRegions("always")
+    for name in network.members:
+        network.nodes[name].durability = "os"
+        network.nodes[name].restart(crash=False)
+    network.run(5.0)
+    grow(network)
+    network.run(10.0)
+    assert figure(network, "purged_total") == network.nodes["eu-f"].figures()["held"] > 0
+
+
 @pytest.mark.parametrize("absent", ["us-a", "us-b"])
 def test_a_purge_waits_for_a_peer_that_is_down(absent):
     network = TwoRegions("always")
