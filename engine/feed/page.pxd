@@ -31,6 +31,7 @@ cdef struct Effects:
     int named_kinds
     int written_kinds
     bint resets
+    bint ends_replacement
     bint expires
     bint sets_ttl
     int64_t deadline

@@ -8,8 +8,8 @@ from zlib import crc32
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
-    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_REGISTER, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, is_edit,
-    is_eviction, part_next,
+    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_REGISTER, PART_REPLACEMENT, REGISTER_FOLD, REGISTER_TOMBSTONE, Change,
+    Part, is_edit, is_eviction, part_next,
 )
 from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_free, vector_init, vector_load, vector_raise,
@@ -106,7 +106,7 @@ cdef class Page:
         cdef Head* head = &self.keys.head
         cdef int kind = self._load(slice_of(change.key.data + 1, change.key.size - 1))
         cdef int named
-        cdef bint is_update, gone = kind == KIND_NONE
+        cdef bint is_update, is_restated, gone = kind == KIND_NONE
         self.dot, self.part, self.snapshot = change.dot, "", False
         check(vector_raise(&self.included, change.dot.origin, change.dot.timestamp))
         self.previewed_upto = 0
@@ -125,8 +125,13 @@ cdef class Page:
             return self._emit_whole(kind)
         _read_effects(change, &does)
         named = _first_kind(does.written_kinds or does.named_kinds)
+        is_restated = head.has_register and self._is_later(head.dot)  # by a later SET, delete or replacement
+        if does.ends_replacement and is_restated:
+            return 0
         if does.resets and not (does.writes or does.counts or does.written_kinds):
-            if gone or (not self.previewed_upto and not _is_mixed(head) and self._is_rebuilt_later(kind)):
+            if gone or not self.previewed_upto and (
+                (is_restated and kind != KIND_JSON) or (not _is_mixed(head) and self._is_rebuilt_later(kind))
+            ):
                 return self._emit(
                     "expire" if does.expires else "delete", _first_kind(does.removed_kinds), None, None, 0, None
                 )
@@ -140,7 +145,9 @@ cdef class Page:
         elif does.counts or (self.full_state and (does.named_kinds or does.sets_ttl)):
             pass
         elif does.named_kinds:
-            is_update = kind == named and not does.resets and not _is_mixed(head)
+            is_update = kind == named and not _is_mixed(head)
+            if is_update and does.resets:
+                is_update = not self.previewed_upto and self._key_changes_later() and self._is_rebuilt_later(kind)
             if 1 << named & COLLECTIONS and (gone or is_update):
                 return self._emit_named("set" if does.resets else "update", named, change)
             if is_update and kind == KIND_JSON and (texts := edited_values(self.keys, change)) is not None:
@@ -154,15 +161,21 @@ cdef class Page:
             elif self.previewed_upto:
                 return 0
             return self._emit("ttl", kind, None, None, does.deadline, None)
-        if head.has_register and self._is_later(head.dot):
+        if is_restated:
             # The current value would overtake the writes in between.
             if is_edit(change):
                 self._note_preview(_preview_limit(self, kind))  # the later write may be just another edit
-            elif does.counts or gone or (named and named != kind) or (kind == KIND_STRING and not does.resets):
+            elif does.counts or gone or named != kind or self.previewed_upto:
+                return 0
+            elif len(self.previewed) < cursor.PREVIEWED_MAX // 2 or crc32(self.key) in self.previewed:
+                self._note_preview()  # or a key that is replaced all the time would have no events
+            else:
                 return 0
         if change.dot.timestamp <= max(self.floor, self.previewed_upto) and not does.counts:
             if self.previewed_upto and self._string_changes_later():
                 return 0  # a later write or delete restates the whole key, of any type
+            self._note_preview(_preview_limit(self, kind))
+        elif 1 << kind & COLLECTIONS and not self.full_state:
             self._note_preview(_preview_limit(self, kind))
         return self._emit_whole(kind)
 
@@ -242,7 +255,7 @@ cdef class Page:
         return _is_overwritten_later(self)
 
     cdef bint _is_rebuilt_later(self, int kind) except -1:
-        """Whether later events restate all that the loaded key holds."""
+        """Whether this change and later events restate all that the loaded key holds."""
         cdef Walk walk
         cdef Slice name
         cdef int _looks
@@ -255,7 +268,7 @@ cdef class Page:
             for _looks in range(SURVIVOR_LOOKS_MAX):
                 if not _next_element(self.keys, &walk, &name):
                     return True
-                if not self._element_changes_later():
+                if not (self._element_changes_later() or _has_dot(&self.keys.element, self.dot)):
                     break
             return False
         finally:
@@ -438,6 +451,8 @@ cdef int _read_effects(const Change* change, Effects* does) except -1:
         elif part.tag == PART_CLEAR:
             does.resets = True
             does.removed_kinds |= part.kind & TYPE_KINDS
+        elif part.tag == PART_REPLACEMENT:
+            does.ends_replacement = True
         elif part.tag == PART_DEADLINE_OVER:
             does.resets, does.expires = True, not is_eviction(change)
         elif part.tag == PART_COUNTER or part.tag == PART_EDIT:  # neither holds the resulting value

@@ -1,0 +1,82 @@
+"""A lagging consumer never sees a key go back, also when its type changes."""
+
+import random
+import re
+from contextlib import suppress
+
+import pytest
+
+from everwrite.bindings import contents
+from everwrite.errors import WrongTypeError
+from tests.engine.feed.test_watch import drain
+from tests.support.compiled import patch_compiled
+from tests.support.sampling import seed_range, sized
+from tests.support.stores import open_store, send_changes
+
+KEY = b"k"
+WRITES = {
+    "string": lambda db, value: db.put(KEY, value),
+    "delete": lambda db, value: db.delete(KEY),
+    "hash": lambda db, value: db.map(KEY).set({b"f": value}),
+    "copy": lambda db, value: (db.map(b"from").set({b"f": value}), contents.copy_key(db, b"from", KEY)),
+    "other field": lambda db, value: [db.map(key).set({b"g": b""}) for key in (b"from", KEY)],
+    "multi": lambda db, value: db.multi(KEY).set(value),
+    "max": lambda db, value: db.max(KEY).update(int(value)),
+    "json": lambda db, value: db.json(KEY).set("$", int(value)),
+    "ttl": lambda db, value: db.expire(KEY, 1000),
+}
+
+
+def numbers_in(changes):
+    return [int(found[0]) for each in changes if (found := re.search(r"\d+", repr((each.value, each.elements))))]
+
+
+def run(seed, monkeypatch, repairs):
+    rng = random.Random(seed)
+    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", rng.choice([1, 1 << 18]))
+    kinds, steps, changes = ["delete", *rng.sample([*WRITES], 3)], [], []
+    with open_store(1) as one, open_store(2) as other:
+        feed = other.watch(KEY)
+        for number in range(rng.randrange(4, 20)):
+            with suppress(WrongTypeError):
+                WRITES[kind := rng.choice(kinds)](one, b"%d" % number)
+                steps.append(f"{kind} {number}")
+            if repairs and rng.random() < 0.2:
+                other.join_states(one.answer(other.question([KEY])))
+                steps.append("repair")
+            elif not repairs or rng.random() < 0.7:
+                send_changes(one, other)
+            if rng.random() < 0.15:
+                changes += feed.poll(0)
+                steps.append("poll")
+        send_changes(one, other)
+        numbers = numbers_in(changes + drain(feed))
+        assert numbers == sorted(numbers), f"seed {seed}: {numbers} from {', '.join(steps)}"
+
+
+@pytest.mark.parametrize("repairs", [False, True])
+@pytest.mark.parametrize("first", range(0, sized(100, 5000), 100))
+def test_values_are_in_the_order_of_their_writes(first, monkeypatch, repairs):
+    for seed in seed_range(first, first + 100):
+        run(seed, monkeypatch, repairs)
+
+
+def test_a_key_that_is_replaced_all_the_time_keeps_having_events(db, monkeypatch):
+    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", 1)
+    feed, changes = db.watch(), []
+    for number in range(100):
+        WRITES["json"](db, number)
+        if number >= 5:
+            changes += feed.poll(0)
+    assert max(numbers_in(changes)) >= 85
+    assert {each.op for each in changes} == {"set"}
+
+
+def test_a_hash_that_is_written_anew_after_a_ttl_keeps_its_own_values(db):
+    for kind in ("hash", "ttl", "delete"):
+        WRITES[kind](db, b"0")
+    feed = db.watch()
+    db.map(KEY).set({b"f": b"1", b"g": b""})
+    for value in (b"2", b"3"):
+        WRITES["hash"](db, value)
+    assert numbers_in(drain(feed)) == [1, 2, 3]
