@@ -10,9 +10,9 @@ from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection, Refused
 from tests.combination.contents import differences, read_database, shown
 from tests.combination.findings import HANG_SECONDS, Stuck, until
-from tests.combination.ledger import Sum
+from tests.combination.ledger import Contended, GrowingSet, Sum
 from tests.combination.tables.clusters import REPLICAS
-from tests.combination.tables.data import CACHE_BYTES, PROBE_DATABASE
+from tests.combination.tables.data import CACHE_BYTES, GLOBAL_LEVELS, PROBE_DATABASE
 
 # A difference is a finding once it has stayed the same for so long, although every node has the log of every other.
 PERSISTENCE_SECONDS = 12.0
@@ -107,6 +107,8 @@ def _lost_writes(run, place, values):
             continue
         if not (lane and run.may_lose(lane, place)):
             yield "acknowledged writes survive", str(lane or place), text
+        elif isinstance(expectation, Contended | GrowingSet) and not expectation.optional().allows(values.get(key)):
+            yield "a failover loses only recent writes", str(lane), text
         elif isinstance(expectation, Sum) and key in values and values[key].type != "string":
             yield "counters stay counters", str(lane), text
         elif key not in values and copies.printable_start(key) not in unreplicated(lane.scope == "automatic bucket"):
@@ -180,7 +182,7 @@ def next_failure(run, rng):
     cluster, writers = run.cluster, run.load.writers
     # Flap damping can multiply the waits for recovery by 16.
     until(partial(_is_clean, cluster), "the status is clean", 200)
-    replicated = len(cluster.up(FIRST_REGION)) >= REPLICAS
+    replicated, has_majority = len(cluster.up(FIRST_REGION)) >= REPLICAS, True
     if len(cluster.regions) > 2 and not (replicated and rng.random() < 0.3):
         automatic = any(lane.failover == "automatic" for lane in run.plan.lanes)
         region = cluster.automatic_home() if automatic else rng.choice(cluster.regions)
@@ -189,6 +191,10 @@ def next_failure(run, rng):
     elif replicated:
         victims = [cluster.leader()]
         writers = [each for each in writers if each.lane.level != "ALL"]
+    elif len(cluster.regions) == 2:
+        victims = cluster.up(region := rng.choice(cluster.regions))
+        writers = [each for each in writers if each.region != region and not each.lane.failover]
+        writers, has_majority = [each for each in writers if each.lane.level not in GLOBAL_LEVELS], False
     else:
         return
     cluster.kill(victims)
@@ -197,8 +203,9 @@ def next_failure(run, rng):
         _await_writes(writers, FAILOVER_SECONDS)
         for place in sorted({writer.place for writer in writers}):
             until(partial(_has_settled_keys, run, place), f"{place} has its keys", FAILOVER_SECONDS)
-        cluster.must("config", "lead", survivor.region, at=survivor, seconds=FAILOVER_SECONDS)
-        cluster.must("config", "set", "features.alerts=off", at=survivor)
+        if has_majority:
+            cluster.must("config", "lead", survivor.region, at=survivor, seconds=FAILOVER_SECONDS)
+            cluster.must("config", "set", "features.alerts=off", at=survivor)
     except Stuck as error:
         run.report("a clean status survives a failure", f"without {[node.name for node in victims]}", str(error))
 

@@ -65,7 +65,7 @@ def check_export(run, path, region, before, said):
 
 def printable_start(key):
     """Enough of a key to recognize it in a tool's output, however that quotes or shortens it."""
-    return re.match(rb"[\w:.{}]{0,36}", key)[0].decode()
+    return re.match(rb"[\w:.{}-]{0,36}", key)[0].decode()
 
 
 def make_dump(run, region):

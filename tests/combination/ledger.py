@@ -41,6 +41,12 @@ class _Updates:
     def __init__(self, base):
         self.base, self.acknowledged, self.unknown = base, [], []
 
+    def optional(self):
+        """The same updates, of which a new owner may lack any."""
+        weaker = type(self)(self.base)
+        weaker.unknown = self.acknowledged + self.unknown
+        return weaker
+
     def __str__(self):
         updates = f"{len(self.acknowledged)} updates, last {self.acknowledged[-3:]}, perhaps {self.unknown[-6:]}"
         return f"{shown(self.base)} with {updates}"

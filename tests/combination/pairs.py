@@ -8,7 +8,9 @@ from functools import cache
 from itertools import combinations, product
 
 from tests.combination.plan import draw
+from tests.combination.tables.clusters import REPLICAS
 from tests.combination.tables.commands import cases_of
+from tests.combination.tables.operations import OPERATIONS
 
 SAMPLE_SEEDS = 5000
 
@@ -27,11 +29,14 @@ def pairs_of(plan, types=None):
             rows = [f"{table}={row}" for table, row in vars(lane).items()]
             pairs.update(combinations(rows, 2), product(rows, written))
             data.update(rows, written)
+    shape = plan.first_shape()
     for step in plan.steps:
         rows = [f"{table}={row}" for table, row in vars(step).items() if table != "number" and row]
-        pairs.update(combinations(rows, 2))
+        holds = {"release=mixed": shape.mixed, "layout=sharded": shape.nodes > REPLICAS}
+        pairs.update(combinations(rows, 2), product([row for row in cluster if holds.get(row, True)], rows))
         events.update(rows)
-    return pairs.union(product(cluster, data | events), product(data, events))
+        shape = OPERATIONS[step.operation].leaves(shape)
+    return pairs.union(product(cluster, data), product(data, events))
 
 
 def valid_pairs():

@@ -71,9 +71,8 @@ class Plan:
     def regional_prefixes(self):
         return sorted({lane.bucket for lane in self.lanes if lane.scope in data.PREFIX_SCOPES})
 
-    def final_shape(self):
-        """The shape after the last step; None if a step's precondition does not hold."""
-        shape = clusters.Shape(
+    def first_shape(self):
+        return clusters.Shape(
             regions=len(self.sizes),
             nodes=self.sizes[0],
             direct=self.transport != "kafka",
@@ -83,6 +82,10 @@ class Plan:
             regional=any(lane.is_regional and not lane.is_cache for lane in self.lanes),
             was_sharded=self.sizes[0] > clusters.REPLICAS,
         )
+
+    def final_shape(self):
+        """The shape after the last step; None if a step's precondition does not hold."""
+        shape = self.first_shape()
         for step in self.steps:
             if not step.is_possible(shape):
                 return None
@@ -121,7 +124,8 @@ def build(seed, steps, pick):
         consumer=pick("consumer", clusters.CONSUMERS) if one_in(2, "sink") else "feed",
     )
     direct = plan.transport != "kafka"
-    scopes = [name for name, scope in data.SCOPES.items() if scope.regions_min <= count] if direct else ["global"]
+    scopes = [name for name, scope in data.SCOPES.items() if scope.regions_min <= count]
+    scopes = [name for name in scopes if direct or not data.SCOPES[name].failover]
     scopes = [name for name in scopes if plan.release != "mixed" or name not in data.PREFIX_SCOPES]
     levels = [level for level in data.LEVELS if direct or level not in data.GLOBAL_LEVELS]
     lanes = [

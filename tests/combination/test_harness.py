@@ -40,6 +40,17 @@ def test_acknowledged_updates_are_required_and_unknown_ones_optional(kind, make,
     assert not any(map(expectation.allows, [None, *map(make, wrong)]))
 
 
+@pytest.mark.parametrize(
+    ("kind", "make", "right", "wrong"),
+    [(Register, string, "abcd", "e"), (GrowingSet, members, ["a", "ad", "abcd"], ["bcd", "ae"])],
+)
+def test_a_new_owner_may_lack_only_the_recent_updates(kind, make, right, wrong):
+    expectation = kind(make("a"))
+    expectation.acknowledged, expectation.unknown = ["b", "c"], ["d"]
+    assert all(expectation.optional().allows(make(each)) for each in right)
+    assert not any(map(expectation.optional().allows, [None, *map(make, wrong)]))
+
+
 def test_the_ledger_finds_lost_changed_and_invented_keys():
     ledger, place, value = Ledger(), Place(0), string(b"x")
     ledger.replace(place, dict.fromkeys(["kept", "lost", "deleted", "expires"], value))
@@ -97,3 +108,10 @@ def test_only_rows_that_met_are_a_pair():
     assert ("scope=global", "level=ONE") not in pairs_of(PLAN)
     missing = report(pairs - {("level=ALL", "type=set")}, pairs)
     assert missing == f"level=ALL has not run with: type=set\n{len(pairs) - 1} of {len(pairs)} pairs have run"
+
+
+@pytest.mark.parametrize(("row", "operation"), [("release=mixed", "upgrade"), ("layout=sharded", "shrink")])
+def test_a_step_makes_no_pair_with_a_row_that_has_ended(row, operation):
+    pairs = pairs_of(replace(PLAN, release="mixed", layout="sharded", steps=(Step(1, operation), Step(2, "backup"))))
+    assert (row, f"operation={operation}") in pairs
+    assert (row, "operation=backup") not in pairs

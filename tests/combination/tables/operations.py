@@ -47,10 +47,6 @@ def operation(name, *commands, needs=lambda shape: True, leaves=_same, quiet=Fal
     return register
 
 
-def _has_linked_regions(shape):
-    return shape.regions > 1 and shape.direct
-
-
 @operation("none")
 def none(run, rng, fault):
     with fault:
@@ -149,7 +145,7 @@ def _vacate(run, rng):
     return region
 
 
-@operation("drain", "region drain", "region restore", needs=_has_linked_regions)
+@operation("drain", "region drain", "region restore", needs=lambda shape: shape.regions > 1 and shape.direct)
 def drain(run, rng, fault):
     region = _vacate(run, rng)
     with fault:
@@ -169,7 +165,7 @@ def fail_region(run, rng, fault):
 
 @operation(
     "add region",
-    needs=lambda shape: shape.regions < 5 and shape.direct,
+    needs=lambda shape: shape.regions < 5,
     leaves=lambda shape: replace(shape, regions=shape.regions + 1),
 )
 def add_region(run, rng, fault):
@@ -210,7 +206,7 @@ def expel_region(run, rng, fault):
     checks.abandoned_instances_are_reported(run, region, said)
 
 
-@operation("replace region", needs=_has_linked_regions, during=_without_region, quiet=True)
+@operation("replace region", needs=lambda shape: shape.regions > 1, during=_without_region, quiet=True)
 def replace_region(run, rng, fault):
     expel_region(run, rng, run.no_fault)
     add_region(run, rng, fault)
