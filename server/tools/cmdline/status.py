@@ -50,6 +50,13 @@ def status(
         click.echo(json.dumps(found, indent=2))
     else:
         _show(found)
+    # An older node drops the fields that it does not know from the reports of upgraded nodes too.
+    if not any("failover_problems" in node for node in found["nodes"]):
+        echo_line(
+            f"warning: {found['node']} runs an older release, which leaves out checks such as failover and damaged "
+            "data: ask an upgraded node with --node",
+            err=True,
+        )
     ctx.exit(1 if wait is not None and problems_of(found, tolerated) else 0)
 
 

@@ -120,3 +120,12 @@ def test_vital_signs_are_checked_unless_ignored(run, check, vitals, problem):
 def test_a_plain_wait_fails_for_a_home_that_cannot_fail_over(run):
     found = cluster(replace(WELL, failover_problems=["the home of jobs: cannot fail over"]))
     assert [run([found], "--wait=0", *more)[0] for more in ([], ["--ignore=failover"])] == [1, 0]
+
+
+def test_an_older_node_gets_a_warning_that_checks_are_missing(run):
+    found = cluster()
+    for node in found["nodes"]:
+        del node["failover_problems"]
+    code, _, warning = run([found], "--strict", "--wait=0")
+    assert code == 0
+    assert warning.startswith("warning: eu-0 runs an older release, which leaves out checks")
