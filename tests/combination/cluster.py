@@ -91,6 +91,14 @@ class Cluster:
         """The members that run and are not paused."""
         return [node for node in self.nodes if node in self._up and region in ("", node.region)]
 
+    def upgraded(self, region=""):
+        """Those of `up` that run this release."""
+        return [node for node in self.up(region) if node.python == self.python]
+
+    def status_node(self):
+        """A node to ask for the status. One of release 0.3 leaves checks out, as the tool warns."""
+        return next(iter(self.upgraded()), None) or self.first_up()
+
     def any_up(self, region, rng):
         if nodes := self.up(region):
             return rng.choice(nodes)
@@ -122,7 +130,7 @@ class Cluster:
         """Wait until the status has no problem with voters, as an operator does before giving up another member."""
 
         def are_current():
-            problems = self.get(self.first_up(), "/v1/cluster")["problems"]
+            problems = self.get(self.status_node(), "/v1/cluster")["problems"]
             self.follow_advice("\n".join(problems))
             return not any("voters" in problem or "voting" in problem for problem in problems)
 

@@ -4,6 +4,7 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
+from everwrite.feed.cursor import decode_cursor
 from everwrite.feed.events import unpack
 from tests.combination.clients import CHANNEL
 from tests.combination.connection import Failed, Frozen, Refused
@@ -31,8 +32,8 @@ class Replay:
         self._run, self._place, self._source = run, place, source
         self._newest, self._seen = {}, set()
 
-    def apply(self, changes, cursor=None):
-        self.mirror.apply(changes, cursor)
+    def apply(self, changes, *, ordered=True):
+        self.mirror.apply(changes, None)
         for change in changes:
             if change.op == "snapshot_begin":
                 self._newest.clear()
@@ -41,9 +42,11 @@ class Replay:
                 self._seen.add((change.key, change.id))
                 value = max(change.value) if change.type == "multi" else change.value
                 newest, newest_id = self._newest.get(change.key, (b"", ""))
-                if value < newest:
+                if ordered and value < newest:
                     self._check_undo(lane, change, value, newest, is_new_write=change.id > newest_id)
                 self._newest[change.key] = value, change.id
+            if not ordered:
+                self._newest.pop(change.key, None)
 
     def _check_undo(self, lane, change, value, newest, *, is_new_write):
         """Only a new write may restate an older value, and only over writes that timed out."""
@@ -78,7 +81,7 @@ class Feed(Worker):
         self.replay.mirror.close()
 
     def _sources(self):
-        return [node for node in self.run.cluster.up(self.region) if node.python == self.run.cluster.python]
+        return self.run.cluster.upgraded(self.region)
 
     def choose_node(self):
         if sources := self._sources():
@@ -91,7 +94,13 @@ class Feed(Worker):
             start = ("CURSOR", self._cursor) if self._cursor else ()
             reply = self.connection.call("EW.CHANGES", *start, "SNAPSHOT", "WHEN_NEEDED", "FORMAT", "MSGPACK")
             self._cursor, events, caught_up = reply
-            self.replay.apply(unpack(events))
+            self.replay.apply(unpack(events), ordered=not self._has_read_older_node())
+
+    def _has_read_older_node(self):
+        """In a sharded region, a node gets the events of other partitions from their replicas."""
+        cluster = self.run.cluster
+        older = {f"{node.region}/{node.name}" for node in cluster.nodes if node.python != cluster.python}
+        return bool(older) and any(shard.node in older for shard in decode_cursor(self._cursor))
 
     def differences(self, values):
         if not self._sources():
