@@ -38,6 +38,7 @@ class Sink:
         topic, admin = f"sink-{place.database}{place.region}", AdminClient(settings)
         admin.create_topics([NewTopic(topic, 1)])[topic].result()
         self._replay = Replay(run, place, "sink")
+        self._ordered = not cluster.is_mixed  # it may read at a node of release 0.3
         self._consumer = confluent_kafka.Consumer(settings | {"group.id": "test", "isolation.level": "read_committed"})
         self._consumer.assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
         nodes = ",".join(f"{HOST}:{node.redis_port}" for node in cluster.up(place.region))
@@ -70,7 +71,6 @@ class Sink:
         if self._sink.process.poll() is not None:
             raise Stuck(f"the sink has exited: {self._sink.output()[-900:]}")
         while messages := self._consumer.consume(1000, 0.2):
-            self._replay.apply(
-                [_change(json.loads(each.value())) for each in messages if each.value() and not each.error()]
-            )
+            changes = [_change(json.loads(each.value())) for each in messages if each.value() and not each.error()]
+            self._replay.apply(changes, ordered=self._ordered)
         return self._replay.differences(values)
