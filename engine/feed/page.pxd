@@ -78,7 +78,7 @@ cdef class Page:
     cdef bint _is_rebuilt_later(self, int kind) except -1
     cdef int _emit(self, str op, int kind, value, dict elements, int64_t deadline, dict ttls) except -1
     cdef int _emit_whole(self, int kind) except -1
-    cdef int _emit_collection(self, str op, int kind, Slice start) except -1
+    cdef int _emit_collection(self, str op, int kind, Slice start, bint only_final=*) except -1
     cdef int _emit_named(self, str op, int kind, const Change* change) except -1
     cdef object _single_value(self, int kind)
     cdef int _put_current(self, int kind, Slice name, dict elements, dict ttls) except -1

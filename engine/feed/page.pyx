@@ -106,7 +106,7 @@ cdef class Page:
         cdef Head* head = &self.keys.head
         cdef int kind = self._load(slice_of(change.key.data + 1, change.key.size - 1))
         cdef int named
-        cdef bint is_update, is_restated, gone = kind == KIND_NONE
+        cdef bint is_update, is_restated, has_own_elements, gone = kind == KIND_NONE
         self.dot, self.part, self.snapshot = change.dot, "", False
         check(vector_raise(&self.included, change.dot.origin, change.dot.timestamp))
         self.previewed_upto = 0
@@ -126,11 +126,14 @@ cdef class Page:
         _read_effects(change, &does)
         named = _first_kind(does.written_kinds or does.named_kinds)
         is_restated = head.has_register and self._is_later(head.dot)  # by a later SET, delete or replacement
-        if does.ends_replacement and is_restated:
+        has_own_elements = 1 << kind & COLLECTIONS and not self.full_state
+        if is_restated and does.ends_replacement:
             return 0
         if does.resets and not (does.writes or does.counts or does.written_kinds):
-            if gone or not self.previewed_upto and (
-                (is_restated and kind != KIND_JSON) or (not _is_mixed(head) and self._is_rebuilt_later(kind))
+            if is_restated and not (gone or kind == KIND_STRING or has_own_elements or _can_preview(self)):
+                return 0  # like the writes after it, or the key would seem deleted all that time
+            if gone or (
+                not (self.previewed_upto or does.ends_replacement or _is_mixed(head)) and self._is_rebuilt_later(kind)
             ):
                 return self._emit(
                     "expire" if does.expires else "delete", _first_kind(does.removed_kinds), None, None, 0, None
@@ -165,18 +168,22 @@ cdef class Page:
             # The current value would overtake the writes in between.
             if is_edit(change):
                 self._note_preview(_preview_limit(self, kind))  # the later write may be just another edit
-            elif does.counts or gone or named != kind or self.previewed_upto:
+            elif does.counts or gone or self.previewed_upto:
                 return 0
-            elif len(self.previewed) < cursor.PREVIEWED_MAX // 2 or crc32(self.key) in self.previewed:
+            elif named != kind and (named or not has_own_elements):
+                return 0
+            elif _can_preview(self):
                 self._note_preview()  # or a key that is replaced all the time would have no events
-            else:
+            elif not has_own_elements or _is_mixed(head):
                 return 0
         if change.dot.timestamp <= max(self.floor, self.previewed_upto) and not does.counts:
             if self.previewed_upto and self._string_changes_later():
                 return 0  # a later write or delete restates the whole key, of any type
             self._note_preview(_preview_limit(self, kind))
-        elif 1 << kind & COLLECTIONS and not self.full_state:
-            self._note_preview(_preview_limit(self, kind))
+        elif has_own_elements and not _is_mixed(head):
+            if not _can_preview(self):
+                return self._emit_collection("set", kind, empty_slice(), True)
+            self._note_preview()
         return self._emit_whole(kind)
 
     cdef int add_state(self, Slice key, bint snapshot) except -1:
@@ -328,8 +335,11 @@ cdef class Page:
         self.size += sum(map(len, values))
         return values
 
-    cdef int _emit_collection(self, str op, int kind, Slice start) except -1:
-        """The elements from `start` on. Those that do not fit into a page of their own become a remainder."""
+    cdef int _emit_collection(self, str op, int kind, Slice start, bint only_final=False) except -1:
+        """The elements from `start` on. Those that do not fit into a page of their own become a remainder.
+
+        `only_final` leaves out the elements that later events restate.
+        """
         cdef Walk walk
         cdef Slice name
         cdef size_t size_max = self.size + (FULL_STATE_BYTES_MAX if self.full_state else self.size_max)
@@ -349,7 +359,7 @@ cdef class Page:
                     )
                     break
                 self.size += ELEMENT_BYTES
-                if _is_shown(kind, name):
+                if _is_shown(kind, name) and not (only_final and self._element_changes_later()):
                     self._put_current(kind, name, elements, ttls)
         finally:
             walk_free(&walk, self.keys.lsm)
@@ -420,6 +430,11 @@ cdef bint _is_overwritten_later(Page page) noexcept:
         if page._is_later(element.dots[i].dot):
             return True
     return False
+
+
+cdef bint _can_preview(Page page) except -1:
+    """Whether the loaded key gets an entry of its own. Half of them are kept for repairs, which have no alternative."""
+    return len(page.previewed) < cursor.PREVIEWED_MAX // 2 or crc32(page.key) in page.previewed
 
 
 cdef uint64_t _preview_limit(Page page, int kind) except? 0:
@@ -515,6 +530,9 @@ cdef bint _has_dot(const Element* element, Dot dot) noexcept:
     cdef size_t i
     for i in range(element.size):
         if dot_compare(element.dots[i].dot, dot) == 0:
+            return True
+    for i in range(element.row_count):
+        if dot_compare(Dot(element.rows[i].origin, element.rows[i].counter), dot) == 0:
             return True
     return False
 

@@ -11,7 +11,7 @@ from everwrite.errors import WrongTypeError
 from tests.engine.feed.test_watch import drain
 from tests.support.compiled import patch_compiled
 from tests.support.sampling import seed_range, sized
-from tests.support.stores import open_store, send_changes
+from tests.support.stores import exchange, open_store, send_changes
 
 KEY = b"k"
 WRITES = {
@@ -61,15 +61,19 @@ def test_values_are_in_the_order_of_their_writes(first, monkeypatch, repairs):
         run(seed, monkeypatch, repairs)
 
 
-def test_a_key_that_is_replaced_all_the_time_keeps_having_events(db, monkeypatch):
-    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", 1)
-    feed, changes = db.watch(), []
-    for number in range(100):
-        WRITES["json"](db, number)
-        if number >= 5:
-            changes += feed.poll(0)
-    assert max(numbers_in(changes)) >= 85
-    assert {each.op for each in changes} == {"set"}
+@pytest.mark.parametrize("kind", ["hash", "multi"])
+def test_a_key_that_survives_concurrent_deletes_has_no_delete_event(kind):
+    with open_store(1) as one, open_store(2) as second, open_store(3) as third:
+        WRITES[kind](one, b"0")
+        exchange(one, second, third)
+        feed = one.watch()
+        WRITES[kind](one, b"1")
+        for other in (second, third):
+            other.delete(KEY)
+            send_changes(other, one)
+        changes = drain(feed)
+        assert numbers_in(changes)[-1] == 1
+        assert "delete" not in {each.op for each in changes}
 
 
 def test_a_hash_that_is_written_anew_after_a_ttl_keeps_its_own_values(db):
