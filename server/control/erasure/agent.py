@@ -325,13 +325,14 @@ class ErasureAgent:
     # -- marks
 
     def _reach(self, job: _Job, stage: Stage, keys: int = 0) -> None:
+        # Before the mark, so that a crash repeats the line instead of losing it.
+        if stage is Stage.SWEPT and not job.order.dry_run:
+            audit.info("erasure %s has begun [event=erasure_begun]", job.order.id)
         self._note(job, "")
         job.erasure.mark(stage, Mark(str(self._membership.identity), keys))
         self._store.durable_vector_now()
         job.reached, job.changed_at, job.deleted = stage, trio.current_time(), 0
         self._flush()
-        if stage is Stage.SWEPT and not job.order.dry_run:
-            audit.info("erasure %s has begun [event=erasure_begun]", job.order.id)
 
     def _note(self, job: _Job, text: str | None = None) -> None:
         """Log what the node is doing, by default the same as before, and whether its values are gone."""

@@ -16,7 +16,7 @@ from everwrite.crdt.clock import covers
 from everwrite.crdt.horizons import Horizon
 from everwrite.errors import StorageError
 from everwrite.replica.shredding import purge_keys
-from everwrite.server.common.placement.residency import Phase, excluded, stored_nowhere
+from everwrite.server.common.placement.residency import NO_PLAN, Phase, excluded, stored_nowhere
 from everwrite.server.common.settings.global_config import IMPOSED_EPOCHS
 from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.util.cadence import beat_after
@@ -66,7 +66,8 @@ class ResidencyAgent:
         self._noted_at = -math.inf
         # The plan whose phase has begun here, and the reconciliations and quorum rounds from before it.
         self._begun: tuple[object, set[int], float] = None, set(), 0.0
-        self._audited = self._residency.plan
+        self._audited = NO_PLAN
+        self._audit()  # a crash may have come between storing the plan and logging it
         self._residency.followers += [self.wake, self._audit]
 
     def _audit(self) -> None:
