@@ -203,7 +203,7 @@ def _unserved_instances(address: str, gone: str) -> list[str]:
     try:
         instances = call_node(address, "GET", "/v1/databases")
     except (ServerError, UnreachableError) as error:  # older releases lack the route
-        return [f"regional databases were not checked: {error}"]
+        return [f"regional databases were not checked: {error}", "run this command again to check them"]
     return [
         f"without {gone}, no region serves database {each['database']} of {each['region']}: "
         f"`everwrite database take-over {each['database']} {each['region']} --as NUMBER`"

@@ -208,3 +208,21 @@ def test_tombstones_are_collected_while_an_excluded_region_is_down(tmp_path):
         with running_node(folder, f"--region={FIRST}") as node:
             run(node.wait_ready(), "restore", backup)
             assert contents(node) == expected
+
+
+def test_a_restarted_node_repeats_the_audit_line_that_a_crash_may_have_lost(lab):
+    def count():
+        return sum(log.read_text().count("event=residency_ended") for log in lab.data.rglob("node.log"))
+
+    configure(lab, f"buckets.eu:.regions={FIRST},{SECOND}")
+    eventually(lambda: count() == 3)
+    lab.control("kill", SECOND)
+    lab.control("start", SECOND)
+    eventually(lambda: count() == 4)
+
+
+def test_expel_can_be_repeated_for_its_list_of_databases(lab):
+    tool(lab, OUTSIDE, "config", "set", "databases.1.scope=regional")
+    lab.control("kill", SECOND)
+    for _ in range(2):
+        assert f"no region serves database 1 of {SECOND}" in tool(lab, OUTSIDE, "region", "expel", SECOND, "--force")

@@ -201,8 +201,12 @@ def expel_region(run, rng, fault):
     cluster.remove(cluster.up(region))
     run.follow_regions()
     run.load.resume()
+    expel = partial(cluster.must, "region", "expel", region, at=FIRST_REGION)
     with fault:
-        said = cluster.must("region", "expel", region, at=FIRST_REGION)
+        said = expel()
+    if "run this command again" in said:
+        cluster.wait_ready()
+        said = expel()
     checks.abandoned_instances_are_reported(run, region, said)
 
 
