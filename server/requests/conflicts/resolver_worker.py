@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import importlib
 import resource
+import signal
 import struct
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import IO, Any, Final
 
@@ -80,22 +82,27 @@ def resolve(question: Question) -> Answer:
 
 
 def read_frame(stream: IO[bytes]) -> bytes | None:
-    """The next frame's content; None at the end."""
-    head = stream.read(FRAME.size)
-    return stream.read(FRAME.unpack(head)[0]) if len(head) == FRAME.size else None
+    """The next frame's content; None at the end, also if that is within a frame."""
+    if len(head := stream.read(FRAME.size)) < FRAME.size:
+        return None
+    content = stream.read(size := FRAME.unpack(head)[0])
+    return content if len(content) == size else None
 
 
 def main() -> None:
     """Answer questions until there are no more."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole process group; the node ends this one
     limit = int(sys.argv[1])
     resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     questions, answers = sys.stdin.buffer, sys.stdout.buffer
     # What a handler prints mustn't come between the answers.
     sys.stdout = sys.stderr
-    while (data := read_frame(questions)) is not None:
-        answer = msgspec.msgpack.encode(resolve(msgspec.msgpack.decode(data, type=Question)))
-        answers.write(FRAME.pack(len(answer)) + answer)
-        answers.flush()
+    # The node may be killed at any time, and its log is this process's standard error.
+    with suppress(BrokenPipeError), answers:
+        while (data := read_frame(questions)) is not None:
+            answer = msgspec.msgpack.encode(resolve(msgspec.msgpack.decode(data, type=Question)))
+            answers.write(FRAME.pack(len(answer)) + answer)
+            answers.flush()
 
 
 if __name__ == "__main__":
