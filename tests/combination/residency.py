@@ -6,7 +6,7 @@ from tests.combination import users
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection, Refused, Rejected
 from tests.combination.contents import differences, read_database
-from tests.combination.findings import Stuck, until
+from tests.combination.findings import HANG_SECONDS, Stuck, until
 from tests.combination.tables.data import Place
 from tests.support.markers import contains, files_with
 
@@ -75,7 +75,9 @@ class Markers:
                 raise Refused(f"{node.name}: {status}")
             return True
 
-        until(lambda: all(map(is_done, self.cluster.nodes)), "the change of residency ends")
+        # A backfill through Kafka takes about a minute on a busy machine.
+        seconds = HANG_SECONDS * (3 if self.run.plan.transport == "kafka" else 1)
+        until(lambda: all(map(is_done, self.cluster.nodes)), "the change of residency ends", seconds)
 
     def check_complete(self, regions):
         def problems():
