@@ -235,7 +235,11 @@ cdef class Page:
         """Whether a change that the state includes is still ahead in the log."""
         if dot.timestamp <= max(self.floor, self.previewed_upto):
             return False
-        return not vector_covers(&self.position, dot.origin, dot.timestamp)
+        # A tombstone can have the dot of a write that has not reached this store.
+        return not vector_covers(&self.position, dot.origin, dot.timestamp) and (
+            vector_covers(&self.keys.applied, dot.origin, dot.timestamp)
+            or self.keys.includes(dot.origin, dot.timestamp)
+        )
 
     cdef bint _key_changes_later(self) noexcept:
         cdef Head* head = &self.keys.head

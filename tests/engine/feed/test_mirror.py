@@ -151,3 +151,7 @@ def test_a_mirror_equals_the_store(first, monkeypatch):
 def test_a_mirror_of_documents_equals_the_store(first, monkeypatch):
     for seed in seed_range(first, first + 10):
         run(seed, monkeypatch, ["json"])
+
+
+def test_no_event_is_left_to_a_write_that_has_not_arrived(monkeypatch):
+    run(3679, monkeypatch)
