@@ -167,8 +167,8 @@ class Expiry:
         wanted_ms, now_ms, drift_ms = self._reporter.wanted_ms, database.wall_ms(), clock_of(database).drift_ms_max
         present = [clock_ms for node, clock_ms in self._clocks(database).items() if node not in absent]
         next_ms = database.next_expiry_ms(max(wanted_ms - drift_ms, 0))
-        if present and min(present) >= wanted_ms and next_ms is not None and next_ms <= now_ms - drift_ms:
-            self._reporter.report_clock(wanted_ms=now_ms)
+        if present and next_ms is not None and next_ms <= now_ms - drift_ms:
+            self._reporter.request_reports(now_ms, present)
 
     def _read_reports(self, database: Database, *, due: bool) -> None:
         applied = database.applied_dict()
