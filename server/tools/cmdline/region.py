@@ -202,8 +202,10 @@ def _unserved_instances(address: str, gone: str) -> list[str]:
     """The instances of regional databases that no client can select without the region `gone`, with the remedy."""
     try:
         instances = call_node(address, "GET", "/v1/databases")
-    except (ServerError, UnreachableError) as error:  # older releases lack the route
-        return [f"regional databases were not checked: {error}", "run this command again to check them"]
+    except (ServerError, UnreachableError) as error:
+        is_old = isinstance(error, ServerError) and error.code == "not_found"
+        remedy = "this node's release has none" if is_old else "run this command again to check them"
+        return [f"regional databases were not checked: {error}", remedy]
     return [
         f"without {gone}, no region serves database {each['database']} of {each['region']}: "
         f"`everwrite database take-over {each['database']} {each['region']} --as NUMBER`"

@@ -12,7 +12,7 @@ import pytest
 import trio
 import trio.testing
 
-from everwrite.errors import EverwriteError, Unavailable, UnreachableError
+from everwrite.errors import EverwriteError, ServerError, Unavailable, UnreachableError
 from everwrite.server.commands.handlers.lattice_commands import quota_shares, rights_wanted
 from everwrite.server.control.region_health import drains as drains_module
 from everwrite.server.control.region_health.drains import SILENCE_SECONDS, Drains
@@ -437,6 +437,25 @@ def test_expel_names_the_instances_that_the_region_served(monkeypatch, capsys, o
         "1 apac --as NUMBER`",
         "2 eu --as NUMBER`",
     ]
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        (ServerError("a table is damaged"), "run this command again to check them"),
+        (UnreachableError("connection refused"), "run this command again to check them"),
+        (ServerError("no such route", code="not_found"), "this node's release has none"),
+    ],
+)
+def test_expel_advises_a_retry_only_if_it_can_succeed(monkeypatch, capsys, error, advice) -> None:
+    def answer(_address, method, path, *body):
+        if path == "/v1/databases":
+            raise error
+        return call(FakeNode(), method, path, *body)[1]
+
+    monkeypatch.setattr(region_command, "call_node", answer)
+    region_command.expel.main(["apac"], standalone_mode=False)
+    assert capsys.readouterr().out.splitlines()[-2:] == [f"regional databases were not checked: {error}", advice]
 
 
 def test_the_command_says_what_an_expelled_region_leaves_unwritten(
