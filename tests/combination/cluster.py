@@ -15,7 +15,7 @@ from itertools import count
 from everwrite.server.common.settings import certs
 from tests.cluster.processes import EVERWRITE, HOST, Node, environment, http_get
 from tests.combination.connection import Connection, Failed, Refused
-from tests.combination.findings import HANG_SECONDS, Stuck, until
+from tests.combination.findings import HANG_SECONDS, Progress, Stuck, until
 from tests.combination.tables.data import POLICIES, RESOLVER, SCOPES
 
 FIRST_REGION = "r0"  # is never removed
@@ -29,15 +29,15 @@ def _end(nodes):
 
 def _output_of(process):
     """What a tool prints until it exits or hangs. It gets more time twice, if it has printed new lines."""
-    seen = set()
+    progress = Progress()
     for _ in range(3):
         try:
             return process.communicate(timeout=1.5 * HANG_SECONDS)[0]
         except subprocess.TimeoutExpired as error:
             output = error.output or b""
-        if seen.issuperset(lines := output.splitlines()) or lines[-1] in lines[:-1]:
+        progress.observe(lines := output.splitlines())
+        if not progress.was_made() or lines[-1] in lines[:-1]:
             break
-        seen.update(lines)
     return output
 
 

@@ -34,6 +34,21 @@ def until(condition, what, seconds=HANG_SECONDS, blocked=lambda: False):
         time.sleep(pause := min(1.5 * pause, 0.4))
 
 
+class Progress:
+    """Tells slow work from a hang. Work that keeps restarting reaches no new state."""
+
+    def __init__(self):
+        self._states, self._count = set(), 0
+
+    def observe(self, states):
+        self._states.update(states)
+
+    def was_made(self):
+        """Whether a new state was observed since the last call."""
+        before, self._count = self._count, len(self._states)
+        return self._count > before
+
+
 class Finding(NamedTuple):
     check: str
     steps: int  # how many had begun

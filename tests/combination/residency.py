@@ -6,7 +6,7 @@ from tests.combination import users
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection, Refused, Rejected
 from tests.combination.contents import differences, read_database
-from tests.combination.findings import HANG_SECONDS, Stuck, until
+from tests.combination.findings import Progress, Stuck, until
 from tests.combination.tables.data import Place
 from tests.support.markers import contains, files_with
 
@@ -69,15 +69,17 @@ class Markers:
         self.cluster.must("config", "set", f"{self.setting}={','.join(regions)}", at=FIRST_REGION)
 
     def wait(self, *, restricted):
+        progress = Progress()
+
         def is_done(node):
             status = self.cluster.get(node, "/v1/cluster")["residency"]
+            if status:
+                progress.observe((status["phase"], *each) for each in status["pending"].items())
             if not (status and status["hold"] if restricted else status is None):
                 raise Refused(f"{node.name}: {status}")
             return True
 
-        # A backfill through Kafka takes about a minute on a busy machine.
-        seconds = HANG_SECONDS * (3 if self.run.plan.transport == "kafka" else 1)
-        until(lambda: all(map(is_done, self.cluster.nodes)), "the change of residency ends", seconds)
+        until(lambda: all(map(is_done, self.cluster.nodes)), "the change of residency ends", blocked=progress.was_made)
 
     def check_complete(self, regions):
         def problems():

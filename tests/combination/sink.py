@@ -73,4 +73,7 @@ class Sink:
         while messages := self._consumer.consume(1000, 0.2):
             changes = [_change(json.loads(each.value())) for each in messages if each.value() and not each.error()]
             self._replay.apply(changes, ordered=self._ordered)
-        return self._replay.differences(values)
+        differences = self._replay.differences(values)
+        if not (differences or self._cluster.is_mixed):
+            self._ordered = True  # it has caught up since the upgrade
+        return differences

@@ -6,6 +6,7 @@ import pytest
 
 from everwrite.feed.events import Change
 from tests.combination.contents import Value, string
+from tests.combination.findings import Progress
 from tests.combination.ledger import Contended, GrowingSet, Ledger, OneOf, Register, Sum
 from tests.combination.observers import Replay
 from tests.combination.pairs import pairs_of, report
@@ -74,6 +75,13 @@ def test_a_feed_may_undo_only_a_global_write_that_timed_out(level, last_timestam
     run.close_period()
     allowed = last_timestamp == 4 and not acknowledged and (taken_over or level == "SERIAL")
     assert [each.check for each in run.findings] == ["the feed is ordered"] * (not allowed)
+
+
+def test_work_that_restarts_makes_no_progress():
+    progress = Progress()
+    for left, is_new in ((3, True), (2, True), (2, False), (3, False), (2, False), (1, True)):
+        progress.observe([left])
+        assert progress.was_made() == is_new
 
 
 def test_fewer_steps_are_a_prefix_of_the_plan():
