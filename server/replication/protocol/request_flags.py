@@ -1,4 +1,4 @@
-"""Options of forwarded commands: the bits of `Forward.flags`."""
+"""Options of forwarded commands: the bits of `Forward.flags`, and the refusal that asks for other options."""
 
 from typing import Final
 
@@ -18,3 +18,6 @@ RECORD_READS: Final = 32
 CALL: Final = 64
 # That call must not be repeated once it may have been executed.
 CALL_WRITES: Final = 128
+
+# The target would run a write outside its tenure, so the sender must not ask for recorded replies.
+WOULD_DEFER: Final = "a deferred write cannot be recorded"

@@ -129,6 +129,7 @@ cdef struct Slot:
     bint in_session             # its reply comes with a vector; see context.pxd
     bint once                   # it has a request id
     bint in_doubt               # an earlier attempt may have been applied
+    bint unrecorded             # its leader has refused it with WOULD_DEFER
     bint overtaken              # a read that must not be run any more
     bint done                   # `reply` is what it waited for
     Buffer reply
@@ -196,6 +197,7 @@ cdef struct Connection:
     bint loops                  # its token is the number of a batch of this node itself
     bint roams                  # a connection with a token, whose commands may be forwarded
     bint refused                # a connection with a token, whose next command this node doesn't serve
+    bint would_defer            # the reason is WOULD_DEFER
     bint clustered              # it has come to the cluster port: see reactor/redirects.pxd
     bint sentinel               # it has come to the sentinel port, which serves no data
     bint unserved               # it has been sent an error for lack of replicas

@@ -10,6 +10,8 @@ from everwrite.server.requests.connections.connection cimport (
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.util.coding cimport Slice, buffer_reserve, put_bytes
 
+from everwrite.server.replication.protocol.request_flags import WOULD_DEFER
+
 cdef enum:
     RESERVED_OUTPUT_BYTES_MAX = 64 << 10
 
@@ -48,7 +50,7 @@ cdef tuple next_replies(Connections connections):
         more = c.state == ConnectionState.CONNECTION_OPEN and (must_wait(c) or c.ready or c.paused)
         if more and not c.paused:
             continue
-        refused = "" if not c.refused else "this node does not serve the key"
+        refused = "" if not c.refused else WOULD_DEFER if c.would_defer else "this node does not serve the key"
         replies = PyBytes_FromStringAndSize(<const char*>c.output.data, c.output.size) if c.output.size else b""
         c.output.size = 0
         found = (c.loops, c.token, replies, more, refused, c.wrote_at)

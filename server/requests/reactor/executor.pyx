@@ -135,6 +135,10 @@ cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t repl
     return True
 
 
+cdef inline bint _may_write(const Command* command) noexcept nogil:
+    return command != NULL and (command.family == Family.FAMILY_WRITE or command.creates)
+
+
 cdef inline bint _may_change_muting(const Connection* c, const Command* command) noexcept nogil:
     """Whether a command has to wait for held replies, since they are sent or dropped by the mode at their release."""
     if command == NULL or command.family != Family.FAMILY_CONTROL or c.transaction.results.size:
@@ -626,7 +630,7 @@ cdef class Executor:
 
     cdef bint _is_late_write(self, const Connection* c, const Command* command) noexcept nogil:
         """Whether a write has missed its batch's deadline, so that it could overwrite its client's later writes."""
-        if command == NULL or not (command.family == Family.FAMILY_WRITE or command.creates):
+        if not _may_write(command):
             return False
         self._lock()    # first, because it may block
         return monotonic_ns() >= c.expires_ns
@@ -799,7 +803,7 @@ cdef class Executor:
             c.last_write_timestamp = self.store.keyspace.last_timestamp()
         if session:
             self._end_session_command(c, start, changed)
-        if c.request_id and (command.family == Family.FAMILY_WRITE or command.creates or c.flags & FLAG_RECORD_READS):
+        if c.request_id and (_may_write(command) or c.flags & FLAG_RECORD_READS):
             self.reply_log.record(
                 c.request_id, c.commands - 1, self.store.keyspace.last_timestamp(),
                 slice_of(c.output.data + start, 0 if self.call.reply.failed else c.output.size - start),
@@ -882,13 +886,18 @@ cdef class Executor:
 
     cdef void _split(self, Connection* c) noexcept nogil:
         """Let Python see to a command: no single node answers for all that it is about, or its session has to wait."""
+        cdef bint goes_back = c.in_session and carries_contexts(c)
+        if c.request_id and not goes_back and _may_write(command_of(c.parser.args, c.parser.count)):
+            # Python may run it after this tenure or at a home, although its sender repeats it after the seal.
+            c.refused, c.would_defer, c.credit, c.state = True, True, 0, ConnectionState.CONNECTION_CLOSING
+            return
         self.connections.begin_reply(c)
         self.counters.commands_processed += 1
         c.commands += 1
         c.behind = False
         # A quorum read that counted this command would leave its credit to a later one.
         c.credit = c.refusal = 0
-        if c.in_session and carries_contexts(c):
+        if goes_back:
             # Waiting here would hold up the other clients of the batch.
             c.replies += 1
             reply_integer(&self.connections.reply_writer, 0)

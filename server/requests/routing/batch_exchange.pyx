@@ -21,6 +21,7 @@ from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, slice_of
 
 from everwrite.errors import ProtocolError
+from everwrite.server.replication.protocol.request_flags import WOULD_DEFER
 
 cdef enum:
     PAIR_BYTES = 4                      # of the header of an array of two
@@ -161,7 +162,7 @@ cdef class BatchExchange:
             flags |= FLAG_RELAY & ~batch.flags
         if (
             batch.writes and batch.level == LEVEL_LOCAL_QUORUM and self.leaders.governs(batch.level, flags)
-            and not flags & FLAG_RELAY
+            and not (flags & FLAG_RELAY or batch.unrecorded)
         ):
             batch.origin, batch.tenure = self.tenures.get(batch.member, (0, 0))
         if batch.tenure == 0:
@@ -178,6 +179,7 @@ cdef class BatchExchange:
         cdef Batch* batch = batch_find(self.queue.batches, number)
         cdef Slice received = bytes_slice(replies)
         cdef int status
+        cdef bint would_defer
         if batch == NULL:
             return
         with nogil:
@@ -192,10 +194,13 @@ cdef class BatchExchange:
             batch.refused = True
             self.on_orphaned()
             return
+        would_defer = batch.tenure and batch.answered < batch.count and refused == WOULD_DEFER
+        if would_defer and batch.slots[batch.answered] != NULL:
+            batch.slots[batch.answered].unrecorded = True
         batch_unlink(&self.queue.batches, batch)
         with nogil:
             # What it has not refused may have been run.
-            self.queue.requeue(batch, status != 0, status == 0)
+            self.queue.requeue(batch, status != 0, status == 0 and not would_defer)
         if status != 0:
             raise ProtocolError("the replies to forwarded commands aren't whole replies, one for each command")
 

@@ -28,6 +28,7 @@ cdef struct Batch:
     bint writes
     bint newest_reads               # the connection `newest` has a read in it
     bint overtakes                  # a write follows a read of its connection
+    bint unrecorded                 # one of its slots is
     uint64_t tenure                 # the target's newest when it was sent; 0: the target does not record its replies
     uint64_t origin                 # the target's in that tenure
     bint orphaned                   # the target has failed or was deposed: `BatchExchange.resolve` answers the rest

@@ -79,6 +79,7 @@ cdef bint batch_add(Batch* batch, Slot* slot, const uint8_t* text, size_t size) 
     batch.newest = slot.connection
     batch.writes |= slot.writes
     batch.reads |= not slot.writes
+    batch.unrecorded |= slot.unrecorded
     batch.count += 1
     return True
 

@@ -4,7 +4,8 @@ import pytest
 
 from everwrite.replica.ordered_writes import OrderedWrites
 from everwrite.server.replication.protocol.reply_log import ReplyLog
-from everwrite.server.replication.protocol.request_flags import RECORD_READS
+from everwrite.server.replication.protocol.request_flags import RECORD_READS, WOULD_DEFER
+from everwrite.server.requests.homes.home_table import ARRIVING
 from tests.support.leased import BITS, Leased
 from tests.support.leveled import HELD, silent
 from tests.support.serving import request, ticking
@@ -75,6 +76,33 @@ def test_a_batch_for_an_earlier_tenure_is_refused(node):
     assert refused
     assert not replies
     assert b"n" not in node.host.store
+
+
+@pytest.mark.parametrize("home", [ARRIVING, ARRIVING + 1])
+def test_a_recorded_write_is_refused_instead_of_waiting_for_its_home(node, home):
+    node.lead()
+    node.frontend.set_homes({b"n": home})
+    node.frontend.serve_forward(1, 2, 2, 0, PIPELINE + request("INCR", "global"), request_id=7, tenure=50)
+    node.acknowledge()
+    node.tick(lambda: node.served)
+    assert [each[1:4] for each in node.served] == [(b"$-1\r\n", False, WOULD_DEFER)]
+    assert b"global" not in node.host.store
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_write_that_the_leader_defers_is_sent_once_more_without_recovery(node, crashes):
+    with node.host.connect() as peer:
+        node.frontend.forwarded(forwarded(node, peer).number, b"$-1\r\n", refused=WOULD_DEFER)
+        again = node.sent.pop()
+        assert (again.member, again.tenure, again.text) == (1, 0, PIPELINE.removeprefix(request("GET", "n")))
+        if crashes:
+            node.frontend.forward_lost(again.number, sent=True)
+        else:
+            node.frontend.forwarded(again.number, b":1\r\n:3\r\n")
+        expected = [b"-WRITETIMEOUT"] * 2 if crashes else [b":1", b":3"]
+        assert [peer.reply().split()[0] for _ in range(3)] == [b"$-1", *expected]
+        assert not node.sent
+        assert forwarded(node, peer).tenure == 100
 
 
 def test_a_write_at_one_waits_for_a_quorum_only_behind_an_uncommitted_write_of_its_key(node):
