@@ -30,8 +30,11 @@ cdef enum:
 
 
 cdef bint _was_not_run(const uint8_t* reply, size_t size) noexcept nogil:
-    """Whether a reply says that the command lacked its quorum, which tells nothing of an earlier attempt."""
-    return size > 12 and (memcmp(reply, b"-UNAVAILABLE", 12) == 0 or memcmp(reply, b"-READTIMEOUT", 12) == 0)
+    """Whether a reply says that the command did not start, which tells nothing of an earlier attempt."""
+    return size > 12 and (
+        memcmp(reply, b"-UNAVAILABLE", 12) == 0 or memcmp(reply, b"-READTIMEOUT", 12) == 0
+        or memcmp(reply, b"-LOADING", 8) == 0 or memcmp(reply, b"-OVERLOADED", 11) == 0
+    )
 
 
 cdef inline bint _was_deposed(Slice reply, bint follows) noexcept nogil:
@@ -240,6 +243,8 @@ cdef class BatchExchange:
         cdef Slice reply
         if batch == NULL:
             return
+        # A read that failed or went to a resolver has no record.
+        self.queue.note_overtaken(batch, max(replies, default=-1) + 1)
         for index in sorted(replies):
             reply = bytes_slice(replies[index])
             memset(&scan, 0, sizeof(scan))

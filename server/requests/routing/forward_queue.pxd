@@ -63,6 +63,7 @@ cdef class ForwardQueue:
     cdef int expire(self, int64_t now) except -1
     # Routes have changed: look for another place for what is parked, and for reads at members that are unreachable.
     cdef void reroute(self) noexcept nogil
+    cdef void note_overtaken(self, Batch* batch, size_t attempted) noexcept nogil
     cdef void requeue(self, Batch* batch, bint sent, bint elsewhere) noexcept nogil
     cdef void route_again(self, Batch* batch, Slot* slot) noexcept nogil
     cdef void take_back(self, Slot* slot, const uint8_t* text) noexcept nogil
@@ -73,7 +74,6 @@ cdef class ForwardQueue:
     cdef void _clear_marks(self) noexcept nogil
     cdef void _mark(self, const Slot* slot) noexcept nogil
     cdef bint _is_marked(self, const Slot* slot) noexcept nogil
-    cdef void _note_overtaken(self, Batch* batch) noexcept nogil
     cdef bint _can_repeat(self, const Slot* slot) noexcept nogil
     cdef void _move_reads(self) noexcept nogil
     cdef void _retry_parked(self) noexcept nogil

@@ -195,11 +195,11 @@ cdef class ForwardQueue:
             return self.marks_some
         return self.marks_all or self.routes.marks[slot.partition] == self.routes.mark
 
-    cdef void _note_overtaken(self, Batch* batch) noexcept nogil:
-        """Mark the reads before a write that may have been run: they must not be run behind it."""
+    cdef void note_overtaken(self, Batch* batch, size_t attempted) noexcept nogil:
+        """Mark the reads before a write among the first `attempted` commands: they must not be run behind it."""
         cdef const Connection* c = NULL
         cdef Slot* slot
-        cdef size_t i = batch.count
+        cdef size_t i = min(attempted, batch.count)
         while i:
             i -= 1
             slot = batch.slots[i]
@@ -209,7 +209,7 @@ cdef class ForwardQueue:
                 c = slot.connection
                 self._clear_marks()
             if not slot.writes:
-                slot.overtaken = self._is_marked(slot)
+                slot.overtaken |= self._is_marked(slot)
             else:
                 self._mark(slot)
 
@@ -221,7 +221,7 @@ cdef class ForwardQueue:
         cdef Slot* slot
         cdef size_t i
         if sent:
-            self._note_overtaken(batch)
+            self.note_overtaken(batch, batch.count)
         for i in range(batch.count):
             slot = batch.slots[i]
             if slot == NULL:

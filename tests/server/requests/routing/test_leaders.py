@@ -352,7 +352,8 @@ def test_a_former_leader_forwards_a_request_id_only_after_its_log(node: Leased) 
         assert node.sent[0].text == ONCE
 
 
-def test_a_request_id_that_was_lost_with_the_leader_is_repeated_at_all(node: Leased) -> None:
+@pytest.mark.parametrize("refusal", [b"UNAVAILABLE", b"READTIMEOUT", b"LOADING", b"OVERLOADED"])
+def test_a_request_id_that_was_lost_with_the_leader_is_repeated_at_all(node: Leased, refusal: bytes) -> None:
     node.follow(1)
     node.frontend.set_members(0b111, [HELD] * 3)
     with node.host.connect() as peer:
@@ -360,7 +361,7 @@ def test_a_request_id_that_was_lost_with_the_leader_is_repeated_at_all(node: Lea
         node.tick(lambda: node.sent)
         node.frontend.forward_lost(node.sent.pop().number, sent=True)
         node.follow(2)
-        node.frontend.forwarded(node.sent.pop().number, b"-UNAVAILABLE too few replicas (required 3, alive 2)\r\n")
+        node.frontend.forwarded(node.sent.pop().number, b"-%s nothing was done\r\n" % refusal)
         assert silent(peer)
         eventually(lambda: node.frontend.expire() or node.sent)
         assert (node.sent[0].member, node.sent[0].level, node.sent[0].text) == (2, Level.ALL, ONCE)

@@ -59,6 +59,20 @@ def test_a_write_with_an_unknown_outcome_is_not_sent_again(node, replies, comple
         assert not node.sent
 
 
+@pytest.mark.parametrize("complete", [False, True])
+def test_a_read_without_a_record_is_not_repeated_after_its_clients_later_write(node, complete):
+    with node.host.connect() as peer:
+        node.frontend.resolve(forwarded(node, peer).number, {1: b":1\r\n", 2: b":3\r\n"}, complete=complete)
+        assert not node.sent
+        assert [peer.reply().split()[0] for _ in range(3)] == [b"-READTIMEOUT", b":1", b":3"]
+
+
+def test_a_pipeline_without_an_effect_is_repeated_whole(node):
+    with node.host.connect() as peer:
+        node.frontend.resolve(forwarded(node, peer).number, {}, complete=True)
+        assert [each.text for each in node.sent] == [PIPELINE]
+
+
 @pytest.mark.parametrize(("flags", "reads"), [(0, []), (RECORD_READS, [(1, b"$-1\r\n")])])
 def test_the_leader_records_replies_by_their_place_in_the_batch(node, flags, reads):
     node.lead()
