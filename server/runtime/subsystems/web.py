@@ -127,6 +127,7 @@ class Web:
             ports=ports,
             commits=self.remote.commits,
             healer=core.healer,
+            features=lambda: self.replicator.features.usable,
         )
         self.remote.servers[BACKUP] = self.backups.serve
         self.legacy = LegacyRequests(

@@ -78,11 +78,17 @@ class Counts:
 
 
 class KeyWriter:
-    """`client_of` gives the client of a database. Methods raise an `EverwriteError`; `counts` stays valid then."""
+    """`client_of` gives the client of a database. Methods raise an `EverwriteError`; `counts` stays valid then.
 
-    def __init__(self, client_of: Callable[[int], Client], scope: Scope, progress: Progress) -> None:
+    `repeats_ttls` is for releases up to 0.3, whose SET drops the TTL of a recreated key in a bucket with siblings.
+    """
+
+    def __init__(
+        self, client_of: Callable[[int], Client], scope: Scope, progress: Progress, *, repeats_ttls: bool = False
+    ) -> None:
         self.counts = Counts()
         self._client_of, self._scope, self._progress = client_of, scope, progress
+        self._repeats_ttls = repeats_ttls
         self._total = 0
         self._erased: set[bytes] = set()
 
@@ -197,9 +203,12 @@ class KeyWriter:
     def _flush(self, database: int, batch: list[Words]) -> None:
         counts = self.counts
         if batch:
-            kept = run_retried(self._client_of(database), batch).count(None)
-            counts.kept += kept
-            counts.restored += len(batch) - kept
+            replies = run_retried(self._client_of(database), batch)
+            written = [words for words, reply in zip(batch, replies, strict=True) if reply is not None]
+            counts.kept += len(batch) - len(written)
+            counts.restored += len(written)
+            if self._repeats_ttls and (expiries := _expiries_of(written)):
+                run_retried(self._client_of(database), expiries)
         self._progress("restoring keys", counts.restored + counts.kept + counts.expired, self._total)
 
     def _write_large(self, client: Client, key: bytes, commands: Sequence[Words], *, keep: bool) -> None:
@@ -238,6 +247,11 @@ def _pages(keys: Iterator[_Found]) -> Iterator[tuple[list[_Found], list[Words], 
             batches = batches_of(pairs, lambda pair: len(pair[0]) + len(pair[1]), GROUP_BYTES, GROUP_KEYS)
             groups: list[Words] = [(b"MSET", *chain(*each)) for each in batches]
             yield page, groups, [each for each, value in zip(page, values, strict=True) if value is None]
+
+
+def _expiries_of(commands: Sequence[Words]) -> list[Words]:
+    """For each SET with PXAT, a command that sets that expiry time if the key has none."""
+    return [(b"PEXPIREAT", words[1], words[4], b"NX") for words in commands if words[3:4] == (b"PXAT",)]
 
 
 def _is_live(store: Database, key: bytes) -> bool:

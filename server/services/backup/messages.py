@@ -45,6 +45,7 @@ class Layout(msgspec.Struct, frozen=True):
     redis_port: int
     flushes: list[Flush] = []
     left_out: str = ""  # a warning about the keys that the region may not store
+    features: int = 0  # the bits of the active `Feature`s
 
 
 class Synchronize(msgspec.Struct, frozen=True, tag=True):

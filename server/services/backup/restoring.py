@@ -24,6 +24,7 @@ from everwrite.server.commands.handlers.flush_history import Flush
 from everwrite.server.common.placement.residency import left_out
 from everwrite.server.common.settings.instance_settings import instances_in
 from everwrite.server.common.settings.scope_settings import key_map_of
+from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.services.backup.config_writer import add_homes, add_scripts, add_settings, add_users, settings_of
 from everwrite.server.services.backup.erased import erased_keys, erasures_of
 from everwrite.server.services.backup.flushes import join_shards, merge_flushes
@@ -235,7 +236,8 @@ class Restore:
                     "first, or choose other databases with --database"
                 )
         residency = RestoreResidency(nodes, target)
-        writer = KeyWriter(client_of, residency.served(self.scope), progress)
+        is_upgraded = target.features & Feature.MERGE_RULES  # every data node runs release 0.4 or later
+        writer = KeyWriter(client_of, residency.served(self.scope), progress, repeats_ttls=not is_upgraded)
         # Also tries the connection before the download.
         found, lagging = writer.first_existing(), list[str]()
         if not self.dry_run and not (found and self.existing == "refuse"):

@@ -87,10 +87,11 @@ class BackupSource:
         ports: Mapping[str, int],
         commits: CommitWaits,
         healer: Healer | None = None,
+        features: Callable[[], int] = lambda: 0,
     ) -> None:
         self._store, self._config, self._membership, self._arrivals = store, config, membership, arrivals
         self._regions, self._call, self._ports = regions, call, ports
-        self._commits, self._healer = commits, healer
+        self._commits, self._healer, self._features = commits, healer, features
         self._run = secrets.token_hex(8)
         self._snapshots: dict[str, _OpenTables] = {}
 
@@ -114,7 +115,7 @@ class BackupSource:
         regions = sorted(self._member_regions())
         return Layout(
             config.cluster, config.region, config.node, regions, ring.bits, holdings, stores, self._ports["redis"],
-            recent_flushes(self._store), self._membership.residency.left_out(),
+            recent_flushes(self._store), self._membership.residency.left_out(), self._features(),
         )  # fmt: skip
 
     async def ask(self, node: str, request: Request) -> bytes:

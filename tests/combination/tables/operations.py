@@ -294,10 +294,6 @@ def _restore(run, *options, at):
     for lane in run.plan.lanes:
         if lane.lifetime == "noeviction":  # a full database would refuse the restore
             run.cluster.must("config", "set", f"databases.{lane.database}.maxmemory=0", at=FIRST_REGION)
-    # Release 0.3 drops the TTL of a key that is recreated in a bucket with siblings. A second write sets it.
-    drops_ttls = any(lane.policy in ("siblings", "custom") and lane.lifetime == "ttl" for lane in run.plan.lanes)
-    if drops_ttls and run.cluster.is_mixed:
-        run.cluster.must("restore", *options, at=at[-1])
     for region in at[:-1]:
         run.cluster.tool("restore", *options, at=region)
     return run.cluster.must("restore", *options, at=at[-1])
