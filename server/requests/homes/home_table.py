@@ -123,7 +123,7 @@ class HomeTable:
         return next((home for key in keys if (home := self.home_of(key)) is not None), None)
 
     def has_own(self, key: bytes) -> bool:
-        """Whether a key is in a bucket that says where it is written."""
+        """Whether a key is in a bucket that has a home."""
         return self._buckets.level_of(key) > 0
 
     def has_database_home(self, key: bytes) -> bool:
@@ -366,7 +366,7 @@ class HomeTable:
         return True
 
     def routes(self) -> dict[bytes, int]:
-        """The number of the home of each stored prefix, as of the last `refresh`."""
+        """The number of the home of each stored prefix, as of the last `refresh`; 0 if it has none."""
         return self._routes
 
     def lapsed_routes(self) -> dict[bytes, int]:
@@ -386,7 +386,10 @@ class HomeTable:
     def _routes_of(self, numbers: Mapping[bytes, int]) -> dict[bytes, int]:
         if not (self.layout.paused or any(each != HERE or not is_of_instance(p) for p, each in numbers.items())):
             return {}
-        return self._by_stored_prefix(numbers, numbers.get(b"", HERE)) | dict.fromkeys(self.layout.paused, ARRIVING)
+        # A cleared home still hides those of shorter prefixes, but its keys are global again.
+        cleared = {p: 0 for p, each in numbers.items() if each == HERE and not self.newest(p).region}
+        routes = self._by_stored_prefix({**numbers, **cleared}, numbers.get(b"", HERE))
+        return routes | dict.fromkeys(self.layout.paused, ARRIVING)
 
     def _by_stored_prefix(self, values: Mapping[bytes, T], regional: T) -> dict[bytes, T]:
         """A column of the table by stored prefix. Instances without a row get `regional`: buckets do not apply."""

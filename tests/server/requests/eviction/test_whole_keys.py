@@ -7,6 +7,8 @@ import pytest
 from everwrite.bindings import discarded
 from everwrite.bindings.races import take_races, watch_races
 from everwrite.bindings.siblings import set_peers
+from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.moves import Move
 from tests.server.requests.eviction.conftest import limit
 from tests.support import eventually
 from tests.support.regions import regions
@@ -124,6 +126,19 @@ def test_the_late_eviction_of_a_former_home_spares_the_new_one(three):
     west.run("del cart / sadd cart b")
     settle(*three)
     assert west("smembers", "cart") == [b"b"]
+
+
+def test_a_key_whose_home_was_cleared_is_evicted_whole(three):
+    east, west, _ = three
+    table = HomeTable(east.store, "east", {b"cart": "east"})
+    table.take(Move(b"cart", 7, 1, "", {}))
+    east.host.call(east.host.frontend.set_homes, table.routes())
+    east.run("sadd cart a")
+    settle(*three)
+    evict_all(east)
+    west.run("sadd cart b")
+    settle(*three)
+    assert west("smembers", "cart") == []
 
 
 def test_the_journal_has_the_writes_that_an_eviction_had_not_seen(three):

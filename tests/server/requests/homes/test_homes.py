@@ -67,6 +67,16 @@ def test_an_older_move_is_refused_and_a_later_one_closes_at_once() -> None:
     assert (table.home_of(b"o"), table.moves()[0][1]) == (None, True)
 
 
+def test_a_cleared_prefix_is_global_once_its_last_homes_writes_have_arrived() -> None:
+    table = HomeTable(store := open_store(1), "ap", CONFIGURED)
+    table.take(Move(b"orders:us:", 7, 1, "", {FAR: 5}))
+    assert table.routes()[b"orders:us:"] == ARRIVING
+    store.claim({FAR: 5})
+    assert table.refresh()
+    assert (table.routes()[b"orders:us:"], table.lapsed_routes()[b"orders:us:"]) == (0, 0)
+    assert [table.home_of(key) for key in (b"orders:us:1", b"orders:1")] == [None, "eu"]
+
+
 def test_of_two_moves_in_the_same_moment_one_counts_everywhere() -> None:
     tables = [HomeTable(open_store(number), region, {}) for number, region in enumerate(("us", "ap"), 1)]
     moves = [Move(b"o", 7, 1, "us", {}), Move(b"o", 7, 2, "ap", {})]
