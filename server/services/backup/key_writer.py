@@ -80,15 +80,15 @@ class Counts:
 class KeyWriter:
     """`client_of` gives the client of a database. Methods raise an `EverwriteError`; `counts` stays valid then.
 
-    `repeats_ttls` is for releases up to 0.3, whose SET drops the TTL of a recreated key in a bucket with siblings.
+    `repairs_ttls` is for releases up to 0.3, whose SET drops the TTL of a recreated key in a bucket with siblings.
     """
 
     def __init__(
-        self, client_of: Callable[[int], Client], scope: Scope, progress: Progress, *, repeats_ttls: bool = False
+        self, client_of: Callable[[int], Client], scope: Scope, progress: Progress, *, repairs_ttls: bool = False
     ) -> None:
         self.counts = Counts()
         self._client_of, self._scope, self._progress = client_of, scope, progress
-        self._repeats_ttls = repeats_ttls
+        self._repairs_ttls = repairs_ttls
         self._total = 0
         self._erased: set[bytes] = set()
 
@@ -207,8 +207,8 @@ class KeyWriter:
             written = [words for words, reply in zip(batch, replies, strict=True) if reply is not None]
             counts.kept += len(batch) - len(written)
             counts.restored += len(written)
-            if self._repeats_ttls and (expiries := _expiries_of(written)):
-                run_retried(self._client_of(database), expiries)
+            if self._repairs_ttls:
+                _repair_ttls(self._client_of(database), written)
         self._progress("restoring keys", counts.restored + counts.kept + counts.expired, self._total)
 
     def _write_large(self, client: Client, key: bytes, commands: Sequence[Words], *, keep: bool) -> None:
@@ -249,9 +249,11 @@ def _pages(keys: Iterator[_Found]) -> Iterator[tuple[list[_Found], list[Words], 
             yield page, groups, [each for each, value in zip(page, values, strict=True) if value is None]
 
 
-def _expiries_of(commands: Sequence[Words]) -> list[Words]:
-    """For each SET with PXAT, a command that sets that expiry time if the key has none."""
-    return [(b"PEXPIREAT", words[1], words[4], b"NX") for words in commands if words[3:4] == (b"PXAT",)]
+def _repair_ttls(client: Client, written: Sequence[Words]) -> None:
+    """Repeat each SET with PXAT whose key has no TTL, unless a client has changed its value since."""
+    expiring = [words[:5] for words in written if words[3:4] == (b"PXAT",)]
+    ttls = run_retried(client, [(b"PTTL", words[1]) for words in expiring])
+    run_retried(client, [(*words, b"IFEQ", words[2]) for words, ttl in zip(expiring, ttls, strict=True) if ttl == -1])
 
 
 def _is_live(store: Database, key: bytes) -> bool:

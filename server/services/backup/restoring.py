@@ -237,7 +237,7 @@ class Restore:
                 )
         residency = RestoreResidency(nodes, target)
         is_upgraded = target.features & Feature.MERGE_RULES  # every data node runs release 0.4 or later
-        writer = KeyWriter(client_of, residency.served(self.scope), progress, repeats_ttls=not is_upgraded)
+        writer = KeyWriter(client_of, residency.served(self.scope), progress, repairs_ttls=not is_upgraded)
         # Also tries the connection before the download.
         found, lagging = writer.first_existing(), list[str]()
         if not self.dry_run and not (found and self.existing == "refuse"):

@@ -445,23 +445,27 @@ def test_a_restore_waits_for_other_regions_at_every_node_that_is_up():
 
 @pytest.mark.parametrize("upgraded", [False, True])
 def test_ttls_are_set_again_only_beside_older_nodes_and_only_for_written_keys(ew, server, monkeypatch, upgraded):
-    sent, layout = [], Nodes.layout
+    sent, layout, keys = [], Nodes.layout, ("deleted", "rewritten", "kept")
 
     def run(client, commands):
+        is_first = not sent
         sent.extend(words[0] for words in commands)
-        if not upgraded:  # as release 0.3 does in a bucket with siblings
-            commands = [words[:3] + words[5:] if b"PXAT" in words else words for words in commands]
-        return run_retried(client, commands)
+        replies = run_retried(client, commands)
+        if is_first:
+            server.redis.set("rewritten", "new")
+            if not upgraded:
+                server.redis.persist("deleted")  # as release 0.3 does in a bucket with siblings
+        return replies
 
     monkeypatch.setattr(key_writer, "run_retried", run)
     if not upgraded:
         monkeypatch.setattr(Nodes, "layout", lambda nodes: msgspec.structs.replace(layout(nodes), features=0))
-    client = server.redis
-    for key in ("deleted", "kept"):
-        client.set(key, "old", pxat=FAR_MS)
+    for key in keys:
+        server.redis.set(key, "old", pxat=FAR_MS)
     ew.backup(server)
-    client.delete("deleted")
-    client.set("kept", "new")
+    server.redis.delete("deleted", "rewritten")
+    server.redis.persist("kept")
     ew.restore(server, "--existing=keep")
-    assert [client.pexpiretime(key) for key in ("deleted", "kept")] == [FAR_MS, -1]
-    assert sent.count(b"PEXPIREAT") == (not upgraded)
+    assert server.redis.mget(keys) == [b"old", b"new", b"old"]
+    assert [*map(server.redis.pexpiretime, keys)] == [FAR_MS, -1, -1]
+    assert (b"PTTL" in sent) != upgraded
