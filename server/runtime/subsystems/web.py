@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from everwrite.crdt.buckets import Buckets
 from everwrite.server.common.process.descriptors import ClientBudget
 from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.util.addresses import is_loopback
@@ -91,7 +90,7 @@ class Web:
             settings=lambda: self.configuration.document.settings,
             has_regions=lambda: bool(core.reachable()),
             names=core.origin_names,
-            has_home=lambda key: Buckets(dict.fromkeys(self.homes.homed_prefixes(), 1)).level_of(key) > 0,
+            has_home=self.homes.table.has_single_writer,
             alert=self._alert,
         )
         self.lost_writes = LostWrites(self.journal, (config.cluster, config.region, config.node), self._alert)
