@@ -186,7 +186,14 @@ class Cluster:
             self._up.add(node)
 
     def has_started(self, node):
-        self._require_running(node)
+        try:
+            self._require_running(node)
+        except Stuck as error:
+            # Release 0.3 cannot restart after it has handed off the empty key. This release must open its data.
+            if node.python == self.python or "keys that were purged can't be decoded" not in str(error):
+                raise
+            node.python = self.python
+            self.launch([node])
         return self.get(node, "/v1/status")["state"] != "starting"
 
     def _require_running(self, node):
