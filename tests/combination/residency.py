@@ -111,6 +111,8 @@ def refuse_before_upgrade(run, rng, fault):
     with fault:
         run.load.advance()
     cluster.wait_ready()
+    if not cluster.is_mixed:  # an earlier step has removed or upgraded the last older node
+        return
     rule = "config", "set", f"databases.{DATABASE}.regions={FIRST_REGION}"
     for node in [each for each in cluster.nodes if each.python == cluster.python]:
         for words in (rule, ("erase", f"--prefix={BUCKET}", "--wait=0")):
