@@ -132,7 +132,9 @@ def ring_shown(ring: Ring, states: Mapping[str, State], alive: Collection[str], 
         "target": ring.target,
         "leaving": ring.leaving(),
         "partitions_left": len(left) + sum(each.phase is Phase.SWITCHING for _, each in moving),
-        "replicas_left": sum(len(move.gains) for move in left),
+        "replicas_left": sum(
+            not _has_copied(ring, move.partition, states.get(name)) for move in left for name in move.gains
+        ),
         "moving": [
             {"partition": partition, "phase": each.phase.name, "current": each.current, "next": each.next}
             for partition, each in moving
@@ -154,6 +156,14 @@ def ring_shown(ring: Ring, states: Mapping[str, State], alive: Collection[str], 
         ],
         "change": change if ring.target is not None else None,
     }
+
+
+def _has_copied(ring: Ring, partition: int, state: State | None) -> bool:
+    """Whether a joining node has filled a partition. In lockstep, the ring shows that only once all are filled."""
+    assignment = ring.assignments[partition]
+    if state is None or assignment.phase is not Phase.JOINING:
+        return False
+    return state.epoch >= assignment.since and partition in state.filled
 
 
 def placement_shown(rule: PlacementRule) -> dict[str, Any]:

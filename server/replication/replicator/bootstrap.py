@@ -89,7 +89,7 @@ class Filling:
         queues = [each.queue for each in (self._survey, self.repairs, self.proofs, self.catching_up, self._comparisons)]
         self._scheduler = Scheduler(
             membership, reconciliations, [self._fills, self._hand_off, *queues], settings.reconcile_retry,
-            self._wake_up, horizon,
+            self._wake_up, horizon, self._filled,
         )  # fmt: skip
         reconciliations.covers, reconciliations.holds = self._fills.is_caught_up, self._holds
         reconciliations.withheld = membership.residency.withheld

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any
 
 from everwrite.api.reconciled import EXAMPLES_MAX, Reconciled
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.replicator.scheduler import (
-    PARTITIONS_PER_JOB,
     Job,
     Queue,
     connected_peers,
@@ -21,9 +20,6 @@ from everwrite.server.replication.replicator.scheduler import (
 )
 
 __all__ = ["Repairs"]
-
-# The time to compare a smaller store is spent on round trips, so it uses fewer and larger jobs.
-SMALL_STORE_BYTES: Final = 64 << 20
 
 
 @dataclass(slots=True)
@@ -60,9 +56,6 @@ class Repairs:
             return False
         self._number += 1
         self.queue.template = Job(after=after or {}, thorough=thorough, dry_run=dry_run)
-        figures = {} if (database := self._membership.database) is None else database.statistics()
-        size = sum(figures.get(name, 0) for name in ("memtable_bytes", "frozen_bytes", "table_bytes"))
-        self.queue.partitions_per_job = PARTITIONS_PER_JOB * (4 if size < SMALL_STORE_BYTES else 1)
         connected = connected_peers(self._membership)
         self.queue.reset(self._shares(connected, all_replicas=after is not None))
         self._comparisons = {name: _Comparison() for name in self.queue.pending()}

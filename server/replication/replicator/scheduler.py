@@ -32,10 +32,14 @@ __all__ = [
     "Scheduler",
     "connected_peers",
     "holdings_by_node",
+    "partitions_per_job",
 ]
 
 # Bounds the keys that are in memory at once, and the work that a lost connection wastes.
 PARTITIONS_PER_JOB: Final = 16
+# Small partitions cost mostly round trips, so a job takes more of them, up to this size.
+PARTITIONS_PER_JOB_MAX: Final = 64
+JOB_BYTES: Final = 16 << 20
 # Stands for the system entries among the partitions that are due. It gets a job of its own.
 SYSTEM: Final = -1
 # The pause before a partition is compared again after a fence has refused one of its states.
@@ -85,7 +89,6 @@ class Queue:
         on_done: Callable[[str, frozenset[int], Reconciled], None] = lambda name, partitions, result: None,
     ) -> None:
         self.template = Job()
-        self.partitions_per_job = PARTITIONS_PER_JOB
         self._eligible = eligible
         self._on_done = on_done
         self._pending: dict[str, set[int]] = {}
@@ -133,7 +136,7 @@ class Scheduler:
     """Gives each idle peer the next job of the first of `callers` that has one.
 
     `on_change` is called when a job has ended, and `dispatch` should follow. After a failure the peer gets no job for
-    `retry_seconds`.
+    `retry_seconds`. `filled` is the live set of this node's filled partitions.
     """
 
     def __init__(
@@ -144,6 +147,7 @@ class Scheduler:
         retry_seconds: float,
         on_change: Callable[[], None],
         horizon: FillHorizon,
+        filled: Set[int],
     ) -> None:
         self.busy: set[int] = set()  # the partitions of the running jobs
         self._membership = membership
@@ -152,6 +156,7 @@ class Scheduler:
         self._retry_seconds = retry_seconds
         self._on_change = on_change
         self._horizon = horizon
+        self._filled = filled
         self._retry_at: dict[str, float] = {}
 
     def dispatch(self, now: float) -> None:
@@ -185,7 +190,8 @@ class Scheduler:
     def _next(self, now: float, name: str) -> tuple[frozenset[int], Job] | None:
         for caller in self._callers:
             if due := caller.due(now, name) - self.busy:
-                size = caller.partitions_per_job if isinstance(caller, Queue) else PARTITIONS_PER_JOB
+                assert self._membership.database is not None, "a job without a store"
+                size = partitions_per_job(self._membership.database.statistics(), len(self._filled))
                 partitions = frozenset([SYSTEM] if SYSTEM in due else sorted(due)[:size])
                 return partitions, caller.job(name, partitions)
         return None
@@ -198,6 +204,12 @@ class Scheduler:
         else:
             job.on_done(result)
         self._on_change()
+
+
+def partitions_per_job(statistics: Mapping[str, int], filled: int) -> int:
+    """The size of a job, estimated from a store's statistics and the number of partitions that it has filled."""
+    size = sum(statistics[name] for name in ("memtable_bytes", "frozen_bytes", "table_bytes"))
+    return min(max(JOB_BYTES * filled // max(size, 1), PARTITIONS_PER_JOB), PARTITIONS_PER_JOB_MAX)
 
 
 def connected_peers(membership: Membership) -> dict[str, Peer]:
