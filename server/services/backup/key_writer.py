@@ -22,6 +22,7 @@ from everwrite.errors import (
     EverwriteError,
     ServerError,
     Unavailable,
+    WrongTypeError,
     shown_key,
 )
 from everwrite.replica.withholding import unheld_keys
@@ -253,17 +254,18 @@ def _repair_ttls(client: Client, written: Sequence[Words]) -> None:
     """Repeat each SET with PXAT whose key has no TTL, unless a client has changed its value since."""
     expiring = [words[:5] for words in written if words[3:4] == (b"PXAT",)]
     ttls = run_retried(client, [(b"PTTL", words[1]) for words in expiring])
-    run_retried(client, [(*words, b"IFEQ", words[2]) for words, ttl in zip(expiring, ttls, strict=True) if ttl == -1])
+    repairs = [(*words, b"IFEQ", words[2]) for words, ttl in zip(expiring, ttls, strict=True) if ttl == -1]
+    run_retried(client, repairs, expected=(WrongTypeError,))  # the key has another type or siblings by now
 
 
 def _is_live(store: Database, key: bytes) -> bool:
     return store.kind(key) != "none" and (access.deadline(store, key) or float("inf")) > time.time() * 1000
 
 
-def run_retried(client: Client, commands: Sequence[Words]) -> list[Any]:
+def run_retried(client: Client, commands: Sequence[Words], *, expected: tuple[type[Exception], ...] = ()) -> list[Any]:
     """The replies to independent, idempotent commands, which are retried for a minute through failovers.
 
-    Raises `BackupError` for a command that is refused, and `AuthenticationError`.
+    An `expected` error counts as the reply None. Raises `BackupError` for any other refusal, and `AuthenticationError`.
     """
     replies: list[Any] = [None] * len(commands)
     waiting = list(range(len(commands)))
@@ -277,7 +279,7 @@ def run_retried(client: Client, commands: Sequence[Words]) -> list[Any]:
         except EverwriteError as error:
             results = [error] * len(waiting)
         for index, result in zip(waiting, results, strict=True):
-            replies[index] = result
+            replies[index] = None if isinstance(result, expected) else result
         waiting = [index for index in waiting if isinstance(replies[index], Exception)]
         if not waiting:
             return replies

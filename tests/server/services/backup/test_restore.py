@@ -445,13 +445,14 @@ def test_a_restore_waits_for_other_regions_at_every_node_that_is_up():
 
 @pytest.mark.parametrize("upgraded", [False, True])
 def test_ttls_are_set_again_only_beside_older_nodes_and_only_for_written_keys(ew, server, monkeypatch, upgraded):
-    sent, layout, keys = [], Nodes.layout, ("deleted", "rewritten", "kept")
+    sent, layout, keys = [], Nodes.layout, ("deleted", "rewritten", "retyped", "kept")
 
-    def run(client, commands):
+    def run(client, commands, **options):
         is_first = not sent
         sent.extend(words[0] for words in commands)
-        replies = run_retried(client, commands)
+        replies = run_retried(client, commands, **options)
         if is_first:
+            server.redis.pipeline().delete("retyped").sadd("retyped", "new").execute()
             server.redis.set("rewritten", "new")
             if not upgraded:
                 server.redis.persist("deleted")  # as release 0.3 does in a bucket with siblings
@@ -463,9 +464,9 @@ def test_ttls_are_set_again_only_beside_older_nodes_and_only_for_written_keys(ew
     for key in keys:
         server.redis.set(key, "old", pxat=FAR_MS)
     ew.backup(server)
-    server.redis.delete("deleted", "rewritten")
+    server.redis.delete("deleted", "rewritten", "retyped")
     server.redis.persist("kept")
     ew.restore(server, "--existing=keep")
-    assert server.redis.mget(keys) == [b"old", b"new", b"old"]
-    assert [*map(server.redis.pexpiretime, keys)] == [FAR_MS, -1, -1]
+    assert server.redis.mget(keys) == [b"old", b"new", None, b"old"]
+    assert [*map(server.redis.pexpiretime, keys)] == [FAR_MS, -1, -1, -1]
     assert (b"PTTL" in sent) != upgraded
