@@ -23,7 +23,6 @@ from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
 
 __all__ = [
-    "PARTITIONS_PER_JOB",
     "REPEAT_SECONDS",
     "SYSTEM",
     "Caller",
@@ -37,9 +36,9 @@ __all__ = [
 
 # Bounds the keys that are in memory at once, and the work that a lost connection wastes.
 PARTITIONS_PER_JOB: Final = 16
-# Small partitions cost mostly round trips, so a job takes more of them, up to this size.
-PARTITIONS_PER_JOB_MAX: Final = 64
-JOB_BYTES: Final = 16 << 20
+# Small partitions cost mostly round trips. A larger job needs one more scan, so sizes in between would not pay.
+SMALL_PARTITIONS_PER_JOB: Final = 64
+SMALL_PARTITION_BYTES: Final = 512 << 10
 # Stands for the system entries among the partitions that are due. It gets a job of its own.
 SYSTEM: Final = -1
 # The pause before a partition is compared again after a fence has refused one of its states.
@@ -209,7 +208,7 @@ class Scheduler:
 def partitions_per_job(statistics: Mapping[str, int], filled: int) -> int:
     """The size of a job, estimated from a store's statistics and the number of partitions that it has filled."""
     size = sum(statistics[name] for name in ("memtable_bytes", "frozen_bytes", "table_bytes"))
-    return min(max(JOB_BYTES * filled // max(size, 1), PARTITIONS_PER_JOB), PARTITIONS_PER_JOB_MAX)
+    return SMALL_PARTITIONS_PER_JOB if size < SMALL_PARTITION_BYTES * filled else PARTITIONS_PER_JOB
 
 
 def connected_peers(membership: Membership) -> dict[str, Peer]:

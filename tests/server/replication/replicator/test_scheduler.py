@@ -14,7 +14,7 @@ from tests.support.fake_node import FakeNode
 
 @pytest.mark.parametrize(
     ("mebibytes", "filled", "partitions"),
-    [(0, 0, 16), (0, 256, 64), (64, 256, 64), (128, 256, 32), (4, 16, 64), (64, 16, 16), (1 << 20, 256, 16)],
+    [(0, 0, 16), (0, 256, 64), (127, 256, 64), (128, 256, 16), (4, 16, 64), (64, 16, 16), (1 << 20, 256, 16)],
 )
 @pytest.mark.parametrize("place", ["memtable_bytes", "frozen_bytes", "table_bytes"])
 def test_only_partitions_known_to_be_small_get_larger_jobs(place, mebibytes, filled, partitions):
