@@ -64,8 +64,11 @@ def _availability(status: Any) -> Iterator[str]:
             yield ": ".join(filter(None, [f"region {name} is {region['state']}", "; ".join(region["reasons"])]))
         if ring and ring["partitions_without_leader"]:
             yield f"region {name} has no leader for {plural(ring['partitions_without_leader'], 'partition')}"
-        if ring and ring["change"]:
-            yield f"region {name} is rebalancing: {plural(ring['change']['partitions_left'], 'partition')} left"
+        if ring and (change := ring["change"]):
+            yield (
+                f"region {name} is rebalancing: {plural(change['partitions_left'], 'partition')} left, "
+                f"{plural(change['replicas_left'], 'replica')} to copy"
+            )
     reporting = {node["region"] for node in status["nodes"] if node["reachable"]}
     for link in status["links"]:
         if not link["connected"] and {link["from"], link["to"]} <= reporting:

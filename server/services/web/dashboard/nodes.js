@@ -31,10 +31,11 @@ function scrub({ vitals, at_ms: now }) {
 
 function rebalancing(ring) {
   if (!ring?.change) return null;
-  const { partitions_left: left, moving, leaving } = ring.change;
+  const { partitions_left: left, replicas_left: copies, moving, leaving } = ring.change;
+  const replicas = ring.partitions * ring.replication_factor;
   return h("p", { class: "notice" }, h("b", {}, "Rebalancing"),
-    h("progress", { value: ring.partitions - left, max: ring.partitions, "aria-label": "Partitions in place" }),
-    `${plural(left, "partition")} left, ${count(moving)} moving now`,
+    h("progress", { value: replicas - copies, max: replicas, "aria-label": "Replicas in place" }),
+    `${plural(left, "partition")} left, ${plural(copies, "replica")} to copy, ${count(moving)} moving now`,
     leaving.length > 0 && `; leaving: ${leaving.join(", ")}`);
 }
 

@@ -72,7 +72,10 @@ region us is unhealthy: eu finds it \\x1b[2Jdown
     [
         ({"reasons": ["a", "b"]}, "node us-0 is not ready: a; b"),
         ({"ring": replace(RING, partitions_without_leader=3)}, "region us has no leader for 3 partitions"),
-        ({"ring": replace(RING, change={"partitions_left": 5})}, "region us is rebalancing: 5 partitions left"),
+        (
+            {"ring": replace(RING, change={"partitions_left": 5, "replicas_left": 1})},
+            "region us is rebalancing: 5 partitions left, 1 replica to copy",
+        ),
         ({"links": {"eu": Link()}}, "replication from us to eu is interrupted"),
     ],
 )
