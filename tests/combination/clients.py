@@ -192,10 +192,13 @@ class Writer(Client):
         updates.acknowledged.append(argument)
         updates.unknown.remove(argument)
 
+    @property
+    def register(self):
+        return self.lane.key(f"register.{self._index}.{self.region}.{self.run.load.generation}")
+
     def write_register(self):
         """Overwrite a key of this client with a greater value."""
-        key = self.lane.key(f"register.{self._index}.{self.region}.{self.run.load.generation}")
-        value = b"v%08d" % next(self._numbers)
+        key, value = self.register, b"v%08d" % next(self._numbers)
         if self.lane.level == "ONE":
             self._update(Contended, "SET", key, value)
             return

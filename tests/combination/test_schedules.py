@@ -25,6 +25,7 @@ SCHEDULES = Path(__file__).parent / "schedules"
         pytest.param(2551, [], marks=pytest.mark.soak),  # a homed and a global key together; a replaced region's vote
         pytest.param(7101, [], marks=pytest.mark.soak),  # residency, erasure and a limited user amid leader kills
         pytest.param(7102, [], marks=pytest.mark.soak),  # the same in a sharded region
+        pytest.param(6000639, [], marks=pytest.mark.soak),  # a flush at a home that then fails over
     ],
 )
 def test_the_guarantees_hold(seed, final, tmp_path):

@@ -299,6 +299,17 @@ def _restore(run, *options, at):
     return run.cluster.must("restore", *options, at=at[-1])
 
 
+def _expect_flushed(run, place, keys):
+    """A flush deletes at the default level, like a client: a failover may set the deletes of a home's keys aside."""
+    run.ledger.replace(place, {})
+    rewritten = {writer.register for writer in run.load.writers}  # by the next checkpoint
+    for lane in run.plan.lanes:
+        if lane.failover == "automatic" and (lane.bucket or lane.database == place.database):
+            for key in keys:
+                if key.startswith(lane.bucket.encode()) and key not in rewritten:
+                    run.ledger.expect(place, key, OneOf(None), replace(lane, level="LOCAL_QUORUM"))
+
+
 @operation("flush all", "FLUSHALL", quiet=True, command="FLUSHALL")
 @operation("flush database", "FLUSHDB", quiet=True, command="FLUSHDB")
 def flush(run, rng, fault, command):
@@ -320,7 +331,7 @@ def flush(run, rng, fault, command):
         cluster.wait_ready()
         cluster.command(flushing, database, command)
     for place in flushed:
-        ledger.replace(place, {})
+        _expect_flushed(run, place, before[place])
     run.load.forget_versions()
     checks.checkpoint(run)
     # The restore may be refused in the region that is backed up, but not in the one that flushed.
