@@ -10,7 +10,7 @@ from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection, Refused
 from tests.combination.contents import differences, read_database, shown
 from tests.combination.findings import HANG_SECONDS, Stuck, until
-from tests.combination.ledger import Contended, GrowingSet, Sum
+from tests.combination.ledger import Contended, Flushed, GrowingSet, Sum
 from tests.combination.tables.clusters import REPLICAS
 from tests.combination.tables.data import CACHE_BYTES, GLOBAL_LEVELS, PROBE_DATABASE
 
@@ -107,7 +107,9 @@ def _lost_writes(run, place, values):
             continue
         if not (lane and run.may_lose(lane, place)):
             yield "acknowledged writes survive", str(lane or place), text
-        elif isinstance(expectation, Contended | GrowingSet) and not expectation.optional().allows(values.get(key)):
+        elif isinstance(expectation, Contended | GrowingSet | Flushed) and not expectation.optional().allows(
+            values.get(key)
+        ):
             yield "a failover loses only recent writes", str(lane), text
         elif isinstance(expectation, Sum) and key in values and values[key].type != "string":
             yield "counters stay counters", str(lane), text

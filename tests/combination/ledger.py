@@ -18,6 +18,22 @@ class OneOf:
         return " or ".join(map(shown, self.values))
 
 
+class Flushed:
+    """A key that a flush has deleted. A new owner may still have its former value."""
+
+    def __init__(self, former):
+        self._former = former
+
+    def allows(self, value):
+        return value is None
+
+    def optional(self):
+        return OneOf(None, self._former)
+
+    def __str__(self):
+        return "no key"
+
+
 class Anything:
     """A key whose value is not predictable. Its replicas must still agree."""
 

@@ -7,7 +7,7 @@ import pytest
 from everwrite.feed.events import Change
 from tests.combination.contents import Value, string
 from tests.combination.findings import Progress
-from tests.combination.ledger import Contended, GrowingSet, Ledger, OneOf, Register, Sum
+from tests.combination.ledger import Contended, Flushed, GrowingSet, Ledger, OneOf, Register, Sum
 from tests.combination.observers import Replay
 from tests.combination.pairs import pairs_of, report
 from tests.combination.plan import Plan, Step, draw
@@ -50,6 +50,12 @@ def test_a_new_owner_may_lack_only_the_recent_updates(kind, make, right, wrong):
     expectation.acknowledged, expectation.unknown = ["b", "c"], ["d"]
     assert all(expectation.optional().allows(make(each)) for each in right)
     assert not any(map(expectation.optional().allows, [None, *map(make, wrong)]))
+
+
+def test_a_flushed_key_may_return_only_at_a_new_owner_and_unchanged():
+    flushed, values = Flushed(string("a")), [None, string("a"), string("b")]
+    assert [*map(flushed.allows, values)] == [True, False, False]
+    assert [*map(flushed.optional().allows, values)] == [True, True, False]
 
 
 def test_the_ledger_finds_lost_changed_and_invented_keys():

@@ -16,7 +16,7 @@ from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
 from tests.combination.findings import Stuck, until
-from tests.combination.ledger import OneOf
+from tests.combination.ledger import Flushed, OneOf
 from tests.combination.tables.clusters import REPLICAS, TOPOLOGIES
 from tests.combination.tables.data import ALIAS_DATABASE, SWAP_DATABASES, Place
 
@@ -299,15 +299,15 @@ def _restore(run, *options, at):
     return run.cluster.must("restore", *options, at=at[-1])
 
 
-def _expect_flushed(run, place, keys):
+def _expect_flushed(run, place, values):
     """A flush deletes at the default level, like a client: a failover may set the deletes of a home's keys aside."""
     run.ledger.replace(place, {})
     rewritten = {writer.register for writer in run.load.writers}  # by the next checkpoint
     for lane in run.plan.lanes:
         if lane.failover == "automatic" and (lane.bucket or lane.database == place.database):
-            for key in keys:
+            for key, value in values.items():
                 if key.startswith(lane.bucket.encode()) and key not in rewritten:
-                    run.ledger.expect(place, key, OneOf(None), replace(lane, level="LOCAL_QUORUM"))
+                    run.ledger.expect(place, key, Flushed(value), replace(lane, level="LOCAL_QUORUM"))
 
 
 @operation("flush all", "FLUSHALL", quiet=True, command="FLUSHALL")
