@@ -77,6 +77,9 @@ cdef class Routes:
             return TARGET_SPLIT if split and self.quorums.sharded else TARGET_HERE
         if not arity_fits(command, p.count):
             return TARGET_HERE
+        if command.run == NULL and command.creates:
+            # Python routes its own writes. In a batch they would leave no record, so reply recovery would repeat them.
+            return TARGET_HERE
         if self.leaders.governs(level, flags) and is_data_command(command, p):
             return self._to_leader(command, p, level, tried)
         return self._to_coordinator(command, p, tried)

@@ -12,7 +12,7 @@ from everwrite.crdt.tokens import decode_token, encode_token
 from everwrite.replica.read_repair import seen_by_writers
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_flags import CONTEXT
-from tests.support.leased import BITS, PARTITIONS, Leased
+from tests.support.leased import Leased
 from tests.support.leveled import silent
 from tests.support.serving import Peer, request, ticking
 
@@ -126,20 +126,3 @@ def test_a_malformed_context_runs_nothing(leader: Leased, context: bytes) -> Non
     leader.tick(lambda: leader.served)
     assert leader.served[0][1] == b"-ERR the context of a forwarded command is malformed\r\n"
     assert b"k" not in leader.host.store
-
-
-def test_a_forwarded_compare_and_set_of_a_session_is_answered_plainly_and_never_repeated(follower: Leased) -> None:
-    others = [0b110] * PARTITIONS
-    follower.frontend.set_ring(2, BITS, bytes(2), others, others, [0] * PARTITIONS)
-    follower.acknowledge()
-    follower.frontend.set_routes([[1, 2]] * PARTITIONS)
-    with follower.host.connect() as peer:
-        begin(follower, peer, {})
-        peer.send(request("EW.CAS", "k", "a", "b") * 2)
-        follower.tick(lambda: follower.sent)
-        follower.frontend.forwarded(follower.sent.pop().number, b"+OK\r\n")
-        assert peer.reply() == b"+OK\r\n"
-        follower.tick(lambda: follower.sent)
-        follower.frontend.forward_lost(follower.sent.pop().number, sent=True)
-        assert peer.reply().startswith(b"-WRITETIMEOUT ")
-        assert not follower.sent

@@ -6,7 +6,7 @@ from everwrite.replica.ordered_writes import OrderedWrites
 from everwrite.server.replication.protocol.reply_log import ReplyLog
 from everwrite.server.replication.protocol.request_flags import RECORD_READS, WOULD_DEFER
 from everwrite.server.requests.homes.home_table import ARRIVING
-from tests.support.leased import BITS, Leased
+from tests.support.leased import BITS, PARTITIONS, Leased
 from tests.support.leveled import HELD, silent
 from tests.support.serving import request, ticking
 
@@ -117,6 +117,25 @@ def test_a_write_that_the_leader_defers_is_sent_once_more_without_recovery(node,
         assert [peer.reply().split()[0] for _ in range(3)] == [b"$-1", *expected]
         assert not node.sent
         assert forwarded(node, peer).tenure == 100
+
+
+@pytest.mark.parametrize("before", [b"", request("SET", "k", "a")])
+def test_a_compare_and_set_is_left_to_python_at_a_node_without_the_key(node, before):
+    others, deferred = [0b110] * PARTITIONS, []
+    node.frontend.set_ring(2, BITS, bytes(2), others, others, [0] * PARTITIONS)
+    node.acknowledge()
+    node.frontend.set_routes([[1, 2]] * PARTITIONS)
+    node.follow(1)
+    node.host.deferred = lambda _client, words, _level: deferred.append(words)
+    with node.host.connect() as peer:
+        peer.send(before + request("EW.CAS", "k", "a", "b"))
+        if before:
+            node.tick(lambda: node.sent)
+            batch = node.sent.pop()
+            assert (batch.text, deferred) == (before, [])
+            node.frontend.forwarded(batch.number, b"+OK\r\n")
+        node.tick(lambda: deferred or node.sent)
+        assert (deferred, node.sent) == ([[b"SET", b"k", b"b", b"IFEQ", b"a"]], [])
 
 
 def test_a_write_at_one_waits_for_a_quorum_only_behind_an_uncommitted_write_of_its_key(node):
