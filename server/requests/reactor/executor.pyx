@@ -151,7 +151,7 @@ cdef bint _is_paused(Executor executor, const Connection* c, const Command* comm
     cdef int verb = executor.transactions.verb_of(command)
     if c.token or command == NULL or executor.connections.draining or PASSES_PAUSE[command.index]:
         return False
-    return executor.connections.pause == Pausing.PAUSE_ALL or command.family == Family.FAMILY_WRITE or (
+    return executor.connections.pause == Pausing.PAUSE_ALL or _may_write(command) or (
         verb == VERB_EFFECT or (verb == VERB_EXEC and c.transaction.open and c.transaction.writes)
     )
 

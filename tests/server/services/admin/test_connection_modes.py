@@ -112,6 +112,19 @@ def test_a_write_pause_holds_writes_until_it_is_ended(host: Serving, write: str)
         assert decode(peer.reply()) == b"next"
 
 
+def test_a_write_pause_holds_a_compare_and_set(node: Leased) -> None:
+    deferred = []
+    node.host.deferred = lambda *command: deferred.append(command)
+    node.frontend.pause_clients(True, False)
+    with node.host.connect() as peer:
+        send(peer, "ping / ew.cas k 1 2")
+        node.tick(lambda: not silent(peer))
+        node.tick()
+        assert not deferred
+        node.frontend.pause_clients(False, False)
+        node.tick(lambda: deferred)
+
+
 def test_a_pause_ends_by_itself(host: Serving) -> None:
     with host.connect() as peer:
         assert replies_to(peer, "client pause 20 / incr n") == [b"OK", 1]
