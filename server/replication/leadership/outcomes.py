@@ -17,7 +17,7 @@ _READ_LOST: Final = b"-READTIMEOUT the reply was lost with the leader: try again
 class Doubt(NamedTuple):
     """A request that went to the leader `origin`, for its tenures up to the one that starts at `tenure`.
 
-    It cannot have run before the timestamp `since`. `commands`: (index, partition, whether it writes).
+    It cannot have run before the timestamp `since`. `commands`: (index, partition mask, whether it writes).
     """
 
     request: int
@@ -44,7 +44,8 @@ class Verdict(NamedTuple):
 
 def is_sealed(ledger: Ledger, doubt: Doubt) -> bool:
     """Whether every tenure in which the commands may have run is sealed."""
-    return not any(_unsealed(ledger, doubt) >> partition & 1 for partition in {each[1] for each in doubt.commands})
+    unsealed = _unsealed(ledger, doubt)
+    return not any(unsealed & partitions for _, partitions, _ in doubt.commands)
 
 
 def judge(ledger: Ledger, doubt: Doubt, answers: Collection[Recorded]) -> Verdict | None:
@@ -63,18 +64,19 @@ def judge(ledger: Ledger, doubt: Doubt, answers: Collection[Recorded]) -> Verdic
     uncommitted, void = ledger.uncommitted(), ledger.void()
     replies: dict[int, bytes] = {}
     complete, later_kept = True, 0
-    for index, partition, writes in sorted(doubt.commands, reverse=True):
+    for index, partitions, writes in sorted(doubt.commands, reverse=True):
         if index not in records:
             # A write that was refused must not run behind later ones.
-            complete &= not (writes and (uncertain | later_kept) >> partition & 1)
+            complete &= not (writes and (uncertain | later_kept) & partitions)
             continue
         timestamp, reply = records[index]
-        if _has(void, doubt.origin, timestamp, partition):
+        if not (kept := partitions & ~_partitions_at(void, doubt.origin, timestamp)):
             continue
-        if _has(uncommitted, doubt.origin, timestamp, partition):
+        if kept & _partitions_at(uncommitted, doubt.origin, timestamp):
             return None
-        later_kept |= 1 << partition
-        if reply:
+        later_kept |= kept
+        # Each replica set has its own cut, so a command with several keys may be void in part.
+        if reply and kept == partitions:
             replies[index] = reply
         elif writes:
             complete = False
@@ -102,8 +104,8 @@ def _unsealed(ledger: Ledger, doubt: Doubt) -> int:
     return found | sum(mask for tenure, mask in ledger.tenures.items() if not tenure.origin)
 
 
-def _has(writes: Iterable[Writes], origin: int, timestamp: int, partition: int) -> bool:
-    return any(
-        each.origin == origin and each.after < timestamp <= each.upto and each.partitions >> partition & 1
-        for each in writes
-    )
+def _partitions_at(writes: Iterable[Writes], origin: int, timestamp: int) -> int:
+    found = 0
+    for each in writes:
+        found |= each.partitions if each.origin == origin and each.after < timestamp <= each.upto else 0
+    return found

@@ -680,7 +680,7 @@ cdef class Frontend:
     def unanswered(self):
         """The recorded batches under way: (number, the target's origin, tenure, age in seconds, orphaned, commands).
 
-        `commands`: (index, partition, whether it writes) of those that wait and may have run.
+        `commands`: (index, partition mask, whether it writes) of those that wait and may have run.
         """
         return self.forwarder.exchange.unanswered()
 

@@ -228,7 +228,7 @@ cdef class BatchExchange:
         while batch != NULL:
             if batch.state == BATCH_SENT and batch.tenure:
                 commands = [
-                    (i, self.queue.first_partition(batch, batch.slots[i]), batch.slots[i].writes)
+                    (i, self.queue.partition_mask(batch, batch.slots[i]), batch.slots[i].writes)
                     for i in range(batch.answered if batch.refused else batch.count) if batch.slots[i] != NULL
                 ]
                 age = (monotonic_ns() - batch.sent_ns) / 1e9

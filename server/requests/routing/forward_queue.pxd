@@ -59,7 +59,7 @@ cdef class ForwardQueue:
     cdef bint enter(self, Slot* slot, const uint8_t* text, size_t size, int member) noexcept nogil
     cdef void account(self, Batch* batch) noexcept nogil
     cdef void refuse(self, Batch* batch, const char* text) noexcept nogil
-    cdef int first_partition(self, const Batch* batch, const Slot* slot) noexcept nogil
+    cdef object partition_mask(self, const Batch* batch, const Slot* slot)
     cdef int expire(self, int64_t now) except -1
     # Routes have changed: look for another place for what is parked, and for reads at members that are unreachable.
     cdef void reroute(self) noexcept nogil

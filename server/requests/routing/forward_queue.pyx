@@ -128,20 +128,23 @@ cdef class ForwardQueue:
                 answer(self.connections, slot, text)
         self._free_batch(batch)
 
-    cdef int first_partition(self, const Batch* batch, const Slot* slot) noexcept nogil:
+    cdef object partition_mask(self, const Batch* batch, const Slot* slot):
         cdef size_t consumed = 0
         cdef const Command* command
         cdef KeyWalk walk
-        cdef int partition = slot.partition
-        if partition < 0:
+        cdef object mask = 0
+        if slot.partition >= 0:
+            return 1 << <object>slot.partition
+        try:
             parser_next(&self.rereader, batch.text.data + slot.start, slot.size, &consumed)
             command = stored_command(&self.rereader, slot.flags & FLAG_CONTEXT, ALREADY_STORED, self.levels.databases)
             if is_data_command(command, &self.rereader):
                 walk = keys_begin(command, self.rereader.args, self.rereader.count)
-                if keys_next(&walk):
-                    partition = self.routes.quorums.ring_partition(walk.key)
+                while keys_next(&walk):
+                    mask |= 1 << <object>self.routes.quorums.ring_partition(walk.key)
+        finally:
             parser_restart(&self.rereader)
-        return max(partition, 0)
+        return mask or 1
 
     cdef int expire(self, int64_t now) except -1:
         cdef Batch* batch = self.batches

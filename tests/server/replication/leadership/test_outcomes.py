@@ -1,12 +1,14 @@
 """The verdict on forwarded commands after their leader has failed."""
 
+import pytest
+
 from everwrite.server.replication.leadership.ledger import Ledger
 from everwrite.server.replication.leadership.outcomes import Doubt, Recorded, Verdict, is_sealed, judge
 from everwrite.server.replication.protocol.reply_log import ReplyLog
 from tests.support.stores import open_store
 
 OLD, NEW, REQUEST = 1, 2, 77
-DOUBT = Doubt(REQUEST, OLD, 100, 150, [(0, 0, True), (1, 0, True), (2, 0, True)])
+DOUBT = Doubt(REQUEST, OLD, 100, 150, [(0, 1, True), (1, 1, True), (2, 1, True)])
 RECORDS = [(REQUEST, 0, 199, b":1\r\n"), (REQUEST, 1, 201, b":2\r\n"), (REQUEST + 1, 2, 180, b":9\r\n")]
 
 
@@ -30,6 +32,28 @@ def test_nothing_is_decided_by_a_seal_that_is_only_proposed():
     assert not is_sealed(ledger, DOUBT)
     assert judge(ledger, DOUBT, [Recorded(0, 201, RECORDS)]) is None
     assert not judge(ledger, DOUBT, [Recorded(0, 201, [])]).complete
+
+
+@pytest.mark.parametrize(
+    ("cuts", "verdict"),
+    [
+        ((200, 200), Verdict({0: b":1\r\n"}, complete=True)),
+        ((190, 190), Verdict({}, complete=True)),
+        ((200, 190), Verdict({}, complete=False)),
+        ((190, 200), Verdict({}, complete=False)),
+        ((200,), None),
+        ((190,), None),
+    ],
+)
+def test_a_write_to_two_replica_sets_is_judged_by_both_cuts(cuts, verdict):
+    ledger, doubt = Ledger(), DOUBT._replace(commands=[(0, 0b11, True)])
+    ledger.propose(100, OLD, "a", None, 0, 0b11)
+    [previous] = ledger.tenures
+    for partition, cut in enumerate(cuts):
+        ledger.propose(300 + partition, NEW, "b", previous, cut, 1 << partition)
+        ledger.choose(max(ledger.tenures, key=lambda tenure: tenure.start), 1 << partition)
+    assert is_sealed(ledger, doubt) == (len(cuts) == 2)
+    assert judge(ledger, doubt, [Recorded(0, 201, RECORDS)]) == verdict
 
 
 def test_a_missing_record_proves_nothing_unless_the_records_span_from_the_request_to_the_cut():

@@ -67,6 +67,18 @@ def test_a_read_without_a_record_is_not_repeated_after_its_clients_later_write(n
         assert [peer.reply().split()[0] for _ in range(3)] == [b"-READTIMEOUT", b":1", b":3"]
 
 
+@pytest.mark.parametrize("keys", [[b"a"], [b"b"], [b"a", b"b", b"c"]])
+def test_an_unanswered_command_names_the_partitions_of_all_its_keys(node, keys):
+    partitions = {node.host.store.placement.partition_of(key, BITS) for key in keys}
+    assert len(partitions) == len(keys)
+    node.follow(1)
+    with node.host.connect() as peer:
+        peer.send(request("DEL", *keys))
+        node.tick(lambda: node.sent)
+        [(*_, commands)] = node.frontend.unanswered()
+        assert commands == [(0, sum(1 << each for each in partitions), True)]
+
+
 def test_a_pipeline_without_an_effect_is_repeated_whole(node):
     with node.host.connect() as peer:
         node.frontend.resolve(forwarded(node, peer).number, {}, complete=True)
