@@ -70,12 +70,16 @@ def judge(ledger: Ledger, doubt: Doubt, answers: Collection[Recorded]) -> Verdic
             complete &= not (writes and (uncertain | later_kept) & partitions)
             continue
         timestamp, reply = records[index]
-        if not (kept := partitions & ~_partitions_at(void, doubt.origin, timestamp)):
+        kept, cuts = partitions, set()
+        for each in _covering(void, doubt.origin, timestamp, partitions):
+            kept &= ~each.partitions
+            cuts.add(each.after)
+        # The timestamp is that of its last key. The cut of another replica set may include an earlier one.
+        if not kept and len(cuts) == 1:
             continue
-        if kept & _partitions_at(uncommitted, doubt.origin, timestamp):
+        if _covering(uncommitted, doubt.origin, timestamp, kept):
             return None
-        later_kept |= kept
-        # Each replica set has its own cut, so a command with several keys may be void in part.
+        later_kept |= partitions
         if reply and kept == partitions:
             replies[index] = reply
         elif writes:
@@ -104,8 +108,9 @@ def _unsealed(ledger: Ledger, doubt: Doubt) -> int:
     return found | sum(mask for tenure, mask in ledger.tenures.items() if not tenure.origin)
 
 
-def _partitions_at(writes: Iterable[Writes], origin: int, timestamp: int) -> int:
-    found = 0
-    for each in writes:
-        found |= each.partitions if each.origin == origin and each.after < timestamp <= each.upto else 0
-    return found
+def _covering(writes: Iterable[Writes], origin: int, timestamp: int, partitions: int) -> list[Writes]:
+    return [
+        each
+        for each in writes
+        if each.origin == origin and each.after < timestamp <= each.upto and each.partitions & partitions
+    ]

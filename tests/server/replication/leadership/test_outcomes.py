@@ -41,6 +41,7 @@ def test_nothing_is_decided_by_a_seal_that_is_only_proposed():
         ((190, 190), Verdict({}, complete=True)),
         ((200, 190), Verdict({}, complete=False)),
         ((190, 200), Verdict({}, complete=False)),
+        ((197, 190), Verdict({}, complete=False)),
         ((200,), None),
         ((190,), None),
     ],
