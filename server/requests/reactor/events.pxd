@@ -78,6 +78,6 @@ cdef class Events:
     cdef void _note_undeclared(self, Slice key) noexcept with gil
     cdef bint _tell_undeclared(self, const Call* script) noexcept with gil
     cdef void _tell_expired(self, Slice key) noexcept with gil
-    cdef int _enqueue(self, list messages, uint64_t client, uint64_t timestamp, int level, int partition,
+    cdef int _enqueue(self, list messages, uint64_t client, uint64_t timestamp, int level, set partitions,
                       bint changed) except -1
     cdef int _take_pending(self) except -1

@@ -71,24 +71,33 @@ cdef class _Pending:
     cdef uint64_t client
     cdef uint64_t timestamp
     cdef int level
-    cdef int partition
+    cdef set partitions
     cdef bint changed
     cdef bint leased
     cdef bint committed
     cdef int64_t deadline_ns
 
     cdef bint is_deposed(self, HeldReplies replies) noexcept:
-        return self.leased and not self.committed and replies.leaders.role(self.partition) == ROLE_NONE
+        cdef int partition
+        if self.leased and not self.committed:
+            for partition in self.partitions:
+                if replies.leaders.role(partition) == ROLE_NONE:
+                    return True
+        return False
 
     cdef bint is_committed(self, HeldReplies replies, int64_t now) noexcept:
         """As for a reply, acknowledgements count only under the lease: replicas also acknowledge void writes."""
+        cdef int partition
         if self.committed:
             return True
         if self.timestamp > replies.synced:
             return False
-        if self.leased and (now >= replies.leaders.until_ns or replies.leaders.role(self.partition) < ROLE_HOLDER):
-            return False
-        return self.level <= LEVEL_ONE or replies.quorums.reached(self.partition, self.level, self.timestamp)
+        for partition in self.partitions:
+            if self.leased and (now >= replies.leaders.until_ns or replies.leaders.role(partition) < ROLE_HOLDER):
+                return False
+            if self.level > LEVEL_ONE and not replies.quorums.reached(partition, self.level, self.timestamp):
+                return False
+        return True
 
 
 @cython.final
@@ -183,7 +192,7 @@ cdef class Events:
 
     cdef void settle(self, Connection* c, const Call* call, int level, size_t start, bint changed) noexcept with gil:
         cdef KeyWalk walk = keys_begin(call.command, call.args, call.count)
-        cdef int partition = self.replies.leaders.partition_of(walk.key) if keys_next(&walk) else PARTITION_ANY
+        cdef set partitions
         cdef list messages = self.staged
         self.staged = []
         self.has_staged = False
@@ -192,24 +201,27 @@ cdef class Events:
         if call.command.family != FAMILY_CONNECTION:
             if c.request_id and messages:
                 self.listener.staged_for(c.request_id, c.commands - 1, self.store.keyspace.last_timestamp(), messages)
-            self._enqueue(messages, c.id, self.store.keyspace.last_timestamp(), level, partition, changed)
+            partitions = set()
+            while keys_next(&walk):
+                partitions.add(self.replies.leaders.partition_of(walk.key))
+            self._enqueue(messages, c.id, self.store.keyspace.last_timestamp(), level, partitions, changed)
             return
         if self.pending:
             # A message must not overtake those of a command that has been answered.
             self._take_pending()
         if self.pending_by_client and c.id in self.pending_by_client:
-            self._enqueue(messages, c.id, 0, 0, partition, True)
+            self._enqueue(messages, c.id, 0, 0, None, True)
         else:
             self.ready += messages
 
-    cdef int _enqueue(self, list messages, uint64_t client, uint64_t timestamp, int level, int partition,
+    cdef int _enqueue(self, list messages, uint64_t client, uint64_t timestamp, int level, set partitions,
                       bint changed) except -1:
         cdef _Pending entry = _Pending.__new__(_Pending)
         entry.messages = messages
         entry.client = client
         entry.timestamp = timestamp
         entry.level = min(level, LEVEL_ALL)
-        entry.partition = partition
+        entry.partitions = partitions or {PARTITION_ANY}
         entry.changed = changed
         entry.leased = self.replies.leaders.governs(level, 0)
         entry.deadline_ns = monotonic_ns() + self.replies.levels.timeout_ns
@@ -414,7 +426,7 @@ cdef class Events:
         cdef int level = LEVEL_LOCAL_QUORUM if self.replies.quorums.members > 1 else 0
         try:
             messages, timestamp = self.listener.evicted(slice_bytes(key)), self.store.keyspace.last_timestamp()
-            self._enqueue(messages, 0, timestamp, level, self.replies.leaders.partition_of(key), True)
+            self._enqueue(messages, 0, timestamp, level, {self.replies.leaders.partition_of(key)}, True)
         except Exception:
             logger.exception("announcing an evicted key failed")
 
@@ -455,7 +467,7 @@ cdef class Events:
 
     cdef void _tell_expired(self, Slice key) noexcept with gil:
         try:
-            self._enqueue(self.listener.expired(slice_bytes(key)), 0, 0, 0, PARTITION_ANY, True)
+            self._enqueue(self.listener.expired(slice_bytes(key)), 0, 0, 0, None, True)
         except Exception:
             logger.exception("announcing an expired key failed")
 

@@ -10,8 +10,8 @@ import pytest
 from everwrite.server.requests.pubsub.pushes import OutputLimit
 from tests.support import eventually
 from tests.support.differential import Both, decode
-from tests.support.leased import Leased
-from tests.support.leveled import silent
+from tests.support.leased import BITS, PARTITIONS, Leased
+from tests.support.leveled import HELD, silent
 from tests.support.serving import Peer, request, served, ticking
 
 
@@ -124,6 +124,24 @@ def test_events_and_later_messages_wait_for_the_acknowledgement(tmp_path: Path) 
             assert [decode(each)[2] for each in peer.arrived()] == [b"unrelated"]
             leader.acknowledge()
             assert [decode(peer.reply())[2] for _ in range(2)] == [b"k", b"second"]
+
+
+def test_events_wait_for_the_replica_sets_of_all_keys(tmp_path: Path) -> None:
+    with ticking(tmp_path) as host:
+        leader, sets = Leased(host), [0b011] * PARTITIONS
+        sets[host.store.placement.partition_of(b"b", BITS)] = 0b101
+        host.frontend.set_ring(2, BITS, b"\xff\xff", sets, sets, [0] * PARTITIONS)
+        leader.acknowledge()
+        leader.lead()
+        host.pubsub.keyspace_events = "E$"
+        with subscriber(leader, "__keyevent@0__:set") as peer, host.connect() as writer:
+            writer.send(request("mset", "a", "1", "b", "2"))
+            leader.tick(lambda: host.frontend.events.waiting)
+            leader.acknowledge()
+            leader.tick()
+            assert silent(peer)
+            host.frontend.set_members(0b111, [HELD] * 3)
+            assert [decode(peer.reply())[2] for _ in range(2)] == [b"a", b"b"]
 
 
 def test_events_of_an_unacknowledged_write_are_dropped(tmp_path: Path) -> None:
