@@ -160,8 +160,11 @@ cdef const char* _residency_refusal(Executor executor, const Connection* c, cons
     """As `KeyGate.check_command`, for the parsed command."""
     if (command.sweeps and command.run != run_flushall) or command.run == run_scan or command.run == run_dbsize:
         return NULL if c.token else executor.gate.check_database(c.database)
+    cdef bint uses_data = is_data_command(command, &c.parser) or (
+        _may_write(command) and arity_fits(command, c.parser.count)
+    )
     return executor.gate.check_command(
-        command, c.parser.args, c.parser.count, not c.awaits and not c.tracking and is_data_command(command, &c.parser)
+        command, c.parser.args, c.parser.count, uses_data and not c.awaits and not c.tracking
     )
 
 

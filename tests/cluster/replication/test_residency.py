@@ -67,6 +67,7 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
     configure(lab, "buckets.eu:.elsewhere=forward")
     assert outside.pipeline(transaction=False).append(KEY, "!").get("global").execute() == [len(MARKER) + 1, b"1"]
     assert outside.pipeline().get(KEY).exists(KEY).execute() == [MARKER + b"!", 1]
+    assert outside.execute_command("EW.CAS", KEY, MARKER + b"!", MARKER + b"!") == b"OK"
     with pytest.raises(redis.ResponseError, match="forwarding excludes scripts"):
         outside.eval("return redis.call('GET', KEYS[1])", 1, KEY)
     eventually(lambda: first.get(KEY) == second.get(KEY) == MARKER + b"!")
