@@ -264,6 +264,7 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
         drift_ms=0,
         window_ms=20,
     )
+    coordination.serial.on_accepted = host.pubsub.accepted
     arrivals = Arrivals(host.store)
     store, frontend = host.store, host.frontend
     homes = Homes(

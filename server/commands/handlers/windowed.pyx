@@ -10,7 +10,9 @@ from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.deltas cimport put_tombstone
 from everwrite.keys.strings cimport op_get, set_register
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.dispatch cimport Call, Command, command_of, reply_unknown, run_command
+from everwrite.server.commands.resp.dispatch cimport (
+    KEY_BYTES_MAX, Call, Command, command_of, reply_unknown, run_command,
+)
 from everwrite.server.commands.resp.replies cimport damage_in, reply_status
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Reply
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
@@ -107,13 +109,20 @@ cdef bint _is_whole(Store store, Slice key) noexcept nogil:
     )
 
 
-def run_windowed(Store store not None, list words not None, int protocol, uint64_t end=0, *, bint again=False):
+cdef bint _exists(Store store, Slice key) noexcept nogil:
+    return key.size <= KEY_BYTES_MAX and not store.errors.failed and store.keyspace.begin(key) > 0
+
+
+def run_windowed(Store store not None, list words not None, int protocol, uint64_t end=0, *, bint again=False,
+                 list existence=None):
     """Run a command of Redis about one key; what it writes has a timestamp before `end`.
 
     What it writes comes to one whole write, of value and deadline: so what is newer leaves nothing of it. Returns
     (reply, whether it has written), or None when it would have written too late: nothing was done then. With `again`
     what the key shows is written even if the command writes nothing. Durable on return, as any write. Raises what a
     write raises that can't be made durable, and the `StorageError` of a damaged table.
+
+    After a write, `existence` holds whether the key existed before it, and whether it does now.
     """
     cdef Call call
     cdef Reply reply
@@ -121,7 +130,7 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
     cdef const Command* command
     cdef Slice* args = bytes_slices(words)
     cdef uint64_t before
-    cdef bint wrote = False, late = False
+    cdef bint wrote = False, late = False, existed = False, exists = False
     cdef int status = Status.OK
     buffer_init(&output)
     buffer_init(&scratch)
@@ -144,6 +153,7 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
             elif end == 0:
                 run_command(store, command, &call)
             else:
+                existed = _exists(store, args[1])
                 status = atomic_begin(store.keyspace)
                 if status == Status.OK:
                     store.keyspace.is_serial = True
@@ -159,6 +169,7 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
                     else:
                         status = atomic_end(store.keyspace)
                     wrote = store.keyspace.last_timestamp() != before
+                    exists = wrote and _exists(store, args[1])
                 if status < 0:
                     output.size = 0
                     reply_status(&reply, status)
@@ -167,6 +178,8 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
         store.committer.checked_commit(Status.OK)
         if late:
             return None
+        if existence is not None:
+            existence[:] = existed, exists
         return output.data[: output.size], bool(wrote)
     finally:
         free(args)

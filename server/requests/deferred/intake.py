@@ -244,7 +244,7 @@ class Intake:
 
     async def _route(self, command: Command, deadline: float) -> Answer:
         if self._elsewhere is not None and self._elsewhere.takes(command.words):
-            return await self._elsewhere.send(command, deadline)
+            return await self._elsewhere.send(self._stages.bounded(command, deadline), deadline)
         if command.level is Level.SERIAL and (refusal := refusal_of(command.words, keys_of(command.words))):
             return Answer(refusal, {})
         if (split := self._split(command)) is None or len(split.parts) == 1:

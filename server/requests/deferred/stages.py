@@ -67,7 +67,8 @@ class Stages:
         """A command for another node, which at SERIAL must not run it after this one has given up."""
         if command.level is not Level.SERIAL or self.coordination.serial is None:
             return command
-        return replace(command, until=self.coordination.serial.until(seconds_until(deadline)))
+        until = self.coordination.serial.until(seconds_until(deadline))
+        return replace(command, until=min(until, command.until or TIMESTAMP_MAX))
 
     def routed_as(self, command: Command) -> Level:
         """The level that decides which node runs a command. A node with a damaged table prefers the leader's copy."""

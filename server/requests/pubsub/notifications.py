@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 
 from everwrite.crdt.database_keys import database_number, database_of, database_prefix, region_tag
 from everwrite.crdt.key_map import KeyMap
-from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.arguments import word
 from everwrite.server.commands.resp.resp import reply_elements
@@ -74,10 +73,9 @@ class Notifications:
             self._side_effects.append((event, stored))
 
     def of_command(
-        self, index: int, words: Sequence[bytes], keys: Sequence[KeyState], reply: bytes, *, changed: bool
+        self, row: Row, words: Sequence[bytes], keys: Sequence[KeyState], reply: bytes, *, changed: bool
     ) -> Iterator[Publication]:
-        """The messages for a command that has run without an error; `index` is that of its row."""
-        row = TABLE[index]
+        """The messages for a command that has run without an error."""
         side_effects, self._side_effects = self._side_effects, []
         hidden = {key for key, _, _ in keys if not self.is_selectable(key)}
         if keys and all(key in hidden for key, _, _ in keys):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from everwrite.crdt.database_keys import DATABASES, instance_id, region_tag
-from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.commands.handlers.command_table import TABLE, row_of
 from everwrite.server.commands.resp.arguments import LATER
 from everwrite.server.commands.resp.glob import matches
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
@@ -229,7 +229,7 @@ class PubSub:
             self._events.stage((FLUSH, b"", b""))
         if self._notes_commands and after != before:
             self._changes.note_command(words, before, after)
-        for message in self._notifications.of_command(index, words, keys, reply, changed=after != before):
+        for message in self._notifications.of_command(TABLE[index], words, keys, reply, changed=after != before):
             self._events.stage(message)
 
     def expired(self, key: bytes) -> list[Publication]:
@@ -283,6 +283,12 @@ class PubSub:
     def recover(self, leader: int, record: bytes) -> None:
         """Publish the recorded messages of a committed command whose leader, with this origin, has failed."""
         self._perform(self.router.recover(leader, decode_record(record)))
+
+    def accepted(self, words: list[bytes], reply: bytes, existed: bool, exists: bool) -> None:
+        """Publish the keyspace events of a SERIAL write, which has run outside the reactor."""
+        if self._notifications.flags and reply[:1] != b"-" and (row := row_of(words)) is not None:
+            keys = [(words[1], existed, exists)]
+            self.deliver([*self._notifications.of_command(row, words, keys, reply, changed=True)], ())
 
     def announce(self, channel: bytes, payload: bytes) -> None:
         """Publish an event of this node to its own subscribers only."""

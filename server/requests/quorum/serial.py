@@ -112,6 +112,7 @@ class _Operation:
     until: int
     roams: bool
     begun: bool = False
+    existence: list[bool] = field(default_factory=list)  # see `run_windowed`
     over: trio.Event = field(default_factory=trio.Event)
     result: bytes | EverwriteError = b""
 
@@ -149,6 +150,8 @@ class Serial:
         # Whether a key has a home, which other regions may not act for; and that home, if this region may not write it.
         self.has_home: Callable[[bytes], bool] = lambda _key: False
         self.home_of: Callable[[bytes], str | None] = lambda _key: None
+        # Takes an accepted write: its words, its reply, and whether its key existed before and after it.
+        self.on_accepted: Callable[[list[bytes], bytes, bool, bool], None] = lambda *_write: None
         self._store = store
         self._own_region, self._regions, self._call, _, self._choice, self._tunnelled, *_ = reach
         self._voters = reach.voters
@@ -309,7 +312,8 @@ class Serial:
                 continue
             # If the store stops now, its log may have the write. The reservation then has to run out.
             operation.begun = True
-            if (done := self._run(operation.words, operation.protocol, min(end, operation.until))) is None:
+            done = self._run(operation.words, operation.protocol, min(end, operation.until), operation.existence)
+            if done is None:
                 operation.begun = False
                 break
             ran.append((operation, *done))
@@ -334,19 +338,22 @@ class Serial:
                     if changed:
                         operation.end(error)
                 return False
-        for operation, reply, _ in ran:
+        for operation, reply, changed in ran:
             operation.end(reply)
+            if changed:
+                self.on_accepted(operation.words, reply, *operation.existence)
         return bool(ran)
 
-    def _run(self, words: list[bytes], protocol: int, end: int, *, again: bool = False) -> tuple[bytes, bool] | None:
+    def _run(
+        self, words: list[bytes], protocol: int, end: int, existence: list[bool] | None = None, *, again: bool = False
+    ) -> tuple[bytes, bool] | None:
         """As `run_windowed`, but also None if the command needs a damaged table: nothing was done then either."""
         try:
-            done: tuple[bytes, bool] | None = run_windowed(self._store, words, protocol, end, again=again)
+            return run_windowed(self._store, words, protocol, end, again=again, existence=existence)
         except StorageError as error:
             if not awaits_repair(error, self._store.failed_with):
                 raise
             return None
-        return done
 
     def _give_back(self, key: bytes, reserved: Reserved) -> None:
         assert self._nursery is not None
@@ -375,7 +382,7 @@ class Serial:
         """Have another region carry out some operations; whether it did, or may have."""
         now = trio.current_time()
         node = self._choice.in_order(now, self._regions()[region], key)[0]
-        commands = [(each.words, each.protocol, self.until(each.deadline - now)) for each in batch]
+        commands = [(each.words, each.protocol, min(each.until, self.until(each.deadline - now))) for each in batch]
         for operation in batch:
             operation.begun = True
         payload = msgspec.msgpack.encode(_Operations(key, commands))

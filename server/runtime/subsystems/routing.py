@@ -107,6 +107,7 @@ class Routing:
             patience=config.request_timeout_ms / 1000,
             drift_ms=config.max_clock_drift_ms,
         )
+        serial.on_accepted = messaging.pubsub.accepted
         self.remote.servers.update({REGION: across.serve, HOLD: across.take, **serial.servers})
         self.coordination.across, self.coordination.serial, self.serial = across, serial, serial
 

@@ -92,6 +92,18 @@ def test_events_of_commands(both: Both, listener: Both, family: str) -> None:
     assert not found, "\n".join(map(str, found))
 
 
+def test_writes_at_serial_have_their_events(both: Both, listener: Both) -> None:
+    both.compare("config", "set", "notify-keyspace-events", "KEAn")
+    writer = both.another()
+    assert writer.ours.ask("ew.consistency", "serial") == b"+OK\r\n"
+    writer.run("""
+        set s 1 / set s 2 nx / set s x ex 100 / incr s / persist s / get s / getdel s / del s / incr n / expire n 0
+        select 1 / set s 1 / del s
+    """)
+    both.ask("publish", "__key:end", "")
+    assert events(listener.ours) == events(listener.theirs) != []
+
+
 @pytest.mark.parametrize("flags", ["", "A", "K", "Kg", "E$", "Elg", "Em", "Kn"])
 def test_flags_select_events(both: Both, listener: Both, flags: str) -> None:
     both.compare("config", "set", "notify-keyspace-events", flags)

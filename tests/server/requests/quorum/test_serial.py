@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from itertools import permutations
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,12 +17,15 @@ from hypothesis import strategies as st
 from everwrite.errors import CorruptionError, ReadTimeout, WriteTimeout
 from everwrite.replica.store import take_timestamp
 from everwrite.server.commands.handlers.windowed import newest_write, run_windowed
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.requests.deferred.messages import Command
 from everwrite.server.requests.quorum import reservations, serial, serial_rounds
 from everwrite.server.requests.quorum.reservations import RESERVATIONS_MAX, Reservations, Window, Written
 from tests.reference.serial_history import Call, explained, run
 from tests.simulation.history_soak import check
 from tests.support.quorum_peers import World, run_in_virtual_time, value_of
 from tests.support.sampling import seed_range, sized
+from tests.support.serving import serving
 from tests.support.stores import open_store
 
 NOTHING = Written(0, 0)
@@ -326,6 +330,28 @@ def test_a_write_counts_although_the_next_command_meets_damage(monkeypatch: pyte
         assert (set(replies), faults) == ({1, 2, 3}, [])
 
     script.run(play)
+
+
+def test_a_write_keeps_its_deadline_when_another_region_runs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = Script()
+    node = script.nodes[0]
+    monkeypatch.setattr(node.serial, "_has_rivals", lambda _key: True)
+    monkeypatch.setattr(node.serial, "_favourite", lambda _key, _batch: script.nodes[1].region)
+
+    async def play() -> None:
+        with pytest.raises(ReadTimeout, match="nothing was done"):
+            await node.serial.operate([b"INCR", b"k"], 3.0, 3, until=node.at_its_time().now_ms() << 16)
+        assert await script.ask(2, b"GET") is None
+
+    script.run(play)
+
+
+@pytest.mark.trio
+async def test_forwarding_never_extends_the_deadline_of_a_write(tmp_path: Path) -> None:
+    async with serving(tmp_path) as host:
+        bounded, now = host.intake._stages.bounded, trio.current_time()
+        first = bounded(Command([b"INCR", b"k"], Level.SERIAL, 3, None), now + 100)
+        assert 0 < bounded(first, now + 1).until < first.until == bounded(first, now + 200).until
 
 
 def test_a_write_whose_timestamp_would_be_too_late_isnt_done() -> None:
