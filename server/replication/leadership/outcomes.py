@@ -71,9 +71,10 @@ def judge(ledger: Ledger, doubt: Doubt, answers: Collection[Recorded]) -> Verdic
             continue
         timestamp, reply = records[index]
         kept, cuts = partitions, set()
-        for each in _covering(void, doubt.origin, timestamp, partitions):
-            kept &= ~each.partitions
-            cuts.add(each.after)
+        for each in sorted(_covering(void, doubt.origin, timestamp, partitions)):
+            if kept & each.partitions:
+                kept &= ~each.partitions
+                cuts.add(each.after)
         # The timestamp is that of its last key. The cut of another replica set may include an earlier one.
         if not kept and len(cuts) == 1:
             continue

@@ -4,6 +4,7 @@ import pytest
 
 from everwrite.server.replication.leadership.ledger import Ledger
 from everwrite.server.replication.leadership.outcomes import Doubt, Recorded, Verdict, is_sealed, judge
+from everwrite.server.replication.protocol.messages import Seal
 from everwrite.server.replication.protocol.reply_log import ReplyLog
 from tests.support.stores import open_store
 
@@ -55,6 +56,12 @@ def test_a_write_to_two_replica_sets_is_judged_by_both_cuts(cuts, verdict):
         ledger.choose(max(ledger.tenures, key=lambda tenure: tenure.start), 1 << partition)
     assert is_sealed(ledger, doubt) == (len(cuts) == 2)
     assert judge(ledger, doubt, [Recorded(0, 201, RECORDS)]) == verdict
+
+
+def test_a_write_that_two_seals_void_runs_again():
+    ledger = ledger_with_cut_at_200()
+    ledger.seals[Seal(OLD, 100, 100, 300)] = 1
+    assert judge(ledger, DOUBT, [Recorded(0, 201, RECORDS)]) == Verdict({}, complete=True)
 
 
 def test_a_missing_record_proves_nothing_unless_the_records_span_from_the_request_to_the_cut():
