@@ -160,7 +160,7 @@ class Stages:
 
     async def _check_generation(self, keys: list[bytes], seconds: float) -> None:
         """Refuse a read of a replica that is outside its owner's history."""
-        if owned := [key for key in keys if self.homes.has_own(key) or self.homes.table.has_database_home(key)]:
+        if owned := [key for key in keys if self.homes.has_own(key)]:
             if self.homes.table.is_outdated():  # the log that has just arrived may hold the move
                 self.homes.refresh()
             for key in owned:

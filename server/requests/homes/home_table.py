@@ -123,8 +123,8 @@ class HomeTable:
         return next((home for key in keys if (home := self.home_of(key)) is not None), None)
 
     def has_own(self, key: bytes) -> bool:
-        """Whether a key is in a bucket that has a home."""
-        return self._buckets.level_of(key) > 0
+        """Whether a key is regional, or its bucket or database has a home."""
+        return self._buckets.level_of(key) > 0 or self.has_database_home(key)
 
     def has_single_writer(self, key: bytes) -> bool:
         """Whether a key, with the prefix of its database's number, has a home. Unlike `has_own`, it ignores drains."""

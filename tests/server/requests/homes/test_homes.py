@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.database_keys import database_prefix, instance_id
 from everwrite.errors import Unavailable
 from everwrite.server.requests.homes.home_table import ARRIVING, HERE, HomeTable
 from everwrite.server.requests.homes.moves import Move
@@ -28,6 +28,12 @@ def test_the_longest_prefix_says_where_a_key_is_written() -> None:
     assert table.home_of(b"cart") is None
     assert table.home_of_all([b"cart", b"orders:us:1"]) == "us"
     assert HomeTable(open_store(2), "us", CONFIGURED).home_of(b"orders:1") == "eu"
+
+
+def test_a_regional_key_has_an_owner_in_a_cluster_without_homes() -> None:
+    table = HomeTable(open_store(1), "eu", {})
+    assert table.has_own(database_prefix(instance_id(1, "eu")) + b"k")
+    assert not table.has_own(database_prefix(1) + b"k")
 
 
 def test_the_new_home_writes_once_it_has_all_that_the_old_one_had() -> None:
