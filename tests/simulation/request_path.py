@@ -145,7 +145,7 @@ class RequestPath:
             self.frontend.syncer.stop_thread()
         self._loop = GuestLoop(lambda: node.steady, self._world.random.getrandbits(32))
         _open.append(self)
-        pubsub = SimpleNamespace(leaders_changed=lambda _: None)
+        pubsub = SimpleNamespace(leaders_changed=lambda _: None, accepted=lambda *_: None)
         with self._entered():
             messaging = SimpleNamespace(transport=self, arrivals=self.arrivals, pubsub=pubsub)
             self.routing = routing = Routing(core, self, messaging)
