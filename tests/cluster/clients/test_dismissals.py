@@ -38,6 +38,11 @@ def node_that_writes(client):
         return client.set("key", 1) and client.info("replication")["node"]
 
 
+def sentinels_known_at(port):
+    with redis.Redis(HOST, port, protocol=2) as client:
+        return {port, *(each["port"] for each in client.sentinel_sentinels("mymaster", return_responses=True))}
+
+
 def test_an_isolated_leader_sends_away_only_the_clients_that_it_cannot_serve(tmp_path, stack):
     opened, config = stack.enter_context, tmp_path / "node.toml"
     config.write_text('redis_cluster = true\n[[buckets]]\nprefix = "weak:"\nconsistency = "ONE"\n')
@@ -49,8 +54,9 @@ def test_an_isolated_leader_sends_away_only_the_clients_that_it_cannot_serve(tmp
     region.start().wait_leaders()
     old = leader_of(region, "key")
     others = [node for node in region.nodes if node is not old]
+    # Each node learns the addresses with its own health polls, and cannot announce a node that it has not heard.
+    eventually(lambda: all(sentinels_known_at(port) == {*sentinel.values()} for port in sentinel.values()))
     with Peer(sentinel[old]) as peer:
-        eventually(lambda: all(b"%d" % sentinel[n] in peer.ask("SENTINEL", "SENTINELS", "mymaster") for n in others))
         assert peer.ask("SENTINEL", "REPLICAS", "mymaster") == b"*0\r\n", "they would report the role master"
     master = opened(opened(redis.Sentinel([(HOST, node.redis_port) for node in (old, *others)])).master_for("mymaster"))
     eventually(lambda: node_that_writes(master))
