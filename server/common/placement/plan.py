@@ -97,11 +97,14 @@ class Plan:
 def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
     """The nodes that shall be left once `change` is made to a ring, or to where it is going already.
 
+    A retry of the change under way changes nothing.
     Raises `ValueError` that says which part of the change can't be made.
     """
     if change.epoch not in (None, ring.epoch):
         raise ValueError(f"the change is for ring {change.epoch}, and the region is at ring {ring.epoch} by now")
     nodes = {name: ring.nodes[name] for name in (ring.nodes if ring.target is None else ring.target)}
+    if _is_retry(ring, change):
+        change = Change()
 
     def take(name: str, why: str) -> RingNode:
         if name not in nodes:
@@ -111,11 +114,7 @@ def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
     for name in change.remove:
         take(name, "removed")
     for old, new in change.replace:
-        gone = take(old, "replaced")
-        # Who takes another's place without a word about weight, rack and roles takes it as it is.
-        if (new.weight, new.rack, new.roles) == (1.0, "", ("data",)):
-            new = replace(gone, name=new.name, address=new.address)
-        _put(nodes, replace(new, slot="" if gone.placed_as == new.name else gone.placed_as))
+        _put(nodes, _successor(take(old, "replaced"), new))
     for node in change.add:
         _put(nodes, replace(node, slot=_free_slot(node.name, {each.placed_as for each in nodes.values()})))
     for name, weight in change.weights:
@@ -123,6 +122,35 @@ def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
     if change.regroup or (ring.grouped and (change.add or change.remove or change.replace)):
         return regrouped(nodes.values(), ring.replication_factor)
     return tuple(nodes[name] for name in sorted(nodes))
+
+
+def _is_retry(ring: Ring, change: Change) -> bool:
+    """Whether `change` adds, removes or replaces nodes, and the current rebalance already includes all of it."""
+    target = {name: ring.nodes[name] for name in ring.target or ()}
+    removed, weights = {*change.remove, *(old for old, _ in change.replace)}, dict(change.weights)
+
+    def includes(node: RingNode, *, any_slot: bool) -> bool:
+        found = target.get(node.name)
+        return found is not None and found == replace(
+            node, weight=weights.get(node.name, node.weight), slot=found.slot if any_slot else node.slot
+        )
+
+    return (
+        bool(change.add or removed)
+        and (ring.grouped or not change.regroup)
+        and removed.issubset(ring.leaving())
+        and all(includes(node, any_slot=True) for node in change.add)
+        # Replica groups may have moved a successor to another slot.
+        and all(includes(_successor(ring.nodes[old], new), any_slot=ring.grouped) for old, new in change.replace)
+        and all(name in target and target[name].weight == weight for name, weight in weights.items())
+    )
+
+
+def _successor(old: RingNode, new: RingNode) -> RingNode:
+    """`new` in the slot of `old`, whose weight, rack and roles it inherits unless it sets any of them."""
+    if (new.weight, new.rack, new.roles) == (1.0, "", ("data",)):
+        new = replace(old, name=new.name, address=new.address)
+    return replace(new, slot="" if old.placed_as == new.name else old.placed_as)
 
 
 def _free_slot(name: str, taken: set[str]) -> str:
@@ -197,6 +225,11 @@ def retarget(ring: Ring, nodes: Iterable[RingNode]) -> Ring | None:
     of three replicas that a write reached two, the two that are left may hold it once, which one more change loses.
     """
     wanted = {node.name: node for node in nodes}
+    # Who holds partitions stays until they have moved.
+    listed = dict(ring.nodes) | wanted
+    target = tuple(sorted(wanted))
+    if listed == ring.nodes and target == (tuple(sorted(ring.nodes)) if ring.target is None else ring.target):
+        return None
     replicas = max(max(len(each.current), len(each.next)) for each in ring.assignments)
     holders = sum("data" in node.roles for node in wanted.values())
     if holders < replicas:
@@ -214,11 +247,6 @@ def retarget(ring: Ring, nodes: Iterable[RingNode]) -> Ring | None:
             f"{plural(racks, 'rack')} would be left for the {plural(replicas, 'replica')} of each partition, so that "
             "replicas would share a rack or host: add nodes in another rack first, or replace the nodes instead"
         )
-    # Who holds partitions stays until they have moved.
-    listed = dict(ring.nodes) | wanted
-    target = tuple(sorted(wanted))
-    if listed == ring.nodes and target == (tuple(sorted(ring.nodes)) if ring.target is None else ring.target):
-        return None
     return replace(ring, epoch=ring.epoch + 1, nodes=listed, target=target)
 
 

@@ -85,7 +85,7 @@ class _Handlers:
         if wanted.ring is None:
             message = (
                 f"no majority of {', '.join(ring.voters())} has agreed within {APPLY_SECONDS_MAX:g} s; the change may "
-                "be made all the same: look at /v1/ring, and try again"
+                "still be committed: try again, unless /v1/ring shows it as finished"
             )
             return error_response(504, "ring_undecided", message, outcome="unknown")
         return json_response(self._shown(wanted.ring))

@@ -54,7 +54,7 @@ def test_an_isolated_leader_sends_away_only_the_clients_that_it_cannot_serve(tmp
     region.start().wait_leaders()
     old = leader_of(region, "key")
     others = [node for node in region.nodes if node is not old]
-    # Each node learns the addresses with its own health polls, and cannot announce a node that it has not heard.
+    # Each node learns the addresses with its own health polls, and cannot announce a node that it has not heard from.
     eventually(lambda: all(sentinels_known_at(port) == {*sentinel.values()} for port in sentinel.values()))
     with Peer(sentinel[old]) as peer:
         assert peer.ask("SENTINEL", "REPLICAS", "mymaster") == b"*0\r\n", "they would report the role master"

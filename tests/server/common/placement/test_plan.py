@@ -393,6 +393,54 @@ def test_a_change_is_made_to_where_the_nodes_go_already() -> None:
     assert retarget(second, changed_nodes(second, Change())) is None
 
 
+@pytest.mark.parametrize("grouped", [False, True])
+@pytest.mark.parametrize(
+    "change",
+    [
+        Change(add=(RingNode("x", "x:1"),)),
+        Change(add=(RingNode("x", "x:1"), RingNode("y", "y:1")), regroup=True),
+        Change(remove=("a",)),
+        Change(replace=(("a", RingNode("x", "x:1")),)),
+        Change(replace=(("a", RingNode("x", "x:1", rack="r2")),)),
+        Change(add=(RingNode("x", "x:1"),), remove=("b",), weights=(("x", 2.0),)),
+    ],
+)
+def test_a_retry_during_the_rebalance_changes_nothing(change, grouped):
+    ring = initial_ring("eu", [RingNode("a", "a:1", 2.0, "r1"), *map(RingNode, "bcdef")], 16)
+    ring = initial_ring("eu", changed_nodes(ring, Change(regroup=grouped)), 16)
+    first = retarget(ring, changed_nodes(ring, change))
+    for step in (first, *to_the_end(first)[:-1]):
+        assert retarget(step, changed_nodes(step, change)) is None
+
+
+def test_a_retry_is_not_refused_for_the_rack_of_a_leaving_node():
+    ring = initial_ring("eu", [RingNode("a", rack="r1"), RingNode("b", rack="r2"), RingNode("c", rack="r2")], 16)
+    change = Change(replace=(("a", RingNode("x", rack="r3")),), regroup=True)
+    ring = retarget(ring, changed_nodes(ring, change))
+    assert retarget(ring, changed_nodes(ring, change)) is None
+
+
+@pytest.mark.parametrize(
+    ("change", "complaint"),
+    [
+        (Change(remove=("y",)), "y can't be removed"),
+        (Change(add=(RingNode("x", "x:2"),)), "x is already a member"),
+        (Change(add=(RingNode("x", "x:1", 2.0),)), "x is already a member"),
+        (Change(replace=(("a", RingNode("x", "x:2")),)), "a can't be replaced"),
+        (Change(replace=(("a", RingNode("y", "y:1")),)), "a can't be replaced"),
+        (Change(replace=(("a", ring_of("abc").nodes["b"]),)), "a can't be replaced"),
+        (Change(add=(RingNode("x", "x:1"),), regroup=True), "x is already a member"),
+        (Change(remove=("a",), weights=(("b", 2.0),)), "a can't be removed"),
+        (Change(replace=(("b", RingNode("x", "x:1")),)), "x is already a member"),
+    ],
+)
+def test_a_different_change_is_not_taken_for_a_retry(change, complaint):
+    ring = ring_of("abc")
+    ring = retarget(ring, changed_nodes(ring, Change(replace=(("a", RingNode("x", "x:1")),))))
+    with pytest.raises(ValueError, match=complaint):
+        changed_nodes(ring, change)
+
+
 def test_who_takes_a_place_takes_it_as_it_is() -> None:
     ring = initial_ring("eu", [RingNode("a", "a:1", 2.0, "r1"), RingNode("b"), RingNode("c")])
     plain = changed_nodes(ring, Change(replace=(("a", RingNode("d", "d:1")),)))
