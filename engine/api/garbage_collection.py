@@ -19,7 +19,7 @@ from everwrite.crdt.stability import (
 )
 from everwrite.replica.store import Store
 
-__all__ = ["collect", "write_report"]
+__all__ = ["collect", "collect_by", "newest_reports", "write_report"]
 
 
 def write_report(store: Store, *, changed: bool) -> bool:
@@ -47,13 +47,33 @@ def collect(
 
     With `keys` it rises only for these, and the `members` are the stores that hold them.
     """
+    reports = newest_reports(store, members)
+    applied = store.durable_vector_now() if wait else store.durable_applied
+    return collect_by(store, members, reports, applied, wait=wait, upto=upto, keys=keys)
+
+
+def newest_reports(store: Store, members: Collection[int]) -> dict[int, InStreamReport]:
+    """The newest report of each of the `members` that has one, by store id."""
     reports = {}
     for member in set(members):
         written = store.system_write(report_name(member))
         vector = None if written is None else decode_report(written[2])
         if written is not None and vector is not None:
             reports[member] = InStreamReport(written[0], written[1], vector)
-    applied = store.durable_vector_now() if wait else store.durable_applied
+    return reports
+
+
+def collect_by(
+    store: Store,
+    members: Collection[int],
+    reports: Mapping[int, InStreamReport],
+    applied: Mapping[int, int],
+    *,
+    wait: bool,
+    upto: Mapping[int, int] | None,
+    keys: KeyFilter | None,
+) -> Stability:
+    """As `collect`, by these `reports` and the version vector `applied`, which the store must hold durably."""
     stability = stable_horizon(store.origin, applied, members, reports)
     if not stability.silent:
         horizon = stability.horizon

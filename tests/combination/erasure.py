@@ -4,6 +4,7 @@ import re
 import shutil
 
 from tests.combination.cluster import FIRST_REGION
+from tests.combination.connection import Refused
 from tests.combination.findings import until
 from tests.combination.residency import BUCKET, DATABASE, Markers, check_audit
 from tests.support.markers import files_with
@@ -22,7 +23,9 @@ def erase_and_search(run, rng, fault):
             if "keeping old files" in found[0]["pending"].get(f"{node.region}/{node.name}", ""):
                 for path in [*node.folder.rglob("*damaged*")]:
                     shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
-        return all(each["complete"] for each in found)
+        if pending := [each["pending"] for each in found if not each["complete"]]:
+            raise Refused(f"pending: {pending[0]}")
+        return True
 
     run.load.pause()  # until the erasure begins
     for markers in (erased, control):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from everwrite.crdt.clock import merge
 from everwrite.crdt.stability import report_name
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.system_entries import OriginEntry, ReportEntry
@@ -20,7 +21,7 @@ from everwrite.server.replication.protocol.system_entries import OriginEntry, Re
 if TYPE_CHECKING:
     from everwrite.server.replication.protocol.protocol import Identity
 
-__all__ = ["Reporter", "announce_origin", "has_run", "known_stores", "origin_names"]
+__all__ = ["Reporter", "announce_origin", "durable_vector", "has_run", "known_stores", "origin_names"]
 
 
 def announce_origin(store: ReplicatedStore, identity: Identity) -> None:
@@ -29,6 +30,12 @@ def announce_origin(store: ReplicatedStore, identity: Identity) -> None:
     value = msgspec.msgpack.encode(OriginEntry(identity.region, identity.node))
     if store.system_get(name) != value:
         store.system_set(name, value)
+
+
+def durable_vector(store: ReplicatedStore, committed: Mapping[int, int]) -> dict[int, int]:
+    """What the store holds durably. `committed` is its applied vector as of the caller's last commit."""
+    # Under load an fsync is nearly always under way, and the store's own figure stands still.
+    return merge(store.durable_applied, committed if store.durability == "always" else {})
 
 
 def origin_names(store: ReplicatedStore) -> dict[int, tuple[str, str]]:
@@ -153,11 +160,7 @@ class Reporter:
         if store.user_changes != self._seen_changes:
             self._seen_changes = store.user_changes
             self._owed = dict(store.applied)
-        durable = dict(store.durable_applied)
-        syncs = store.durability == "always"
-        if syncs:
-            # Under load an fsync is nearly always under way, and the store's own figure stands still.
-            durable.update({origin: stamp for origin, stamp in committed.items() if stamp > durable.get(origin, 0)})
+        durable, syncs = durable_vector(store, committed), store.durability == "always"
         name = report_name(store.store_id)
         old = store.system_get(name)
         unsynced = {origin: stamp for origin, stamp in store.applied.items() if stamp > durable.get(origin, 0)}

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from everwrite.api.database import Database
-from everwrite.api.garbage_collection import collect
+from everwrite.api.garbage_collection import collect_by, newest_reports
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.stability import (
@@ -36,7 +36,8 @@ from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import PeerTable
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
-from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.reports import durable_vector, origin_names
+from everwrite.server.replication.replicator.durable_reports import DurableReports
 
 __all__ = ["Collection"]
 
@@ -87,6 +88,9 @@ class Collection:
         self._next_at = float("-inf")
         self._seen: tuple[Mapping[int, int], Mapping[int, int]] = {}, {}
         self._candidates: _Candidates = {}
+        self._durable: Mapping[int, int] = {}
+        self._reports: dict[frozenset[str], DurableReports] = {}  # by the regions of a group
+        self._reports_for: tuple[Mapping[str, int], int] = {}, 0  # the epochs of the rings and of the residency plan
         # A raised horizon is in the log. Senders pass it after a commit, and report it as lag until then.
         self.uncommitted = False
         # A member reports by itself only after a change to its own keys. `Expiry` asks for the other reports.
@@ -165,13 +169,17 @@ class Collection:
         """When `tick` has something to do; None: never."""
         return self._next_at if self._membership.database is not None else None
 
-    def tick(self, now: float) -> None:
-        """Collect, if it is due and anything has changed. Raises ReadOnlyError when the disk is full."""
+    def tick(self, now: float, committed: Mapping[int, int]) -> None:
+        """Collect, if it is due and anything has changed. Raises ReadOnlyError when the disk is full.
+
+        `committed`: the applied vector as of the caller's last commit.
+        """
         database = self._membership.database
         if database is None:
             return
         if now >= self._next_at:
             self._next_at = now + self._interval
+            self._durable = durable_vector(self._store, committed)
             self._look(now, database)
         elif self._announced_by is self._membership.rings():
             return
@@ -191,8 +199,10 @@ class Collection:
         if any(peer.sender is not None and peer.sender.resyncing for peer in self._peers):
             # Whole states are under way, and would have to be sent anew.
             return
-        seen = dict(self._store.applied), dict(self._store.durable_applied)
+        seen = dict(self._store.applied), self._durable
         epochs = self.epochs()
+        if self._reports_for != (current := (epochs, self._membership.residency.plan.epoch)):
+            self._reports, self._reports_for = {}, current
         if not epochs:
             # This node is one that keeps it where it is.
             self._lacking, self._seen = 1, ({}, {})
@@ -269,15 +279,16 @@ class Collection:
         waits = before is not None and not all(covers(each, before.positions) for each in others)
         if others:
             upto = {} if before is None or waits else before.horizon
-        stability = collect(database, group.stores, False, upto, group.keys)
+        newest, kept = newest_reports(database, group.stores), self._reports.setdefault(group.regions, DurableReports())
+        reports = kept.choose(newest, self._store.applied, self._durable)
+        stability = collect_by(database, group.stores, reports, self._durable, wait=False, upto=upto, keys=group.keys)
         if group.limit is not None:
             stability = replace(stability, horizon=_lower(stability.horizon, group.limit))
         if before is not None and waits:
             self._candidates[group.regions] = before
         elif others and not (stability.silent or covers(merge(database.horizon, upto or {}), stability.horizon)):
             positions = {self._store.origin: self._store.applied.get(self._store.origin, 0)}
-            reports = (database.system_write(report_name(store)) for store in group.stores)
-            positions |= {each[0]: each[1] for each in reports if each is not None}
+            positions |= {each.origin: each.timestamp for each in newest.values()}
             plan = self._membership.residency.plan.epoch
             self._candidates[group.regions] = _Candidate(epochs, plan, stability.horizon, positions)
         return stability

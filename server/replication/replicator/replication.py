@@ -365,7 +365,7 @@ class Replicator:
         saved = self.tenures is not None and self._guard(now, None, self.tenures.save_commits, now)
         if self._guard(now, None, self._reporter.tick, now, self.path.committed) or saved:
             self.path.wake_senders(now)
-        self._guard(now, None, self._collection.tick, now)
+        self._guard(now, None, self._collection.tick, now, self.path.committed)
         self._relays.tick(now)
         return self.finish(now, stirred=False, timed=timed or self._timers.stirs(now))
 

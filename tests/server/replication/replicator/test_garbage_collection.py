@@ -46,6 +46,27 @@ def test_a_region_forgets_what_was_deleted() -> None:
         assert node.replicator.statistics()["collection_lacking"] == 0
 
 
+@pytest.mark.parametrize("members", [1, 3, 4])
+def test_the_horizon_rises_while_an_fsync_is_always_pending(members, monkeypatch):
+    settings = ReplicationSettings(collection_interval=1.0, report_interval=0.1)
+    network = FillingNetwork(members, min(members, 3), settings=settings)
+    network.commit_seconds = 0.2
+    call = StoreNode.call
+
+    def call_under_load(node, name, *arguments):
+        if name == "persisted":
+            node.store.system_set(node.name.encode(), b"%f" % network.now, wait=False)
+            node.replicator._reporter.report_clock()
+        call(node, name, *arguments)
+
+    monkeypatch.setattr(StoreNode, "call", call_under_load)
+    network.write(5, b"first")
+    network.run(1.0)
+    written = dict(network.nodes["us-a"].store.applied)
+    network.run(6.0)
+    assert [covers(node.store.horizon, written) for node in network.alive()] == [True] * members
+
+
 def test_a_collection_leaves_no_replication_lag_on_idle_nodes() -> None:
     network = FillingNetwork(3, 3)
     delete_all(network)
