@@ -73,7 +73,7 @@ def collect_by(
     upto: Mapping[int, int] | None,
     keys: KeyFilter | None,
 ) -> Stability:
-    """As `collect`, by these `reports` and the version vector `applied`, which the store must hold durably."""
+    """Raise the horizon from `reports` and the durable vector `applied`. `collect` has the other arguments."""
     stability = stable_horizon(store.origin, applied, members, reports)
     if not stability.silent:
         horizon = stability.horizon

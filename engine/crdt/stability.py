@@ -107,7 +107,7 @@ def stable_horizon(
 ) -> Stability:
     """What all members hold, for the store with the origin `own` that durably holds `applied`.
 
-    `members`: store ids; this store is one of them in any case. `reports`: the newest report of each that wrote one.
+    `members`: store ids; this store is one of them in any case. `reports`: one report of each that wrote any.
     """
     counted = _counted(own, applied, members, reports)
     silent = {member for member in members if member not in counted}

@@ -288,8 +288,9 @@ cdef class Maintenance:
         cdef int64_t period = MaintenanceTuning.SYNC_LATEST_MS
         if self.sync_interval:
             period = MaintenanceTuning.SYNC_INTERVAL_MS
-        elif self.thread is None or self.keys.log.wal.durable >= self.keys.log.wal.end:
-            self.last_sync_ms = now
+        elif self.thread is None:
+            return
+        # Also if the log is synced, to refresh `durable_vector`: under load its readers rarely find the log synced.
         if (
             abs(now - self.last_sync_ms) < period
             or self.keys.errors.failed or self.keys.errors.refused == Status.ERR_FAILED

@@ -34,7 +34,7 @@ def announce_origin(store: ReplicatedStore, identity: Identity) -> None:
 
 def durable_vector(store: ReplicatedStore, committed: Mapping[int, int]) -> dict[int, int]:
     """What the store holds durably. `committed` is its applied vector as of the caller's last commit."""
-    # Under load an fsync is nearly always under way, and the store's own figure stands still.
+    # Under load an fsync is nearly always under way, and `durable_applied` lags by seconds.
     return merge(store.durable_applied, committed if store.durability == "always" else {})
 
 

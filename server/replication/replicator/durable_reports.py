@@ -25,7 +25,7 @@ class DurableReports:
     ) -> dict[int, InStreamReport]:
         """The latest durable reports, by store id, given the `newest` ones and this node's version vectors.
 
-        An earlier report is used only if the newest one is applied, is of the same incarnation and claims as much.
+        An earlier report is used only if the newest one is applied, is of the same incarnation and covers it.
         """
         before, self._kept, chosen = self._kept, {}, {}
         for member, last in newest.items():

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from everwrite.api.database import Database
+from everwrite.crdt.clock import covers
 from everwrite.replica.reclaimer import Reclaimer
 from tests.support import eventually
 
@@ -108,3 +109,14 @@ def test_an_idle_store_without_fsync_makes_its_deletes_stable(tmp_path: Path) ->
         del db[b"key"]
         deleted = db.applied_dict()
         eventually(lambda: db.collect(wait=False).horizon == deleted)
+
+
+def test_deletes_become_stable_although_a_later_write_is_not_synced(tmp_path):
+    with Database(tmp_path / "store", "always") as db:
+        db[b"key"] = b"value"
+        del db[b"key"]
+        deleted = db.applied_dict()
+        db.set_time(db.wall_ms() + 6000)
+        db.sync_when_due()
+        db.system_set(b"later", b"", wait=False)
+        eventually(lambda: covers(db.collect(wait=False).horizon, deleted))

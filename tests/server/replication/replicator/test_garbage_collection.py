@@ -12,6 +12,7 @@ from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.messages import Pull
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator import garbage_collection
 from tests.support.bootstrap import PARTITIONS, FillingNetwork, StoreNode
 from tests.support.replication import messages
 
@@ -65,6 +66,23 @@ def test_the_horizon_rises_while_an_fsync_is_always_pending(members, monkeypatch
     written = dict(network.nodes["us-a"].store.applied)
     network.run(6.0)
     assert [covers(node.store.horizon, written) for node in network.alive()] == [True] * members
+
+
+@pytest.mark.parametrize("ring_changes", [False, True])
+def test_an_earlier_report_counts_only_under_the_same_ring(ring_changes, monkeypatch):
+    network = FillingNetwork(3, 3, settings=ReplicationSettings(collection_interval=1.0))
+    network.write(5, b"first")
+    network.run(5.0)
+    node = network.nodes["us-a"]
+    durable = dict(node.store.applied)
+    monkeypatch.setattr(garbage_collection, "durable_vector", lambda *_: durable)
+    if ring_changes:
+        network.change(Change(weights=(("us-b-0", 2.0),)))
+        network.settle()
+    network.write(5, b"second")
+    network.run(5.0)
+    assert len(node.replicator.expiry.collection.other_members()) == 2
+    assert node.replicator.statistics()["collection_lacking"] == 2 * ring_changes
 
 
 def test_a_collection_leaves_no_replication_lag_on_idle_nodes() -> None:
