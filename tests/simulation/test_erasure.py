@@ -2,6 +2,7 @@
 
 import pytest
 
+from everwrite.crdt.clock import covers
 from everwrite.server.control.erasure import agent, service
 from tests.simulation.disks import EngineDisk
 from tests.simulation.residency import ResidencyNode
@@ -157,6 +158,19 @@ def test_a_last_copy_in_an_excluded_region(three):
     three.erase()
     three.finish()
     assert three.files() == []
+
+
+def test_tombstones_are_collected_after_a_restart_in_an_idle_cluster(three):
+    three.call(0, b"SET %s 1" % KEY)
+    three.wait(3.0)
+    three.call(0, b"DEL %s" % KEY)
+    deleted = dict(three.nodes[0].store.applied)
+    three.wait(0.5)
+    three.nodes[2].crash()
+    three.wait(3.0)
+    three.settle()
+    three.wait(8.0)
+    assert [covers(node.store.database.horizon, deleted) for node in three.nodes] == [True] * 3
 
 
 class Faulty(Erasing):

@@ -245,7 +245,8 @@ class Collection:
         if stability.horizon:
             self._announcements[announcement_name(own)] = encode_announcement({*counted, own}, stability.horizon)
         is_partial = self._membership.anywhere_sharded or self._membership.residency.plan.epoch > 0
-        if is_partial and not covers(stability.horizon, self._last_write[1]):
+        # A restarted member is silent until all others have reported its new incarnation, which changes no key.
+        if (is_partial or stability.silent) and not covers(stability.horizon, self._last_write[1]):
             self.awaited.append(counted)
         self._lacking = len(stability.silent)
         self._behind_ms = max(stability.behind_ms.values(), default=0)
