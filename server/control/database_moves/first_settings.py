@@ -67,6 +67,11 @@ class FirstSettings:
         configuration.followers.append(self._follow)
         self._follow(configuration.document.settings)
 
+    @property
+    def joins(self) -> bool:
+        """Whether the node is empty, belongs to an added region and is still waiting for its cluster."""
+        return self._joins
+
     def peer_greeted(self, hello: Hello) -> None:
         """Take a hello."""
         if self._configuration.document.version:

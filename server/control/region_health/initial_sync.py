@@ -6,6 +6,7 @@ applied what each other region had at first contact. The file `bootstrap` keeps 
 handed off, so a new store also waits for a survey, which fetches these.
 
 A region that was never reached is not waited for: the first region of a cluster has to serve before the others exist.
+A region that is added to a cluster has to reach at least one.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ class _Progress(msgspec.Struct, frozen=True):
 class InitialSync:
     """The bootstrap state of one node. Create it before replication starts, which makes a new store a used one.
 
-    `joins`: the node was started with `join = true`. Raises what `storage` raises.
+    `joins`: the node was started with `join = true`. `joins_cluster`: it started empty, with `join_cluster = true`.
+    Raises what `storage` raises.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class InitialSync:
         surveyor: Surveyor,
         *,
         joins: bool,
+        joins_cluster: bool = False,
     ) -> None:
         self._store = store
         self._membership = membership
@@ -74,6 +77,7 @@ class InitialSync:
         self._storage = storage
         self._surveyor = surveyor
         self._joins = joins
+        self._joins_cluster = joins_cluster and not joins
         if has_run(store):
             saved = storage.load()
             self._progress = _Progress(done=True) if saved is None else msgspec.msgpack.decode(saved, type=_Progress)
@@ -108,7 +112,8 @@ class InitialSync:
         """Whether the node lacks its ring, or has lacked another region's data long enough to steer clients away."""
         if self._membership.ring is None:
             return True
-        self.reasons(now)
+        if self.reasons(now) and self._joins_cluster and not self._was_ready:
+            return True
         return self._behind_since is not None and now - self._behind_since >= GRACE_SECONDS
 
     def _gains_partitions(self, ring: Ring) -> bool:
@@ -131,6 +136,8 @@ class InitialSync:
         }
         behind = [region for region, arrived in regions.items() if not arrived]
         dialled = {p.region for p in far if p.last_error is None and (not p.idle or p.redial_at is not None)}
+        if self._joins_cluster and not regions and not self._has_bootstrapped_peer(now):
+            dialled = {peer.region for peer in far}
         unanswered = [] if self._was_ready else sorted(dialled - regions.keys())
         if behind:
             self._behind_since = now if self._behind_since is None else self._behind_since
@@ -147,6 +154,12 @@ class InitialSync:
         done = in_service or (bool(regions) and {peer.region for peer in far} <= regions.keys())
         self._save(_Progress(done, regions))
         return []
+
+    def _has_bootstrapped_peer(self, now: float) -> bool:
+        """Whether another node of this region has the cluster's data, so that this one needs no other region."""
+        own = self._membership.identity
+        reports = self._health.fresh(now, own.region)
+        return any(each.stores and not each.bootstrapping for each in reports if each.node != own.node)
 
     def _has_arrived(self, now: float, region: str) -> bool:
         if region not in self._targets:
