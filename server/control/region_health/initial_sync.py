@@ -12,7 +12,7 @@ A region that is added to a cluster has to reach at least one.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -37,6 +37,7 @@ logger = logging.getLogger("everwrite.health")
 GRACE_SECONDS: Final = 1.0
 # A survey needs every data node of the cluster. One that is down must not keep a new node out of service.
 SURVEY_PATIENCE_SECONDS: Final = 120.0
+UNREACHED: Final = "the node is bootstrapping: it has not reached its cluster"
 
 
 class Surveyor(Protocol):
@@ -47,17 +48,21 @@ class Surveyor(Protocol):
 
 
 class _Progress(msgspec.Struct, frozen=True):
-    """The file's content. `regions`: for each region that was reached, whether its data has arrived."""
+    """The file's content. `regions`: for each region that was reached, whether its data has arrived.
+
+    `added`: the store began empty in a region that was added to a cluster.
+    """
 
     done: bool = False
     regions: dict[str, bool] = {}
+    added: bool = False
 
 
 class InitialSync:
     """The bootstrap state of one node. Create it before replication starts, which makes a new store a used one.
 
-    `joins`: the node was started with `join = true`. `joins_cluster`: it started empty, with `join_cluster = true`.
-    Raises what `storage` raises.
+    `joins`: the node was started with `join = true`. `awaits_cluster()`: it started empty with `join_cluster = true`,
+    and lacks the cluster's settings. Raises what `storage` raises.
     """
 
     def __init__(
@@ -69,7 +74,7 @@ class InitialSync:
         surveyor: Surveyor,
         *,
         joins: bool,
-        joins_cluster: bool = False,
+        awaits_cluster: Callable[[], bool] = lambda: False,
     ) -> None:
         self._store = store
         self._membership = membership
@@ -77,12 +82,12 @@ class InitialSync:
         self._storage = storage
         self._surveyor = surveyor
         self._joins = joins
-        self._joins_cluster = joins_cluster and not joins
+        self._awaits_cluster = awaits_cluster
         if has_run(store):
             saved = storage.load()
             self._progress = _Progress(done=True) if saved is None else msgspec.msgpack.decode(saved, type=_Progress)
         else:
-            self._progress = _Progress()
+            self._progress = _Progress(added=awaits_cluster())
             storage.save(msgspec.msgpack.encode(self._progress))
         # By region: the applied vector of each of its nodes at first contact.
         self._targets: dict[str, dict[int, Mapping[int, int]]] = {}
@@ -112,7 +117,7 @@ class InitialSync:
         """Whether the node lacks its ring, or has lacked another region's data long enough to steer clients away."""
         if self._membership.ring is None:
             return True
-        if self.reasons(now) and self._joins_cluster and not self._was_ready:
+        if self.reasons(now) and self._progress.added:
             return True
         return self._behind_since is not None and now - self._behind_since >= GRACE_SECONDS
 
@@ -123,7 +128,10 @@ class InitialSync:
         return self._gains[1]
 
     def _follow_regions(self, now: float) -> list[str]:
-        membership = self._membership
+        membership, added = self._membership, self._progress.added
+        # Without the settings, a region that has answered may be as new and empty as this one.
+        if self._awaits_cluster():
+            return [UNREACHED]
         ignored = {membership.identity.region, *membership.left_out}
         far = [peer for peer in membership.peers if peer.region not in ignored]
         for peer in far:
@@ -134,14 +142,15 @@ class InitialSync:
             or (self._has_arrived(now, region) and self._is_surveyed(now, region))
             for region in sorted({*self._progress.regions, *self._targets} - ignored)
         }
+        is_last_region = membership.left_out and not far
+        if added and not (regions or is_last_region or self._was_ready or self._has_bootstrapped_peer(now)):
+            return [UNREACHED]
         behind = [region for region, arrived in regions.items() if not arrived]
         dialled = {p.region for p in far if p.last_error is None and (not p.idle or p.redial_at is not None)}
-        if self._joins_cluster and not regions and not self._has_bootstrapped_peer(now):
-            dialled = {peer.region for peer in far}
         unanswered = [] if self._was_ready else sorted(dialled - regions.keys())
         if behind:
             self._behind_since = now if self._behind_since is None else self._behind_since
-            self._save(_Progress(regions=regions))
+            self._save(_Progress(regions=regions, added=added))
             if self._was_ready and now - self._behind_since < GRACE_SECONDS:
                 return []
             return [f"the node is bootstrapping: it is copying the data of {', '.join(behind)}"]
@@ -152,11 +161,11 @@ class InitialSync:
         # A region that has taken writes is in service: a newcomer must not be able to take it out.
         in_service = self._store.user_changes > 0 and not self._is_catching_up(now)
         done = in_service or (bool(regions) and {peer.region for peer in far} <= regions.keys())
-        self._save(_Progress(done, regions))
+        self._save(_Progress(done, regions, added))
         return []
 
     def _has_bootstrapped_peer(self, now: float) -> bool:
-        """Whether another node of this region has the cluster's data, so that this one needs no other region."""
+        """Whether another data node of this region has finished, so that the region can serve without the others."""
         own = self._membership.identity
         reports = self._health.fresh(now, own.region)
         return any(each.stores and not each.bootstrapping for each in reports if each.node != own.node)

@@ -62,7 +62,7 @@ class Failover:
             RingFile(config.data, "bootstrap"),
             replicator.filling,
             joins=config.join,
-            joins_cluster=regions.first_settings.joins,
+            awaits_cluster=lambda: regions.first_settings.joins,
         )
         self.health.bootstrapping = sync.is_copying
         self.readiness = Readiness(

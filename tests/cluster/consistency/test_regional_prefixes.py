@@ -256,7 +256,7 @@ def test_a_region_that_is_added_later_starts_with_its_own_keys(tmp_path):
 def test_an_added_region_serves_nothing_until_it_has_reached_the_cluster(tmp_path):
     with closing(Network()) as network, closing(Cluster(tmp_path, sys.executable, network, [], {})) as cluster:
         cluster.start(old := cluster.add("r0", 1))
-        cluster.command("r0", 0, "SET", "jobs:id", 7)
+        cluster.command("r0", 0, "MSET", "jobs:id", 7, "global", "old")
         make_regional(old[0].http_port, "jobs:", keeper="r0")
         added = cluster.add("r1", 3, "--join-cluster=true")
         network.block({pair for node in added for pair in permutations((old[0].name, node.name))})
@@ -271,6 +271,7 @@ def test_an_added_region_serves_nothing_until_it_has_reached_the_cluster(tmp_pat
                 network.heal(reset=True)
             assert first.result() == 1
         cluster.wait_ready()
+        assert cluster.command("r1", 0, "GET", "global") == b"old"
         assert [cluster.command(region, 0, "INCR", "jobs:id") for region in ("r1", "r0")] == [2, 8]
 
 

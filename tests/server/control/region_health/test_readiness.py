@@ -24,7 +24,7 @@ from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.residency import Residency
 
 OWN, US, DEAD = 1 << 16 | 1, 2 << 16 | 1, 3 << 16 | 1
-CONNECTING = ["the node is bootstrapping: it is connecting to us"]
+UNREACHED = ["the node is bootstrapping: it has not reached its cluster"]
 COPYING = ["the node is bootstrapping: it is copying the data of us"]
 
 
@@ -75,7 +75,7 @@ def report(region: str, node: str, **fields: Any) -> Report:
 class NewNode:
     """Node eu/a with an empty store, dialling one peer in region us."""
 
-    def __init__(self, directory: Path, *, joins: bool = False, joins_cluster: bool = False) -> None:
+    def __init__(self, directory: Path, *, joins: bool = False, awaits_cluster: bool = False) -> None:
         self.names: list[tuple[bytes, bytes]] = []
         self.store: Any = SimpleNamespace(
             origin=OWN, store_id=OWN >> 16, applied={}, user_changes=0, system_items=lambda _prefix: self.names
@@ -87,7 +87,7 @@ class NewNode:
         self.far_rings = {}
         self.membership.ring_of = self.far_rings.get
         self.left = None
-        self.file, self.options = RingFile(directory, "bootstrap"), {"joins": joins, "joins_cluster": joins_cluster}
+        self.file, self.joins, self.awaits_cluster = RingFile(directory, "bootstrap"), joins, awaits_cluster
         self.restart()
 
     def restart(self) -> None:
@@ -95,7 +95,15 @@ class NewNode:
         self.peer.dialling = 1
         self.membership.peers = [self.peer]
         self.health = Health("eu", "a", 0.0)
-        self.sync = InitialSync(self.store, self.membership, self.health, self.file, self, **self.options)
+        self.sync = InitialSync(
+            self.store,
+            self.membership,
+            self.health,
+            self.file,
+            self,
+            joins=self.joins,
+            awaits_cluster=lambda: self.awaits_cluster,
+        )
         self.names[:] = [(b"origin/%016x" % OWN, msgspec.msgpack.encode({"region": "eu", "node": "a"}))]
 
     def request_survey(self):
@@ -110,7 +118,7 @@ class NewNode:
 
 def test_a_new_region_waits_for_the_data_across_restarts_and_only_once(tmp_path: Path) -> None:
     node = NewNode(tmp_path)
-    assert node.sync.reasons(0.0) == CONNECTING
+    assert node.sync.reasons(0.0) == ["the node is bootstrapping: it is connecting to us"]
     node.peer.told(US, {US: 100})
     node.store.applied, node.store.user_changes = {US: 15}, 15
     assert node.sync.reasons(0.0) == node.sync.reasons(1000.0) == COPYING
@@ -139,24 +147,45 @@ def test_the_first_region_serves_alone_and_once_in_service_stays_ready(tmp_path:
     assert node.sync.reasons(3.0) == []
 
 
-def test_an_added_region_whose_first_dial_fails_is_not_ready_before_it_has_the_data(tmp_path):
-    node = NewNode(tmp_path, joins_cluster=True)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_added_region_whose_first_dial_fails_is_not_ready_before_it_has_the_data(tmp_path, restarts):
+    node = NewNode(tmp_path, awaits_cluster=True)
+    node.awaits_cluster = False
+    if restarts:
+        node.restart()
     node.dial_fails()
-    assert (node.sync.reasons(0.0), node.sync.is_copying(0.0)) == (CONNECTING, True)
+    assert (node.sync.reasons(0.0), node.sync.is_copying(0.0)) == (UNREACHED, True)
     node.peer.told(US, {US: 100})
     assert (node.sync.reasons(9.0), node.sync.is_copying(9.0)) == (COPYING, True)
     node.store.applied = {US: 100}
     assert (node.sync.reasons(9.1), node.sync.is_copying(9.1)) == ([], False)
 
 
-@pytest.mark.parametrize(
-    ("peer", "bootstrapping", "ready"), [("b", False, True), ("b", True, False), ("a", False, False)]
-)
-def test_a_node_of_an_added_region_needs_no_other_region_once_a_peer_has_the_data(tmp_path, peer, bootstrapping, ready):
-    node = NewNode(tmp_path, joins_cluster=True)
-    node.dial_fails()
-    node.health.heard(0.0, report("eu", peer, bootstrapping=bootstrapping))
-    assert node.sync.reasons(0.0) == ([] if ready else CONNECTING)
+def test_an_added_region_does_not_bootstrap_from_another_empty_one(tmp_path):
+    node = NewNode(tmp_path, awaits_cluster=True)
+    node.peer.told(US, {})
+    assert node.sync.reasons(0.0) == UNREACHED
+    node.peer.acked, node.awaits_cluster = {DEAD: 100}, False
+    assert node.sync.reasons(1.0) == COPYING
+
+
+def test_an_added_node_without_remote_peers_waits_for_a_node_of_its_region(tmp_path):
+    node = NewNode(tmp_path, awaits_cluster=True)
+    node.membership.peers, node.awaits_cluster = [], False
+    node.health.heard(0.0, report("eu", "a"))
+    node.health.heard(0.0, report("eu", "b", bootstrapping=True))
+    assert node.sync.reasons(0.0) == UNREACHED
+    node.health.heard(0.5, report("eu", "b"))
+    assert node.sync.reasons(0.5) == node.sync.reasons(1000.0) == []
+
+
+def test_an_added_region_serves_once_all_others_are_expelled(tmp_path):
+    node = NewNode(tmp_path, awaits_cluster=True)
+    node.awaits_cluster = False
+    node.peer.told(US, {US: 100})
+    assert node.sync.reasons(0.0) == COPYING
+    node.membership.left_out.add("us")
+    assert node.sync.reasons(1.0) == []
 
 
 @pytest.mark.parametrize("finishes", [True, False])
