@@ -110,6 +110,7 @@ class Convergence:
         self._proven: tuple[str, ...] = ()
         self._keys = 0
         self._ended = self._round = 0
+        self._waiting_for: set[str] = set()
 
     async def run(self) -> None:
         """Prove when asked to, and at intervals if that is this node's task, until cancelled."""
@@ -136,7 +137,7 @@ class Convergence:
             "regions": list(self._proven),
             "keys_differed": self._keys,
             "ended": self._ended,
-            **({"round": self._round} if self._round else {}),
+            **({"round": self._round, "waiting_for": sorted(self._waiting_for)} if self._round else {}),
             **({"left_out": left_out} if (left_out := self.residency.left_out()) else {}),
         }
 
@@ -177,11 +178,13 @@ class Convergence:
         """Have all nodes of this region compare what they hold; how many keys differed. Raises `Unavailable`."""
         nodes = [*([self._node] if self._stores() else ()), *self._regions().get(self._region, ())]
         self._round += 1
+        self._waiting_for = set(nodes)
         parts: list[_Part] = []
         failures: list[str] = []
 
         async def ask(node: str) -> None:
             outcome = await self._call(node, PROVE, msgspec.msgpack.encode(dict(cut)), PART_SECONDS)
+            self._waiting_for.discard(node)
             if outcome.data is None:
                 # What the others hold is repaired all the same.
                 failures.append(f"{node} did not complete anti-entropy: {outcome.refused or 'no answer'}")

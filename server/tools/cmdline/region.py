@@ -239,14 +239,15 @@ def converged(address: str, output: str) -> None:
 def _prove(address: str) -> Any:
     """Have a node prove that all regions are equal; what came of it."""
     found = call_node(address, "POST", "/v1/regions/converged")
-    before, shown, quiet_until = found.get("ended", 0), 0, time.monotonic() + QUIET_SECONDS
+    before, shown, quiet_until = found.get("ended", 0), "", time.monotonic() + QUIET_SECONDS
     while found["state"] == "running":
         # Others may ask for proofs all the time. The second that ends has begun after this one was asked for.
         if found.get("ended", 0) >= before + 2:
             return found | {"state": "failed" if found["reason"] else "done"}
-        if found.get("round", shown) != shown and time.monotonic() >= quiet_until:
-            shown = found["round"]
-            click.echo(f"comparing the regions, round {shown}", err=True)
+        if (nodes := found.get("waiting_for")) and time.monotonic() >= quiet_until:
+            progress = f"comparing the regions, round {found['round']}: waiting for {', '.join(nodes)}"
+            if progress != shown:
+                echo_line(shown := progress, err=True)
         found = _look_again(address, "/v1/regions/converged")
     return found
 

@@ -281,3 +281,18 @@ def test_the_nodes_of_a_region_compare_at_the_same_time() -> None:
     region = Meeting()
     region.store.claim({FAR: 5})
     assert region.prove()["state"] == "done"
+
+
+def test_the_status_names_the_nodes_that_are_still_comparing():
+    seen = []
+
+    class Straggling(Region):
+        async def call(self, node, *request):
+            await trio.sleep(2 if node == "eu-1" else 1)
+            seen.append(self.convergence.status()["waiting_for"])
+            return await super().call(node, *request)
+
+    region = Straggling()
+    region.store.claim({FAR: 5})
+    assert "waiting_for" not in region.prove()
+    assert seen == [["eu-0", "eu-1"], ["eu-1"]]
