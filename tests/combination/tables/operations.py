@@ -115,9 +115,16 @@ def pin(run, rng, fault):
 
 @operation("repair", "repair", "region converged", needs=lambda shape: shape.regions * shape.nodes > 1)
 def repair(run, rng, fault):
+    verify = partial(run.cluster.must, "region", "converged", at=FIRST_REGION)
+    # Under writes, release 0.3 needs hundreds of round trips, and each takes seconds through Kafka on a saturated host.
+    is_slow = run.cluster.is_mixed and run.plan.transport == "kafka"
     with fault:
         run.cluster.must("repair", "--thorough", at=rng.choice(run.cluster.nodes))
-        run.cluster.must("region", "converged", at=FIRST_REGION)
+        if not is_slow:
+            verify()
+    if is_slow:
+        run.load.pause()
+        verify()
 
 
 @operation("upgrade", needs=lambda shape: shape.mixed, leaves=lambda shape: replace(shape, mixed=False))
