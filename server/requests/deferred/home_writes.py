@@ -143,8 +143,8 @@ class HomeWrites:
         batch = Batch(commands, command.level, command.protocol, command.user, False, command.view, command.origin)
         payload = msgspec.msgpack.encode(batch)
         request = Request(self._remote.ask, HOME_PIPELINE, payload, _DONE.decode)
-        homes.round_trips[home] += 1
-        replies = await call_peers(request, InTurn(lambda: nodes, idempotent=False), deadline)
+        with homes.forwarding(home):
+            replies = await call_peers(request, InTurn(lambda: nodes, idempotent=False), deadline)
         if deadline > began:
             self._limits.observe(home, len(payload), (trio.current_time() - began) / (deadline - began))
         if (done := replies.first) is None:

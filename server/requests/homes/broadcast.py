@@ -16,11 +16,12 @@ from everwrite.server.requests.quorum.rpc import Hedge, Hedged, Request, call_pe
 if TYPE_CHECKING:
     from everwrite.server.requests.quorum.remote import Remote
 
-__all__ = ["LEASES", "MOVES", "Answers", "Broadcast"]
+__all__ = ["DRAIN_END", "LEASES", "MOVES", "Answers", "Broadcast"]
 
 # Topics.
 MOVES: Final = 1
 LEASES: Final = 2
+DRAIN_END: Final = 3
 
 
 class _Envelope(msgspec.Struct, array_like=True, frozen=True):

@@ -14,8 +14,8 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -105,6 +105,8 @@ class Homes:
         self.writes: Counter[str] = Counter()
         self.round_trips: Counter[str] = Counter()
         self.seconds: defaultdict[str, float] = defaultdict(float)
+        self.in_flight: Counter[str] = Counter()  # requests, by region
+        self._stand_in_pause = 0, -math.inf  # until a drain or restore with this epoch, or this time
         self._stopped: tuple[int, dict[str, dict[int, int]]] = 0, {}  # the final `log_positions` of a drain, by node
         self._store = store
         self._arrivals = arrivals
@@ -124,6 +126,8 @@ class Homes:
         self.leases_changed: Callable[[Mapping[bytes, int], int], object] = lambda _routes, _until_ns: None
         # See `FenceAgent.check_replica`.
         self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
+        # Gets a move that is about to end a drain, the stand-in and `force`; see `DrainEnd`.
+        self.leave_stand_in: Callable[[Move, str, bool], Awaitable[None]] | None = None
         # See `ResidencyChecks`.
         self.drain_obstacle: Callable[[str, str], str] = lambda _region, _to: ""
         self.is_regional: Callable[[bytes], bool] = lambda _prefix: False
@@ -203,6 +207,26 @@ class Homes:
         """Whether this region forwards all writes, including those of keys that it has written itself."""
         return self.table.drain_of(self.region) is not None
 
+    def pause_stand_in(self, until: Move, seconds: float) -> None:
+        """Hold the writes for this region's stand-in until this move or a newer one applies, at most for `seconds`."""
+        self._stand_in_pause = max(self._stand_in_pause, (until.epoch, trio.current_time() + seconds))
+
+    def _is_paused(self, home: str) -> bool:
+        (epoch, end), drain = self._stand_in_pause, self.table.drain_of(self.region)
+        return drain is not None and drain.region == home and drain.epoch < epoch and trio.current_time() < end
+
+    @contextmanager
+    def forwarding(self, home: str) -> Iterator[None]:
+        """Count a request to another region. Raises `Unavailable` during `pause_stand_in`."""
+        if self._is_paused(home):
+            raise _refused(f"the drain to {home} is ending; nothing was done: try again (required 1, alive 0)")
+        self.round_trips[home] += 1
+        self.in_flight[home] += 1
+        try:
+            yield
+        finally:
+            self.in_flight[home] -= 1
+
     def is_home(self, key: bytes) -> bool:
         """Whether this region is the home of a key's bucket or database, so that no other one writes it."""
         homes = [
@@ -274,11 +298,15 @@ class Homes:
             home, left = self.home_of_all(keys), max(0.0, deadline - trio.current_time())
             if home is None:
                 return await self.carriers[kind](request, left)
-            if home != self.region:
+            if left and self._is_paused(home):
+                with trio.move_on_at(min(deadline, self._stand_in_pause[1])):
+                    await self._wait_for_move()
+            elif home != self.region:
                 try:
-                    return await self._write_there(home, keys, kind, request, left)
+                    with self.forwarding(home):
+                        return await self._write_there(home, keys, kind, request, left)
                 except Unavailable:
-                    if self.home_of_all(keys) == home:
+                    if self.home_of_all(keys) == home and not (left and self._is_paused(home)):
                         raise
             elif not left:
                 raise _refused(f"{self.table.obstacle(keys)}; nothing was done: try again (required 1, alive 0)")
@@ -308,7 +336,7 @@ class Homes:
         asked = _Asked(home, list(keys), kind, request)
 
         def nodes() -> Sequence[str]:
-            if self.home_of_all(keys) != home:
+            if self.home_of_all(keys) != home or self._is_paused(home):
                 return ()
             return self._remote.choice.in_order(trio.current_time(), self.regions().get(home, ()), keys[0])
 
@@ -322,7 +350,6 @@ class Homes:
             )
         finally:
             self.writes[home] += 1
-            self.round_trips[home] += 1
             self.seconds[home] += trio.current_time() - begun
 
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
@@ -522,11 +549,16 @@ class Homes:
         before = self.table.drained().get(region)
         move = Move(b"", take_timestamp(self._store), self._store.store_id, to, {}, region)
         try:
+            if before and before != to and self.leave_stand_in is not None:
+                await self.leave_stand_in(move, before, force)
             await self._tell_all(move, [region], force=force)
             self.refresh()
             if to is not None and to in self.table.drained():
                 raise _refused(f"{to} was drained concurrently")
         except EverwriteError:
+            self.refresh()
+            if any(each.drained == region and each.order > move.order for each in self.table.known()):
+                raise  # an undo would also undo that newer move
             with trio.move_on_after(UNDO_SECONDS, shield=True):
                 undone = replace(move, epoch=take_timestamp(self._store), region=before)
                 await self._tell_all(undone, [region], force=True)

@@ -202,6 +202,11 @@ class Watermarks:
         replies = await call_peers(request, quorum)
         return merge(*replies.answers.values()) if quorum.is_met(replies) else None
 
+    async def acknowledged(self, region: str) -> dict[int, int] | None:
+        """Positions that cover a region's quorum writes. Unlike `positions`, they include this node's."""
+        found = await self.positions(region)
+        return merge(found, self._own_positions()) if found is not None and region == self._own_region else found
+
     async def serve(self, payload: bytes, _seconds: float) -> bytes:
         """Tell how far this node has the logs of its region's nodes, or how far the region has, if asked to relay.
 
@@ -211,9 +216,9 @@ class Watermarks:
             raise Unavailable("this node has no replica that counts toward a quorum", required=1, alive=0)
         if not payload.endswith(_RELAY):
             return msgspec.msgpack.encode(self._own_positions())
-        if (others := await self.positions(self._own_region)) is None:
+        if (found := await self.acknowledged(self._own_region)) is None:
             raise Unavailable(f"too few nodes of {self._own_region} have answered", required=1, alive=0)
-        return msgspec.msgpack.encode([merge(others, self._own_positions())])
+        return msgspec.msgpack.encode([found])
 
     def _own_positions(self) -> dict[int, int]:
         names = origin_names(self._store)

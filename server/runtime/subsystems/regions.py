@@ -31,6 +31,7 @@ from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.request_kinds import CONFIG, INSTANCES, POSITIONS, PROVE
 from everwrite.server.requests.homes.broadcast import Broadcast
 from everwrite.server.requests.homes.database_homes import move_databases
+from everwrite.server.requests.homes.drain_end import DrainEnd
 from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.homes.lease_agent import LeaseAgent
 from everwrite.server.requests.homes.move_sync import MoveSync
@@ -94,6 +95,7 @@ class Regions:
             dialled=lambda: all(peer.connections or peer.errors for peer in replicator.peers if peer.address),
             stores="data" in config.roles,
         )
+        DrainEnd(self.homes, broadcast, multi_node.watermarks.acknowledged, lambda: membership.stores)
         self.homes.leases_changed = redis.frontend.set_home_leases
         self.home_leases = LeaseAgent(
             store,

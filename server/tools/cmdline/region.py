@@ -138,7 +138,7 @@ def fail(name: str, reason: str, address: str, output: str, force: bool, dry_run
 @click.argument("name", metavar="REGION")
 @node_option
 @output_option
-@click.option("--force", is_flag=True, help="Skip unreachable nodes.")
+@click.option("--force", is_flag=True, help="Skip unreachable and lagging nodes.")
 @dry_run_option
 def restore(name: str, address: str, output: str, force: bool, dry_run: bool) -> None:
     """Return a drained or failed region to service."""
