@@ -4,7 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from everwrite.replica.store import take_timestamp
 from everwrite.server.requests.homes.drain_end import PAUSE_SECONDS, WAIT_SECONDS
+from everwrite.server.requests.homes.moves import Move
 from tests.simulation.disks import EngineDisk
 from tests.simulation.homes import KEYS, HomeScenario
 from tests.support.sampling import seed_range, sized
@@ -59,6 +61,19 @@ def test_a_region_has_one_writer_throughout(sizes, seed):
     cluster.settle()
     cluster.check()
     assert all(each.position for each in cluster.appends)
+
+
+@pytest.mark.parametrize("first", sized([2], range(3)))
+def test_a_pipeline_does_not_bypass_a_leader_that_has_not_heard_of_the_drain(first):
+    cluster = Drained((3, 1))
+    node = cluster.nodes[first]
+    homes = node.path.regions.homes
+    homes.table.learn([Move(b"", take_timestamp(node.store.database), 1, "r1", {}, "r0")])
+    node.path.run(homes.refresh)
+    cluster.serve(2)
+    cluster.settle()
+    cluster.check()
+    assert cluster.world.counts["pipelined writes"]
 
 
 def test_a_region_is_restored_without_its_lost_stand_in(cluster, caplog):

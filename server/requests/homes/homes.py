@@ -241,9 +241,13 @@ class Homes:
         stopped = drain.epoch + (int(MOVE_SECONDS * 1000) << 16) if drain is not None else 1 << 64
         if drain is None or self._stopped[0] != stopped:
             self._stopped = stopped, {own: {self._store.origin: self._store.last_timestamp}}
-        known = self._stopped[1] if self._store.wall_ms() << 16 > stopped else dict(self._stopped[1])
+        known = self._stopped[1]
         if others := sorted({*nodes} - known.keys()):
-            request = Request(self._remote.ask, POSITIONS, self.region.encode(), _POSITIONS.decode, seconds)
+            kind, payload = POSITIONS, self.region.encode()
+            if drain is not None:
+                # A leader that has not heard of the drain would go on writing beside the stand-in.
+                kind, payload = MOVE_HOME, msgspec.msgpack.encode(_Moving(drain, force=False, passed_on=True))
+            request = Request(self._remote.ask, kind, payload, _POSITIONS.decode, seconds)
             replies, names = await call_peers(request, everybody(others)), origin_names(self._store)
             if replies.failures:
                 raise _refused(f"{min(replies.failures)} does not answer")
