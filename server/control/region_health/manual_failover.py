@@ -78,17 +78,19 @@ class Failing:
         self._written()
         return None
 
-    async def restore(self, region: str, *, force: bool) -> None:
+    async def restore(self, region: str, *, force: bool) -> list[str]:
         """Have a region write for its clients again, and count as it is found. Raises `Unavailable`: nothing is
-        different then."""
+        different then. Returns warnings for the operator."""
+        warnings: list[str] = []
         if region in self._homes.drained() or region not in failures(self._store):
-            await self._homes.drain(region, None, force=force)
+            await self._homes.drain(region, None, force=force, warn=warnings.append)
         declared = failures(self._store)
         counted = counting(declared, {*self._health.health.regions(), *declared})
         # One that didn't count, for this one's sake, would from now on, and while this one is yet to recover.
         for each in {region, *(declared.keys() - counted.keys())}:
             end_failure(self._store, each)
         self._written()
+        return warnings
 
     def _written(self) -> None:
         # A restart must not forget it.

@@ -49,7 +49,8 @@ class DrainEnd:
         homes.leave_stand_in = self._leave
         broadcast.handlers[DRAIN_END] = self._answer
 
-    async def _leave(self, move: Move, stand_in: str, force: bool) -> None:
+    async def _leave(self, move: Move, stand_in: str, force: bool) -> str:
+        """Returns a warning if the move has to proceed without some writes. Raises `Unavailable`."""
         writer = move.region or move.drained
 
         async def catch_up(*, pause: bool) -> bool:
@@ -66,12 +67,14 @@ class DrainEnd:
 
         # The first pass keeps a backlog out of the pause.
         if await catch_up(pause=False) and await catch_up(pause=True):
-            return
+            return ""
         problem = f"{writer} may lack writes that {stand_in} has executed for {move.drained}"
         # A restore is the remedy for a lost stand-in.
         if not force and stand_in in self._homes.reachable():
             raise Unavailable(f"{problem}: try again when it has caught up, or add --force", required=1, alive=0)
-        logger.warning("%s; they merge when they arrive [event=late_writes_merged]", problem)
+        warning = f"{problem}; they merge when they arrive"
+        logger.warning("%s [event=late_writes_merged]", warning)
+        return warning
 
     async def _await_nodes(self, region: str, move: Move, force: bool) -> bool:
         """Poll until no node of a region is waiting. Returns whether any may have forwarded. Raises `Unavailable`."""

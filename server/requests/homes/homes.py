@@ -127,7 +127,7 @@ class Homes:
         # See `FenceAgent.check_replica`.
         self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
         # Gets a move that is about to end a drain, the stand-in and `force`; see `DrainEnd`.
-        self.leave_stand_in: Callable[[Move, str, bool], Awaitable[None]] | None = None
+        self.leave_stand_in: Callable[[Move, str, bool], Awaitable[str]] | None = None
         # See `ResidencyChecks`.
         self.drain_obstacle: Callable[[str, str], str] = lambda _region, _to: ""
         self.is_regional: Callable[[bytes], bool] = lambda _prefix: False
@@ -543,18 +543,22 @@ class Homes:
             )
         return voters
 
-    async def drain(self, region: str, to: str | None, *, force: bool = False) -> Move:
+    async def drain(
+        self, region: str, to: str | None, *, force: bool = False, warn: Callable[[str], object] = lambda _text: None
+    ) -> Move:
         """Have all that clients of a region write carried out in the region `to` from now on; None: in their own again.
 
         Every node of the region has to take part, with `force` those alone that can be reached. Returns the move by
-        which that is so. Raises `Unavailable`: then nothing is different.
+        which that is so. `warn` is told if a former stand-in's writes may be missing.
+        Raises `Unavailable`: then nothing is different.
         """
         self.check_drain(region, to)
         before = self.table.drained().get(region)
         move = Move(b"", take_timestamp(self._store), self._store.store_id, to, {}, region)
         try:
-            if before and before != to and self.leave_stand_in is not None:
-                await self.leave_stand_in(move, before, force)
+            leave = self.leave_stand_in
+            if leave and before and before != to and (warning := await leave(move, before, force)):
+                warn(warning)
             await self._tell_all(move, [region], force=force)
             self.refresh()
             if to is not None and to in self.table.drained():

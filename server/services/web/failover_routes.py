@@ -36,8 +36,8 @@ class FailingHost(Protocol):
         """Declare a region failed; why that isn't done, or None."""
         ...
 
-    async def restore(self, region: str, *, force: bool) -> None:
-        """Take back that a region is drained, or declared failed."""
+    async def restore(self, region: str, *, force: bool) -> list[str]:
+        """Take back that a region is drained, or declared failed. Returns warnings."""
         ...
 
     def plan(self, action: Action, region: str, to: str | None) -> dict[str, Any]:
@@ -83,8 +83,8 @@ def failing_routes(host: FailingHost, shown: Callable[[], list[dict[str, Any]]])
     async def restore(request: Request) -> Response:
         """Return a failed or drained region to service."""
         body = await json_body(request, RegionRestore, '{"region": "apac"}')
-        await host.restore(body.region, force=body.force)
-        return json_response(shown())
+        note = {"warnings": warnings} if (warnings := await host.restore(body.region, force=body.force)) else {}
+        return json_response([each | note if each["region"] == body.region else each for each in shown()])
 
     @describe(body=RegionPlan)
     async def plan(request: Request) -> Response:

@@ -146,7 +146,10 @@ def restore(name: str, address: str, output: str, force: bool, dry_run: bool) ->
         _tell_plan(address, output, {"action": "restore", "region": name}, force=force)
         return
     body = json.dumps({"region": name, "force": force}).encode()
-    _tell(call_node(address, "POST", "/v1/regions/restore", body), output)
+    _tell(regions := call_node(address, "POST", "/v1/regions/restore", body), output)
+    for each in regions:
+        for warning in each.get("warnings", ()):
+            echo_line(f"warning: {warning}", err=True)
 
 
 @region.command()

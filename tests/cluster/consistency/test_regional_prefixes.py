@@ -276,6 +276,19 @@ def test_an_added_region_serves_nothing_until_it_has_reached_the_cluster(tmp_pat
 
 
 @pytest.mark.soak
+def test_a_restore_without_the_stand_in_warns(tmp_path):
+    with closing(Network()) as network, closing(Cluster(tmp_path, sys.executable, network, [], {})) as cluster:
+        [stand_in], _ = cluster.add("r0", 1), cluster.add("r1", 1)
+        cluster.start(cluster.nodes)
+        make_regional(stand_in.http_port, "jobs:", keeper="r0")
+        cluster.must("region", "drain", "r1", "--to=r0", at="r0")
+        assert cluster.command("r1", 0, "INCR", "jobs:id") == 1
+        cluster.kill([stand_in])
+        assert "warning: r1 may lack writes that r0 has executed" in cluster.must("region", "restore", "r1", at="r1")
+        assert cluster.command("r1", 0, "INCR", "jobs:id") == 2
+
+
+@pytest.mark.soak
 def test_a_backup_has_the_keys_of_every_region(lab, clients, tmp_path):
     def run(port, *words, check=True):
         return everwrite(*words, f"--node={HOST}:{port}", cwd=tmp_path, check=check).stderr
