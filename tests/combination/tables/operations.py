@@ -142,21 +142,25 @@ def upgrade(run, rng, fault):
 # Regions
 
 
-def _vacate(run, rng):
-    """Choose a region other than the first, and move its homes away."""
-    cluster = run.cluster
-    region = rng.choice(cluster.regions[1:])
+def _move_homes_away(cluster, region):
     for home in cluster.homes():
         if home["region"] == region:
             cluster.move_home(home["database"] or home["prefix"], FIRST_REGION)
+
+
+def _vacate(run, rng):
+    """Choose a region other than the first, and move its homes away."""
+    _move_homes_away(run.cluster, region := rng.choice(run.cluster.regions[1:]))
     return region
 
 
 @operation("drain", "region drain", "region restore", needs=lambda shape: shape.regions > 1 and shape.direct)
 def drain(run, rng, fault):
     region = _vacate(run, rng)
+    # The fault can make a home fail over to the region, and the drain then asks for another move.
+    vacate_again = partial(_move_homes_away, run.cluster, region)
     with fault:
-        run.cluster.must("region", "drain", region, f"--to={FIRST_REGION}", at=FIRST_REGION)
+        run.cluster.must("region", "drain", region, f"--to={FIRST_REGION}", at=FIRST_REGION, done=vacate_again)
         run.load.advance()
     run.cluster.must("region", "restore", region, at=FIRST_REGION)
 
