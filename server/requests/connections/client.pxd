@@ -20,3 +20,4 @@ cdef class Client:
     cdef int regions
     cdef int selectable[16]
     cdef object trace                   # see `Frontend.serve_forward`
+    cdef object gate                    # likewise

@@ -21,6 +21,7 @@ from everwrite.server.requests.quorum.remote import request_in, request_of
 from everwrite.server.requests.quorum.repair_waits import once_repaired, read_repaired
 from everwrite.server.requests.quorum.rpc import no_answer, seconds_until
 from everwrite.server.requests.quorum.serial import TIMESTAMP_MAX
+from everwrite.server.requests.reactor.events import MessageGate
 from everwrite.server.requests.reactor.pipelined import split_replies
 
 if TYPE_CHECKING:
@@ -179,10 +180,10 @@ class Stages:
         text += b"".join(map(request_of, command.following))
         view = command.view if key_positions(words) else 0
 
-        async def run(level: Level, seconds: float) -> bytes | None:
+        async def run(level: Level, seconds: float, gate: MessageGate | None = None) -> bytes | None:
             replies, refused = await self.remote.run_pipeline(
                 text, level, protocol, seconds,
-                flags=flags, user=user, trace=trace, view=view, selectable=command.origin.selectable,
+                flags=flags, user=user, trace=trace, view=view, selectable=command.origin.selectable, gate=gate,
             )  # fmt: skip
             if command.following and not refused and len(split_replies(replies)) <= len(command.following):
                 raise no_answer(writes=command.writes)
@@ -190,7 +191,21 @@ class Stages:
 
         if not command.level.of_regions or across is None:
             return await run(command.level.within_region, seconds)
-        return await across.run(keys, seconds, run, writes=is_write(words), overwrites=_overwrites(words))
+        gates: list[MessageGate] = []
+
+        async def attempt(level: Level, seconds: float) -> bytes | None:
+            gates.append(MessageGate(self.frontend.events))
+            return await run(level, seconds, gates[-1])
+
+        reply = None
+        try:
+            reply = await across.run(keys, seconds, attempt, writes=is_write(words), overwrites=_overwrites(words))
+        finally:
+            answered = reply is not None and reply != b"" and not reply.startswith((b"-WRITETIMEOUT", b"-READTIMEOUT"))
+            # A command may run several times, and only the last run is answered.
+            for gate in gates:
+                gate.decide(acknowledged=answered and gate is gates[-1])
+        return reply
 
 
 def _overwrites(words: Sequence[bytes]) -> dict[bytes, bytes] | None:

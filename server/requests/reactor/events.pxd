@@ -1,7 +1,8 @@
 """What commands announce: published messages and keyspace events, from their handlers until they may be delivered.
 
 A handler stages messages. When the outermost command ends they are dropped if it was rolled back, and else wait
-until its writes are acknowledged. Messages that wait keep their order, and so do those of one connection.
+until its writes are acknowledged. Messages that wait keep their order, and so do those of one connection. Only those
+that also wait for other regions, in a `MessageGate`, can be overtaken by other connections' messages.
 """
 
 cimport cython

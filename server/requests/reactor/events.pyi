@@ -5,6 +5,11 @@ from everwrite.replica.key_stream import KeyStream
 from everwrite.server.requests.routing.held_replies import HeldReplies
 
 @final
+class MessageGate:
+    def __new__(cls, events: Events) -> MessageGate: ...
+    def decide(self, *, acknowledged: bool) -> None: ...
+
+@final
 class Events:
     watches_evictions: bool
     changes: KeyStream | None

@@ -15,6 +15,7 @@ from everwrite.server.commands.resp.dispatch cimport (
     keys_next,
 )
 from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_error
+from everwrite.server.requests.connections.client cimport Client
 from everwrite.server.requests.connections.connection cimport (
     AWAITS_ATTEMPT, KEPT_BUFFER_BYTES, Connection, ConnectionState, monotonic_ns,
 )
@@ -64,10 +65,42 @@ cdef void _observe(void* events, Store _store, Call* call, size_t start, bint ch
 
 
 @cython.final
+cdef class MessageGate:
+    """Holds the messages of a command that this region has committed, until other regions have acknowledged it."""
+
+    cdef Events events
+    cdef list held
+    cdef bint decided
+    cdef bint acknowledged
+
+    def __cinit__(self, Events events not None):
+        self.events = events
+        self.held = []
+
+    def decide(self, *, bint acknowledged):
+        """Deliver the messages, or drop them. That includes those still queued behind other commands' messages."""
+        self.decided, self.acknowledged = True, acknowledged
+        if self.held:
+            held, self.held = self.held, []
+            self.take(held)
+            self.events.release()
+
+    cdef int take(self, list messages) except -1:
+        if not self.decided:
+            self.held += messages
+        elif self.acknowledged:
+            self.events.ready += messages
+        else:
+            self.events.dropped += len(messages)
+        return 0
+
+
+@cython.final
 cdef class _Pending:
     """The messages of one command, which wait for this node's writes up to `timestamp`."""
 
     cdef list messages
+    cdef MessageGate gate
     cdef uint64_t client
     cdef uint64_t timestamp
     cdef int level
@@ -217,7 +250,9 @@ cdef class Events:
     cdef int _enqueue(self, list messages, uint64_t client, uint64_t timestamp, int level, set partitions,
                       bint changed) except -1:
         cdef _Pending entry = _Pending.__new__(_Pending)
+        cdef Client sender = self.connections.clients_by_id.get(client)
         entry.messages = messages
+        entry.gate = None if sender is None else sender.gate
         entry.client = client
         entry.timestamp = timestamp
         entry.level = min(level, LEVEL_ALL)
@@ -239,7 +274,10 @@ cdef class Events:
             if (failed and entry.changed and entry.timestamp) or entry.is_deposed(self.replies):
                 self.dropped += len(entry.messages)
             elif not entry.messages or entry.is_committed(self.replies, now):
-                self.ready += entry.messages
+                if entry.gate is None:
+                    self.ready += entry.messages
+                else:
+                    entry.gate.take(entry.messages)
             elif synced and now >= self.replies.levels.watchdog.deferred(
                 entry.deadline_ns, entry.deadline_ns + self.replies.levels.watchdog.limit_ns
             ):

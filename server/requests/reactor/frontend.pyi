@@ -16,7 +16,7 @@ from everwrite.server.requests.connections.key_samples import KeySamples
 from everwrite.server.requests.connections.reply_counts import ReplyCounts
 from everwrite.server.requests.eviction.evictor import Evictor
 from everwrite.server.requests.reactor.command_stats import CommandStats
-from everwrite.server.requests.reactor.events import Events
+from everwrite.server.requests.reactor.events import Events, MessageGate
 from everwrite.server.requests.reactor.pipelined import Pipelined
 from everwrite.server.requests.reactor.redirects import Redirects
 from everwrite.server.requests.reactor.shedding import Shedding
@@ -206,6 +206,7 @@ class Frontend:
         trace: Callable[[bytes | None, bool], bool] | None = None,
         view: int = 0,
         selectable: Sequence[int] = ...,
+        gate: MessageGate | None = None,
     ) -> bool: ...
     def set_tenures(self, tenures: dict[int, tuple[int, int]]) -> None: ...
     def record_replies(self, log: ReplyLog, on_orphaned: Callable[[], object]) -> None: ...

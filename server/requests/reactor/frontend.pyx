@@ -691,7 +691,7 @@ cdef class Frontend:
 
     def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,
                       bint roams=False, bint bypass=False, int flags=0, bytes user not None=b"", bint expires=False,
-                      uint64_t request_id=0, uint64_t tenure=0, trace=None, int view=0, selectable=()):
+                      uint64_t request_id=0, uint64_t tenure=0, trace=None, int view=0, selectable=(), gate=None):
         """Run commands as a client's, at this level, each waiting at most `timeout_ns`; 0: the default of either.
 
         `on_served(token, replies, more, refused, wrote_at)` is called once or several times, not before this returns;
@@ -707,6 +707,7 @@ cdef class Frontend:
         `trace(key, writes)` is told of each undeclared key that a command uses; None stands for all keys. If it returns
         False, the command is rolled back and refused. `view` is the `KeyMap.view` that maps such keys.
         `selectable`: for a client of another region, the id of each database there. Raises ValueError for a bad one.
+        `gate`: a `MessageGate` for the commands' messages and keyspace events.
         """
         if selectable and (len(selectable) != DATABASES or not all([is_database_id(each) for each in selectable])):
             raise ValueError(f"not the ids of {DATABASES} databases: {selectable[:20]}")
@@ -725,6 +726,8 @@ cdef class Frontend:
         if trace is not None:
             self.connections.client_of(self.connections.first).trace = trace
             self.connections.first.traced = True
+        if gate is not None:
+            self.connections.client_of(self.connections.first).gate = gate
         if expires and timeout_ns:
             self.connections.first.expires_ns = monotonic_ns() + timeout_ns
         if put_bytes(&self.connections.first.user, <const char*>user, len(user)) < 0:

@@ -214,3 +214,25 @@ def test_the_use_of_a_key_reaches_the_other_region(nodes: list[Node], connect: C
     for key, (writer, reader) in enumerate(permutations((near, far))):
         writer.set(key, "")
         eventually(lambda: reader.mget([key] * 500) and writer.object("freq", key) > 10)  # noqa: B023
+
+
+def test_messages_at_global_quorum_wait_for_the_other_region(nodes, connect):
+    writer, far = connect(nodes[3], single_connection_client=True), nodes[4].process
+    writer.config_set("notify-keyspace-events", "E$")
+    eventually(lambda: all(connect(node).config_get("notify-*") == {"notify-keyspace-events": "$E"} for node in nodes))
+    writer.execute_command("EW.CONSISTENCY", "GLOBAL_QUORUM")
+    with connect(nodes[0]).pubsub() as subscription:
+        subscription.subscribe(channel := "__keyevent@0__:set")
+        take(subscription, 1)
+        writer.eval("redis.call('SET', KEYS[1], 1) redis.call('PUBLISH', ARGV[1], 'message')", 1, "scripted", channel)
+        writer.set("plain", 1)
+        assert take(subscription, 3) == [b"scripted", b"message", b"plain"]
+        far.suspend()
+        try:
+            with pytest.raises(redis.ResponseError, match="WRITETIMEOUT"):
+                writer.set("unacknowledged", 1)
+        finally:
+            far.resume()
+        connect(nodes[3]).set("local", 1)
+        assert take(subscription, 1) == [b"local"]
+    writer.config_set("notify-keyspace-events", "")
