@@ -96,11 +96,14 @@ class Feed(Worker):
             self._cursor, events, caught_up = reply
             self.replay.apply(unpack(events), ordered=not self._has_read_older_node())
 
+    def shards(self):
+        return decode_cursor(self._cursor) if self._cursor else []
+
     def _has_read_older_node(self):
         """In a sharded region, a node gets the events of other partitions from their replicas."""
         cluster = self.run.cluster
         older = {f"{node.region}/{node.name}" for node in cluster.nodes if node.python != cluster.python}
-        return bool(older) and any(shard.node in older for shard in decode_cursor(self._cursor))
+        return bool(older) and any(shard.node in older for shard in self.shards())
 
     def differences(self, values):
         if not self._sources():

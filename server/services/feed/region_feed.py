@@ -10,7 +10,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from everwrite.crdt.database_keys import database_number, is_regional_id
+from everwrite.crdt.database_keys import database_number, is_regional_id, without_generation
 from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import CursorExpiredError, EverwriteError, Unavailable
 from everwrite.feed.cursor import Selection, Shard, SnapshotMode
@@ -49,8 +49,16 @@ def _has_read_other_keys(shard: Shard, selected: int) -> bool:
     return read is not None and read != selected and database_number(read) == database_number(selected)
 
 
+def _may_have_missed_a_move(shards: Sequence[Shard], selected: int) -> bool:
+    """Whether a cursor comes from release 0.3, which read on into a new generation, and the database has got one."""
+    return selected != without_generation(selected) and any(shard.database is None for shard in shards)
+
+
 class RegionFeed:
-    """Reads from `source` and, by `call`, from the data nodes that `neighbours()` gives as alive."""
+    """Reads from `source` and, by `call`, from the data nodes that `neighbours()` gives as alive.
+
+    `is_mixed()`: whether a data node of any region may run release 0.3.
+    """
 
     def __init__(
         self,
@@ -60,8 +68,9 @@ class RegionFeed:
         call: Call,
         timeout_seconds: float,
         key_map: Callable[[], KeyMap] = KeyMap,
+        is_mixed: Callable[[], bool] = bool,
     ) -> None:
-        self._source, self._key_map = source, key_map
+        self._source, self._key_map, self._is_mixed = source, key_map, is_mixed
         self._membership = membership
         self._neighbours = neighbours
         self._call = call
@@ -76,19 +85,23 @@ class RegionFeed:
         Raises `CursorError`, `CursorExpiredError` and `Unavailable`.
         """
         database = self._id_of(selection)
+        needs_snapshot = snapshot == "when_needed" and _may_have_missed_a_move(shards, database)
         if any(_has_read_other_keys(shard, database) for shard in shards):
             # The cursor has passed over these keys' changes, and may have delivered writes that they lack.
             if snapshot != "when_needed":
                 scan = b"" if snapshot == "initial" or in_snapshot(shards) else None
                 after = [replace(shard, scan=scan, remainders=(), database=database) for shard in shards]
                 return Page([Change("rewind")], after, False)
-        elif shards:
+        elif shards and (not needs_snapshot or self._is_mixed()):
             try:
                 page, rewind = await self._advance(shards, selection, wait_seconds)
             except CursorExpiredError:
                 if snapshot != "when_needed":
                     raise
             else:
+                if needs_snapshot:
+                    # It waits for the upgrade to end, or each visit to an older node would cause another one.
+                    page = page._replace(shards=[replace(shard, database=None) for shard in page.shards])
                 if not (rewind and snapshot == "when_needed"):
                     return page
         return (await self._advance([starting_shard(snapshot=snapshot != "never")], selection, 0.0))[0]

@@ -27,7 +27,8 @@ class Consumer:
         self.db, self.mirror, self.shards = db, mirror, []
         self._reader = FeedReader(db)
         ring = initial_ring("eu", [RingNode("a")], 64, 1)
-        self._feed = RegionFeed(self, SimpleNamespace(ring=ring, identity=SimpleNamespace(node="a")), list, None, 1)
+        membership, self.mixed = SimpleNamespace(ring=ring, identity=SimpleNamespace(node="a")), False
+        self._feed = RegionFeed(self, membership, list, None, 1, is_mixed=lambda: self.mixed)
 
     async def read(self, request):
         if request.shard.position is None:
@@ -83,9 +84,24 @@ def test_a_cursor_that_has_passed_over_the_copy(consumer, region, snapshot, mark
     assert (consumer.drain(new, snapshot), consumer.ttls()) == ([], ttls | {b"next": 70})
 
 
-def test_a_cursor_that_names_no_database_resumes(consumer):
-    database = instance_id(3, ALL_REGIONS, 1)
-    consumer.drain(database, "when_needed")
+@pytest.mark.parametrize(("generation", "snapshot"), [(0, "when_needed"), (1, "initial"), (1, "never")])
+def test_a_cursor_that_names_no_database_resumes(consumer, generation, snapshot):
+    database = instance_id(3, ALL_REGIONS, generation)
+    consumer.drain(database, snapshot)
     consumer.shards = [replace(shard, database=None) for shard in consumer.shards]
     consumer.write(database, b"key", 100)
-    assert (consumer.drain(database, "when_needed"), consumer.ttls()) == ([], {b"key": 100})
+    assert (consumer.drain(database, snapshot), consumer.ttls()) == ([], {b"key": 100})
+
+
+@pytest.mark.parametrize("region", [ALL_REGIONS, "eu"])
+def test_one_snapshot_removes_the_sealed_writes_that_release_0_3_delivered(consumer, region):
+    old, new = instance_id(3, region), instance_id(3, region, 1)
+    for write in [(old, b"key", 100), (old, b"late", 60), (new, b"key", 300)]:
+        consumer.write(*write)
+    consumer.drain(old, "when_needed")
+    consumer.shards = [replace(shard, database=None) for shard in consumer.shards]
+    consumer.mixed = True
+    assert consumer.drain(new, "when_needed") == []
+    consumer.mixed = False
+    assert (consumer.drain(new, "when_needed"), consumer.ttls()) == (["snapshot_begin", "snapshot_end"], {b"key": 300})
+    assert consumer.drain(new, "when_needed") == []
