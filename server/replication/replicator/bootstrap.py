@@ -67,6 +67,7 @@ class Filling:
         rng: random.Random,
     ) -> None:
         self.reconciliations = reconciliations
+        self.admits: Callable[[float, Mapping[int, int]], bool] = lambda _now, _positions: True  # see `StateGate`
         self._store = store
         self._own = membership.identity
         self._membership = membership
@@ -222,7 +223,9 @@ class Filling:
             return False
         self._wake = False
         self._hand_off.look(now)
-        self._fill(self._fills.complete())
+        self._fill(self._fills.complete(now, self.reconciliations.ahead, self.admits))
+        if not (self._fills or self._hand_off):
+            self.reconciliations.ahead = {}
         if self._survey.look(now, restricted=self._restricted, filled=not (self._fills or self._hand_off)):
             self._trust_vector()
         self._scheduler.dispatch(now)

@@ -11,12 +11,15 @@ counts only for the writes of the other nodes.
 
 The replicas do not follow the log of a node outside of the ring, such as one that waits to join, although this node may
 be configured to. Such a node takes no writes, so its log is not required once its last ones have timed out.
+
+States are copied ahead of their transactions' logs, and a partition waits for those once, after its copy. The logs lag
+while each change of a missing key costs a round trip, so a wait before each message would grow with every job.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -33,6 +36,7 @@ __all__ = ["Fills"]
 
 # How late a busy node may time a write out.
 LATE_SECONDS: Final = 0.5
+LOG_POLL_SECONDS: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,7 @@ class _Fill:
     `after` is a0, or None until every stream carries the partition, which was at `opened_at`. `reached_at` says, for
     the origins of the region's other stores, by when the applied vector had reached a0. `repeat_at` has the
     replicas of which a fence has refused a state, and when to ask them again: None until `Fills.due` tells the time.
+    `awaited` is None until the copy has ended, and then has the positions of its transactions.
     """
 
     assignment: Assignment
@@ -60,6 +65,7 @@ class _Fill:
     reached_at: Mapping[int, float] = field(default_factory=dict)
     sources: dict[str, _Source] = field(default_factory=dict)
     repeat_at: dict[str, float | None] = field(default_factory=dict)
+    awaited: frozenset[tuple[int, int]] | None = None
 
     def is_complete(self, own: str, gone: Collection[str]) -> bool:
         """Whether every acknowledged write is here. `gone`: expelled nodes, which are not asked."""
@@ -117,12 +123,19 @@ class Fills:
     def status(self, busy: Collection[int]) -> list[dict[str, Any]]:
         """For each partition, its sources so far and the nodes that it waits for."""
         own, unconfirmed = self._own.node, self._unconfirmed()
+        names, applied = origin_names(self._store), self._store.applied
+
+        def waits_for(fill: _Fill) -> list[str]:
+            if fill.awaited is not None:
+                return sorted({"/".join(names[o]) for o, at in fill.awaited if o in names and applied.get(o, 0) < at})
+            return unconfirmed if fill.after is None else fill.candidates(own)
+
         return [
             {
                 "partition": partition,
                 "filled_from": sorted(fill.sources),
                 "needed": fill.needed(own),
-                "waits_for": unconfirmed if fill.after is None else fill.candidates(own),
+                "waits_for": waits_for(fill),
                 "under_way": partition in busy,
             }
             for partition, fill in sorted(self._fills.items())
@@ -163,10 +176,22 @@ class Fills:
             fill.after, fill.opened_at, fill.reached_at = after, now, reached_at
         return True
 
-    def complete(self) -> list[int]:
-        """The partitions that have every acknowledged write by now."""
+    def complete(
+        self, now: float, ahead: Mapping[int, int], admits: Callable[[float, Mapping[int, int]], bool]
+    ) -> list[int]:
+        """The partitions that have every acknowledged write by now, and need not wait for a log.
+
+        `ahead`: the transaction positions of the copied states. `admits`: see `StateGate.admits`.
+        """
         gone = nodes_out(self._store, self._own.region, self._neighbours()) if self._fills else ()
-        return [partition for partition, fill in self._fills.items() if fill.is_complete(self._own.node, gone)]
+        for fill in self._fills.values():
+            if fill.awaited is None and fill.is_complete(self._own.node, gone):
+                fill.awaited = frozenset(ahead.items())
+        awaited = {fill.awaited for fill in self._fills.values() if fill.awaited is not None}
+        reached = {positions for positions in awaited if admits(now, dict(positions))}
+        if reached != awaited:
+            self._waits_until = min(self._waits_until, now + LOG_POLL_SECONDS)
+        return [partition for partition, fill in self._fills.items() if fill.awaited in reached]
 
     def gained(self, partitions: Iterable[int]) -> set[int]:
         """Those of `partitions` that a ring change gives to this node. It refills the others after a loss."""
@@ -182,7 +207,7 @@ class Fills:
             del self._fills[partition]
 
     def next_time(self) -> float | None:
-        """When a fill that waits for writes to time out, or for its repetition, becomes due."""
+        """When a fill that waits for writes to time out, for a log or for its repetition, becomes due."""
         return self._waits_until if self._waits_until < math.inf else None
 
     def tick(self, now: float) -> bool:
@@ -257,7 +282,7 @@ class Fills:
             if after and partitions <= self._fills.keys():
                 self._refused.add(name)
 
-        return Job(done, failed, self._horizon.raise_to, after, thorough=True)
+        return Job(done, failed, self._horizon.raise_to, after, thorough=True, ahead=True)
 
     def _has_quorum(self, partition: int, fill: _Fill) -> bool:
         """Whether the connected replicas that have filled a partition are a quorum."""
@@ -267,7 +292,7 @@ class Fills:
 
     def _contributes(self, name: str, state: NodeState, partition: int, fill: _Fill) -> bool:
         own, current = self._own.node, fill.assignment.current
-        if fill.after is None or name not in current or state.epoch < fill.assignment.since:
+        if fill.after is None or fill.awaited is not None or name not in current or state.epoch < fill.assignment.since:
             return False
         if partition in state.filled:
             source = fill.sources.get(name)

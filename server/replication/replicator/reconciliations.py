@@ -25,6 +25,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from everwrite.api.reconciled import Reconciled
+from everwrite.crdt.clock import merge
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError, ReadOnlyError, StorageError
 from everwrite.replica.store import Store
@@ -72,6 +73,7 @@ class _Asking:
     deadline: float
     thorough: bool
     partitions: bytes
+    ahead: bool
     prefixes: LogPrefixes | None = None  # the peer's, when the conversation began
 
 
@@ -138,6 +140,7 @@ class Reconciliations:
         self.bytes = 0
         self.keys = 0
         self.uncommitted = False  # something was joined that no commit covers yet
+        self.ahead: dict[int, int] = {}  # the transaction positions of the states that have bypassed the `StateGate`
         self._store = store
         self._peers = peers
         self._settings = settings
@@ -161,6 +164,10 @@ class Reconciliations:
     def asks(self, node: str) -> bool:
         """Whether this node asks a node of its region, or another one's by `region/node`, already."""
         return node in self._asking
+
+    def joins_ahead(self, message: Reconciling) -> bool:
+        """Whether an answer belongs to a job that does not wait for logs; see `Job.ahead`."""
+        return any(each.ahead and each.number == message.number for each in self._asking.values())
 
     def running(self) -> set[int]:
         """The numbers of the reconciliations that this node has initiated and that are under way."""
@@ -191,13 +198,14 @@ class Reconciliations:
         done: Done,
         *,
         thorough: bool,
+        ahead: bool = False,
     ) -> None:
         """Run an initiator against the peer of a link, which answers once it has applied `after`."""
         assert name not in self._asking, "one at a time"
         number, self._next_number = self._next_number, self._next_number + 1
         root = reconcile_messages.decode_message(question := initiator.start())
         partitions = root.partitions if isinstance(root, reconcile_messages.Root) else b""
-        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS, thorough, partitions)
+        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS, thorough, partitions, ahead)
         self._queue(now, link, Reconcile(number, question, dict(after)))
 
     def take_answer(self, now: float, link: Receiver, message: Reconciling) -> None:
@@ -216,6 +224,8 @@ class Reconciliations:
 
     def _join(self, asking: _Asking, message: Reconciling) -> Generator[None, None, bytes | None]:
         self._admit(message)
+        if asking.ahead:
+            self.ahead = merge(self.ahead, message.transactions)
         if asking.thorough and message.known:
             self.note_joined(message.known)
             asking.prefixes = as_prefixes(message.known) if message.prefixes is None else message.prefixes
@@ -367,7 +377,9 @@ class Reconciliations:
 
     def _transactions(self, payload: bytes | None) -> dict[int, int]:
         """What the peer must apply before it takes a message; see state_gate.py."""
-        if not payload or self._store is None or not (positions := self._store.transaction_positions()):
+        if not payload or self._store is None:
+            return {}
+        if not (positions := merge(self._store.transaction_positions(), self.ahead)):
             return {}
         message = reconcile_messages.decode_message(payload)
         has_states = isinstance(message, (reconcile_messages.Push, reconcile_messages.States)) and message.batch

@@ -181,6 +181,7 @@ class Replicator:
         self.filling = Filling(
             store, self.membership, self.region, self._reporter, reconciliations, self._fill_horizon, self.settings, rng
         )
+        self._state_gate.is_exempt, self.filling.admits = reconciliations.joins_ahead, self._state_gate.admits
         self.features = Features(self.membership, setup.features, path.links, self._emit, new_node=not has_run(store))
         self.tenures: Tenures | None = None
         if self.features.own and setup.database is not None:

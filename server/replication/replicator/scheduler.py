@@ -51,7 +51,8 @@ class Job:
 
     The peer answers once it has applied the version vector `after`. `thorough`, `dry_run` and `on_horizon` are those of
     `Initiator`. A job that fails is not repeated by the scheduler: its partitions are still due with the caller.
-    `entries_since` applies to `SYSTEM` only.
+    `entries_since` applies to `SYSTEM` only. With `ahead`, states are joined without waiting for the logs of their
+    transactions; the caller must not serve them before `Reconciliations.ahead` is applied.
     """
 
     on_done: Callable[[Reconciled], None] = lambda result: None
@@ -61,6 +62,7 @@ class Job:
     thorough: bool = False
     dry_run: bool = False
     entries_since: Mapping[int, int] | None = None
+    ahead: bool = False
 
 
 class Caller(Protocol):
@@ -180,7 +182,9 @@ class Scheduler:
             assert peer.receiver is not None, "a connected peer has a link"
             ended = partial(self._ended, name, partitions, job)
             copies = job.thorough and not job.dry_run
-            self._reconciliations.begin(now, name, peer.receiver, initiator, job.after, ended, thorough=copies)
+            self._reconciliations.begin(
+                now, name, peer.receiver, initiator, job.after, ended, thorough=copies, ahead=job.ahead
+            )
 
     def next_time(self) -> float | None:
         """When `dispatch` may retry a peer; None if no job has failed."""

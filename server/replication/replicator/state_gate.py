@@ -7,7 +7,7 @@ has applied these positions, and requests backfills if they do not arrive.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -49,6 +49,7 @@ class StateGate:
     def __init__(self, store: ReplicatedStore, membership: Membership, region: Region, backfills: Backfills) -> None:
         self.enabled = False
         self.waivers = 0
+        self.is_exempt: Callable[[Reconciling], bool] = lambda _message: False
         self._store, self._membership, self._region, self._backfills = store, membership, region, backfills
         self._stalls: dict[int, _Stall] = {}
         # By link, and by the number of an `Answer`; a link has one reconciliation at a time.
@@ -103,6 +104,8 @@ class StateGate:
     def _is_ready(self, now: float, link: Receiver | Sender, message: WithStates) -> bool:
         positions = message.transactions
         if not self.enabled or lack_of(self._store.applied, positions) is None:
+            return True
+        if isinstance(message, Reconciling) and self.is_exempt(message):
             return True
         if isinstance(message, Answer) and isinstance(link, Receiver):
             if not self._region.awaits(link, message):
