@@ -160,6 +160,16 @@ def final_backup(run, rng):
     copies.check_backup(run, path, rng.choice(cluster.regions), before, idle=True)
 
 
+def deferred_sinks(run, rng):
+    """A sink that release 0.3 left with sealed writes is correct after the upgrade, also if no step was one."""
+    cluster = run.cluster
+    if any(sink.deferred for sink in run.sinks.values()):
+        for node in [each for each in cluster.nodes if each.python != cluster.python]:
+            cluster.upgrade(node)
+            cluster.wait_ready()
+        checkpoint(run)
+
+
 def _is_clean(cluster):
     ignored = [f"--ignore={check}" for check in ("errors", "disk", "memory", "sharing")]
     status, said = cluster.tool("status", "--strict", "--wait=4s", *ignored, at=cluster.status_node())
@@ -218,4 +228,10 @@ def no_tracebacks(run):
             run.report("nodes log no traceback", name, match[0][-900:])
 
 
-FINAL = {"purges": purges_end, "restart": restart, "final backup": final_backup, "next failure": next_failure}
+FINAL = {
+    "purges": purges_end,
+    "restart": restart,
+    "final backup": final_backup,
+    "deferred sinks": deferred_sinks,
+    "next failure": next_failure,
+}

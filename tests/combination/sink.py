@@ -43,6 +43,7 @@ class Sink:
         self._topics, self._feeds, self._place = Topics(settings, topic), run.feeds, place
         self._replay = Replay(run, place, "sink")
         self._ordered = not cluster.is_mixed  # it may read at a node of release 0.3
+        self.deferred = False  # whether its last comparison has to be repeated after the upgrade
         self._consumer = confluent_kafka.Consumer(settings | {"group.id": "test", "isolation.level": "read_committed"})
         self._consumer.assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
         nodes = ",".join(f"{HOST}:{node.redis_port}" for node in cluster.up(place.region))
@@ -80,7 +81,8 @@ class Sink:
         differences = self._replay.differences(values)
         if not (differences or self._cluster.is_mixed):
             self._ordered = True  # it has caught up since the upgrade
-        return [] if differences and self._awaits_upgrade() else differences
+        self.deferred = bool(differences) and self._awaits_upgrade()
+        return [] if self.deferred else differences
 
     def _awaits_upgrade(self):
         """Whether the sink may have sealed writes from release 0.3, which a snapshot removes after the upgrade."""
