@@ -339,12 +339,16 @@ cdef void _reply_discarded(Call* call, size_t mark, size_t error_at) noexcept no
     reply_error_about(call.reply, b"EXECABORT Transaction discarded because '", call.args[0], cause)
 
 
+cdef bint _is_trial(Call* call) noexcept with gil:
+    return call.host != NULL and (<object>call.host).frontend.in_trial
+
+
 cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
     """Run the commands. As in Redis, an error of one does not undo the others."""
     cdef Call* call = &group.call
     cdef const Command* command
     cdef size_t mark = call.reply.out.size, last = mark, done = 0
-    cdef bint fits = True
+    cdef bint fits = True, trial = False
     cdef int status = atomic_begin(store.keyspace) if group.writes else Status.OK
     if status < 0:
         reply_status(call.reply, status)
@@ -368,6 +372,10 @@ cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
             reply_null(call.reply)
         else:
             run_nested(store, call, call.args, call.count)
+        if call.aborted and _is_trial(call):
+            # One run finds the undeclared keys of all its scripts.
+            trial, call.aborted = True, False
+    call.aborted |= trial
     if group.writes and (call.reply.failed or call.aborted or status < 0 or not fits):
         atomic_rollback(store.keyspace)
     elif group.writes:

@@ -21,6 +21,7 @@ LOOKUPS_MAX: Final = 1 << 20
 FETCHED_BYTES_MAX: Final = 512 << 20
 UNMEASURED_BYTES_MAX: Final = 1 << 20
 TOO_LARGE: Final = "ERR the reply is too large: ask for less at a time"
+UNFETCHED: Final = "TRYAGAIN the leader could not fetch the keys that the patterns name; nothing was done"
 
 
 @dataclass(slots=True)
@@ -76,10 +77,7 @@ class _Patterns:
             return None
         suffix, _, name = after.partition(b"->")
         key = before + element + (suffix if name else after)
-        _check_undeclared(self._call, key)
-        if self._call.host is not None and not self._call.host.frontend.use_undeclared(self._call.stored(key)):
-            self.stale = True
-            self._call.abort()
+        self.stale |= not _use_undeclared(self._call, key, writes=False)
         try:
             return self._call.run(f"h{command}", key, name) if name else self._call.run(command, key)
         except CommandError as error:
@@ -88,8 +86,11 @@ class _Patterns:
             raise
 
 
-def _check_undeclared(call: StoreCall, key: bytes) -> None:
-    """Raises `CommandError` if `key` is of another database, or may have another replica set than the sorted key."""
+def _use_undeclared(call: StoreCall, key: bytes, *, writes: bool) -> bool:
+    """Whether the run can stand; see `Frontend.use_undeclared`.
+
+    Raises `CommandError` if `key` is of another database, or may have another replica set than the sorted key.
+    """
     if database_number(call.database) == 0 and database_of(key):
         raise CommandError(RESERVED_KEY)
     if call.sharded:
@@ -100,6 +101,10 @@ def _check_undeclared(call: StoreCall, key: bytes) -> None:
                 "CROSSSLOT SORT names keys that may have another replica set; nothing was done: give them the "
                 "{hash tag} of the sorted key"
             )
+    if call.host is None or call.host.frontend.use_undeclared(call.stored(key), writes=writes):
+        return True
+    call.abort()
+    return False
 
 
 def _options(args: list[bytes], *, may_store: bool) -> _Options:
@@ -164,7 +169,7 @@ def _result(call: StoreCall, options: _Options) -> list[bytes | None]:
     elements = elements[options.offset : None if options.count < 0 else options.offset + options.count]
     result: list[bytes | None] = patterns.values(options.gets, elements) if options.gets else [*elements]
     if patterns.stale:
-        raise CommandError("TRYAGAIN the leader could not fetch the keys that the patterns name; nothing was done")
+        raise CommandError(UNFETCHED)
     return result
 
 
@@ -180,8 +185,9 @@ def sort(call: StoreCall) -> object:
     if options.target is None:
         return result
     # Routing has seen the argument after the first STORE.
-    if options.target != call.args[[word(arg) for arg in call.args].index("store", 2) + 1]:
-        _check_undeclared(call, options.target)
+    declared = call.args[[word(arg) for arg in call.args].index("store", 2) + 1]
+    if options.target != declared and not _use_undeclared(call, options.target, writes=True):
+        raise CommandError(UNFETCHED)
     with Replacing(call, options.target):
         if result:
             call.run("rpush", options.target, *(value or b"" for value in result))

@@ -99,13 +99,13 @@ class HomeRuns:
         if (residency := self.homes.table.residency).active:
             withheld = [*filter(None, map(residency.withheld, origin.regions))]
             trace.is_barred = lambda key: any(key is None or key in each for each in withheld)
-            trace.barred = bool(withheld) and any("listing" in r.flags for each in commands for r in undeclaring(each))
+            trace.barred = bool(withheld) and any(map(_uses_all_keys, commands))
         keys = keys_in(commands) if contexts or trace.after else []
         if stale := [key for key in keys if key in contexts and lack_of(self._context([key]), contexts[key])]:
             await self._reach(merge({}, *(contexts[key] for key in stale)), stale, deadline)
         if trace.after:
             trace.lacking.update(key for key in keys if key not in contexts and not self.homes.is_home(key))
-            if any("@keyspace" in row.categories and not row.keys for each in commands for row in undeclaring(each)):
+            if any(map(_uses_all_keys, commands)):
                 trace.lacking.add(None)
             if any(origin.code.get(name) not in (None, b"", sha) for name, sha in self.code_of(commands).items()):
                 trace.lacking.add(None)  # only the log brings code
@@ -162,17 +162,21 @@ class HomeRuns:
 
 
 def _queued(words: list[bytes]) -> list[list[bytes]]:
-    """The commands of a transaction, or else the command itself."""
-    if (row := row_of(words)) is not None and row.sent_as == "exec":
+    """The commands of a transaction or group, or else the command itself."""
+    if (row := row_of(words)) is not None and (row.sent_as == "exec" or row.name == "ew.group"):
         with suppress(EverwriteError):  # the transaction reports it
             return RespParser().feed(words[row.commands_at])
     return [words]
 
 
 def undeclaring(words: list[bytes]) -> list[Row]:
-    """The rows of a command, or of those in a transaction, that may use keys without naming them."""
+    """The rows of a command, or of those in a transaction or group, that may use keys without naming them."""
     rows = map(row_of, _queued(words))
     return [row for row in rows if row is not None and ("routed" in row.flags or "listing" in row.flags)]
+
+
+def _uses_all_keys(words: list[bytes]) -> bool:
+    return any("@keyspace" in row.categories and not row.keys for row in undeclaring(words))
 
 
 def question_for(commands: Iterable[list[bytes]]) -> bytes:

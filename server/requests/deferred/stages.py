@@ -11,12 +11,15 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
+from everwrite.crdt.tokens import lack_of
 from everwrite.errors import EverwriteError, TokenError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
-from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, question_for
+from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, question_for, undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
+from everwrite.server.requests.deferred.used_keys import UsedKeys
+from everwrite.server.requests.quorum.global_quorum import TIMEOUT_REPLIES
 from everwrite.server.requests.quorum.remote import request_in, request_of
 from everwrite.server.requests.quorum.repair_waits import once_repaired, read_repaired
 from everwrite.server.requests.quorum.rpc import no_answer, seconds_until
@@ -123,18 +126,24 @@ class Stages:
                 return Answer(BARRED, {})
         if self.home_of(words) is not None:
             return await self.home_writes.send(self.bounded(replace(command, following=[]), deadline), deadline)
-        ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
-        while (reply := await self._run_at_level(command, keys, trace, deadline)) is None:
+        script = self._used_keys(command, keys, trace)
+        ages = await once_repaired(partial(self._await_session, command, keys, keys, deadline), deadline)
+        while (reply := await self._run_at_level(command, keys, trace, script, deadline)) is None:
             if trace is not None and trace.barred:
                 return Answer(BARRED, {})
             if trace is not None and trace.crossed and not trace.lacking:
                 return Answer(CROSSES_REGIONS, {})
-            if trace is None or not await self.home_runs.fetch(trace, deadline):
+            fetched = trace is not None and await self.home_runs.fetch(trace, deadline)
+            if script is not None and script.end_trial():
+                keys, written = sorted(script.awaited), sorted(script.written)
+                ages = await once_repaired(partial(self._await_session, command, keys, written, deadline), deadline)
+            elif not fetched:
                 return None
         if not reply:
             raise no_answer(writes=writes)
+        used = keys if script is None else script.used
         # The session must not wait for what may never come of a failed command.
-        seen = {} if command.positions is None or reply[:1] == b"-" else self.sessions.seen(command.positions, keys)
+        seen = {} if command.positions is None or reply[:1] == b"-" else self.sessions.seen(command.positions, used)
         if command.following:
             question = question_for([words, *command.following][: len(split_replies(reply))])
         states = await read_repaired(partial(self.homes.beyond, question), deadline, wrote=writes)
@@ -143,13 +152,25 @@ class Stages:
             return answer
         return replace(answer, transactions=self.home_runs.needed(answer.states, trace), undeclared=[*trace.written])
 
-    async def _await_session(self, command: Command, keys: list[bytes], deadline: float) -> dict[str, float]:
+    def _used_keys(self, command: Command, keys: list[bytes], trace: Trace | None) -> UsedKeys | None:
+        """None unless the command waits for its keys, and may not declare them all."""
+        words, positions = command.words, command.positions
+        waits = positions is not None or command.within_ms or command.level is Level.GLOBAL_QUORUM
+        if not (waits and undeclaring(words)):
+            return None
+        # A home that may write has every acknowledged write of its keys. A residency rule can change their voters.
+        trusts_home = positions is None and is_write(words) and not self.homes.table.residency.active
+        return UsedKeys(keys, trace, self.sessions.fetches.bars, lambda key: trusts_home and self.homes.is_home(key))
+
+    async def _await_session(
+        self, command: Command, keys: list[bytes], written: list[bytes], deadline: float
+    ) -> dict[str, float]:
         """Wait for its token, its context and its staleness bound. Returns the ages of the regions."""
         words, writes, ages = command.words, is_write(command.words), {}
         if command.positions:
             await self.sessions.reach(command.positions, () if writes else keys, deadline)
             if writes:
-                self.sessions.write_after(command.positions, keys, creates=has_flag(words, "denyoom"))
+                self.sessions.write_after(command.positions, written, creates=has_flag(words, "denyoom"))
         if has_flag(words, "resolves"):
             with suppress(TokenError):  # the command reports it
                 await self.sessions.reach(tokens_of(self.store).decode(words[2]), keys, deadline)
@@ -168,7 +189,7 @@ class Stages:
                 await self.homes.check_generation(key, seconds / len(owned))
 
     async def _run_at_level(
-        self, command: Command, keys: list[bytes], trace: Trace | None, deadline: float
+        self, command: Command, keys: list[bytes], trace: Trace | None, script: UsedKeys | None, deadline: float
     ) -> bytes | None:
         words, protocol, user, seconds = command.words, command.protocol, command.user, seconds_until(deadline)
         across, serial = self.coordination.across, self.coordination.serial
@@ -181,9 +202,11 @@ class Stages:
         view = command.view if key_positions(words) else 0
 
         async def run(level: Level, seconds: float, gate: MessageGate | None = None) -> bytes | None:
+            if script is not None:
+                script.begin_run(behind=lack_of(self.store.applied, command.positions or {}) is not None)
             replies, refused = await self.remote.run_pipeline(
-                text, level, protocol, seconds,
-                flags=flags, user=user, trace=trace, view=view, selectable=command.origin.selectable, gate=gate,
+                text, level, protocol, seconds, trace=script or trace,
+                flags=flags, user=user, view=view, selectable=command.origin.selectable, gate=gate,
             )  # fmt: skip
             if command.following and not refused and len(split_replies(replies)) <= len(command.following):
                 raise no_answer(writes=command.writes)
@@ -199,9 +222,12 @@ class Stages:
 
         reply = None
         try:
-            reply = await across.run(keys, seconds, attempt, writes=is_write(words), overwrites=_overwrites(words))
+            reply = await across.run(
+                keys, seconds, attempt, writes=is_write(words), overwrites=_overwrites(words),
+                written=None if script is None else lambda: sorted(script.written),
+            )  # fmt: skip
         finally:
-            answered = reply is not None and reply != b"" and not reply.startswith((b"-WRITETIMEOUT", b"-READTIMEOUT"))
+            answered = reply is not None and reply != b"" and not reply.startswith(TIMEOUT_REPLIES)
             # A command may run several times, and only the last run is answered.
             for gate in gates:
                 gate.decide(acknowledged=answered and gate is gates[-1])

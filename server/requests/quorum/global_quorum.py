@@ -67,7 +67,7 @@ from everwrite.server.requests.quorum.rpc import RETRY_SECONDS, Quorum, Request,
 if TYPE_CHECKING:
     from everwrite.api.database import Database
 
-__all__ = ["GlobalQuorum", "LocalQuorum"]
+__all__ = ["TIMEOUT_REPLIES", "GlobalQuorum", "LocalQuorum"]
 
 # A frame has room for it and what surrounds it.
 STATE_BYTES_MAX: Final = 144 << 20
@@ -80,6 +80,7 @@ UNSEEN: Final = b""
 DENIED: Final = b"\0"
 # About as much of several keys goes to a replica at once.
 HELD_BYTES: Final = 4 << 20
+TIMEOUT_REPLIES: Final = b"-WRITETIMEOUT", b"-READTIMEOUT"
 
 T = TypeVar("T")
 
@@ -272,12 +273,14 @@ class GlobalQuorum:
         *,
         writes: bool,
         overwrites: Mapping[bytes, bytes] | None,
+        written: Callable[[], Sequence[bytes]] | None = None,
     ) -> bytes | None:
         """Carry out a command of Redis, and give its reply.
 
         `command(level, seconds)` runs it in this region; its reply is an error, or none, when nothing was done.
-        `overwrites`: what it writes, if it does the same, and answers the same, whatever the keys hold. Raises what
-        `before` and `after` raise.
+        `overwrites`: what it writes, if it does the same, and answers the same, whatever the keys hold.
+        `written()`: for a script, the keys that its run may have changed, even if the reply is an error.
+        Raises what `before` and `after` raise.
         """
         deadline = trio.current_time() + seconds
 
@@ -287,8 +290,12 @@ class GlobalQuorum:
         if not writes:
             return await once_repaired(lambda: self.read(keys, left(), partial(command, Level.ONE)), deadline)
         unread = await once_repaired(lambda: self._prepare(keys, left(), overwrites), deadline)
+        since = self._store.last_timestamp
         reply = await command(Level.LOCAL_QUORUM, left())
-        if not reply or reply.startswith(b"-"):
+        if not reply or reply.startswith(TIMEOUT_REPLIES):
+            return reply
+        keys = keys if written is None else written()
+        if reply.startswith(b"-") and (written is None or self._last_own_write(keys) <= since):
             return reply
         overtaken = await self.after(keys, left(), unread)
         if overtaken is None:
@@ -300,6 +307,9 @@ class GlobalQuorum:
         if not again or again.startswith(b"-"):
             raise overtaken
         return again
+
+    def _last_own_write(self, keys: Sequence[bytes]) -> int:
+        return positions_in(self._store.question(keys)).get(self._store.origin, 0)
 
     async def _prepare(
         self, keys: Sequence[bytes], seconds: float, overwrites: Mapping[bytes, bytes] | None

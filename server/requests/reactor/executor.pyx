@@ -775,7 +775,7 @@ cdef class Executor:
         self.script_scope.begin(c)
         if not command.only_key:
             self.script_scope.spread.begin(command, &c.parser, self.connections.now_ns)
-        if not self._call(c, command, level) or (
+        if not self._call(c, command, level) or (session and self.script_scope.lacks) or (
             self.call.unresolved and self.resolves and command.family == Family.FAMILY_READ
         ):
             c.output.size = start
@@ -829,7 +829,7 @@ cdef class Executor:
         """Run a command's handler. False: it was not run, because its session has to wait."""
         cdef int64_t manual_ms = self.store.clock.manual_ms
         cdef size_t start = c.output.size
-        cdef uint64_t before = self.store.keyspace.last_timestamp()
+        cdef uint64_t before
         cdef bint leased = self.leaders.governs(level, c.flags), ready = True
         self.call.level = level
         self.call.leased = leased
@@ -839,6 +839,8 @@ cdef class Executor:
             self.store.clock.ordering = True
         if c.in_session and is_data_command(command, &c.parser):
             ready = session_begin(self.store, self.levels, c, command, &self.seen)
+        # A session's dependencies are no write of the command.
+        before = self.store.keyspace.last_timestamp()
         if ready:
             self.call.selectable = c.selectable
             run_command(self.store, command, &self.call)

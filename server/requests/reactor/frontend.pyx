@@ -412,12 +412,18 @@ cdef class Frontend:
     def resolves(self, bint resolves):
         self.executor.resolves = resolves
 
-    def use_undeclared(self, key):
+    def use_undeclared(self, key, *, writes=False):
         """Whether the handler that is running may rely on a stored key that its command does not name.
 
         If not, it has to abort. The key is then fetched, and the command starts again.
+        Raises `CommandError` if it `writes` a key whose home is another region.
         """
-        return self.executor.script_scope.use_undeclared(key)
+        return self.executor.script_scope.use_undeclared(key, writes)
+
+    @property
+    def in_trial(self):
+        """Whether the running command will be rolled back without a reply, because of its undeclared keys."""
+        return self.executor.script_scope.lacks
 
     def set_host(self, host):
         """Give command handlers the node's services, as `StoreCall.host`."""

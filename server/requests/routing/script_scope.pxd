@@ -29,7 +29,7 @@ cdef class ScriptScope(KeyScope):
     cdef QuorumReads reads
     cdef KeySpread spread
     cdef list unfetched                 # the keys that have made it `stale`
-    cdef bint lacks                     # the connection's trace has made it `stale`
+    cdef bint lacks                     # the connection's trace, or its session, has made it `stale`
     cdef dict fetches                   # a `_Fetch` by connection id
 
     cdef inline void begin(self, const Connection* c) noexcept nogil:

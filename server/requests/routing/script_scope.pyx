@@ -14,6 +14,8 @@ from everwrite.util.coding cimport Slice, slice_equal
 
 from typing import NamedTuple
 
+from everwrite.server.commands.resp.arguments import CommandError
+
 cdef const char* OTHER_SET = (
     b"CROSSSLOT the script used a key of another replica set: give all its keys the same {hash tag} and declare one, "
     b"or pin their bucket or database to one replica set"
@@ -55,6 +57,7 @@ cdef class ScriptScope(KeyScope):
         return not (
             self.quorums.sharded
             or self.connection.traced
+            or self.connection.in_session
             or self.levels.home_count
             or self.levels.bucket_count
             or (self.call.leased and self.leaders.least_role < ROLE_LEADER)
@@ -88,7 +91,7 @@ cdef class ScriptScope(KeyScope):
             return OTHER_LEVEL
         if not shares_all or (self.call.leased and self.leaders.roles[partition] < ROLE_CATCHING_UP):
             return MOVING
-        if self.connection.traced:
+        if self.connection.traced or self.connection.in_session:
             self._trace(&key, writes)
         if self.call.leased and self.leaders.roles[partition] == ROLE_CATCHING_UP and not self._note_use(key):
             return b"OOM out of memory"
@@ -99,17 +102,21 @@ cdef class ScriptScope(KeyScope):
             self._trace(NULL, False)
 
     cdef void _trace(self, const Slice* key, bint writes) noexcept with gil:
-        trace = self.reads.connections.client_of(<Connection*>self.connection).trace
-        if not trace(slice_bytes(key[0]) if key != NULL else None, writes):
+        # The native path of sessions covers only declared keys, so the executor defers the command.
+        if self.connection.in_session or not self.reads.connections.client_of(<Connection*>self.connection).trace(
+            slice_bytes(key[0]) if key != NULL else None, writes
+        ):
             self.stale = self.lacks = True
 
-    def use_undeclared(self, bytes key not None):
+    def use_undeclared(self, bytes key not None, bint writes):
         """See `Frontend.use_undeclared`."""
         cdef Slice name = bytes_slice(key)
         if name.size > KEY_BYTES_MAX:
             return True
-        if self.connection.traced:
-            self._trace(&name, False)
+        if writes and self.levels.home_count and self.levels.is_away(name):
+            raise CommandError("CROSSSLOT the command writes an undeclared key whose home is another region")
+        if self.connection.traced or self.connection.in_session:
+            self._trace(&name, writes)
         if self.call.leased and self.leaders.roles[self.quorums.ring_partition(name)] == ROLE_CATCHING_UP:
             return self._note_use(name) and not self.stale
         return not self.lacks

@@ -7,6 +7,7 @@ import re
 import urllib.request
 from collections.abc import Iterator
 
+import hiredis
 import pytest
 import redis
 
@@ -63,6 +64,12 @@ def test_a_script_sees_undeclared_keys_and_takes_effect_once(client: redis.Redis
         pipeline.eval(COPY, 1, f"orders:{how}", f"pointer:{how}:{name}")
     assert pipeline.execute() == [(how + name).encode() for name in names]
     assert int(client.get(f"orders:{how}")) == len(names)
+
+
+def test_a_script_in_a_group_sees_undeclared_keys(client):
+    client.set("grouped", "grouped")
+    commands = hiredis.pack_command(("EVAL", COPY, 1, "orders:group", "grouped"))
+    assert client.execute_command("EW.GROUP", commands, "orders:group") == [b"grouped"]
 
 
 def test_sort_sees_the_keys_of_its_patterns(client: redis.Redis) -> None:

@@ -70,6 +70,8 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
     assert outside.execute_command("EW.CAS", KEY, MARKER + b"!", MARKER + b"!") == b"OK"
     with pytest.raises(redis.ResponseError, match="forwarding excludes scripts"):
         outside.eval("return redis.call('GET', KEYS[1])", 1, KEY)
+    with pytest.raises(redis.ResponseError, match="forwarding excludes scripts"):
+        outside.execute_command("EW.GROUP", "EVAL return 1 eu:grouped\r\n", "eu:grouped")
     eventually(lambda: first.get(KEY) == second.get(KEY) == MARKER + b"!")
     assert marked_files(lab, OUTSIDE) == []
 
@@ -227,3 +229,20 @@ def test_expel_can_be_repeated_for_its_list_of_databases(lab):
     lab.control("kill", SECOND)
     for _ in range(2):
         assert f"no region serves database 1 of {SECOND}" in tool(lab, OUTSIDE, "region", "expel", SECOND, "--force")
+
+
+def test_undeclared_keys_stay_out_of_an_excluded_region(lab):
+    outside, first, _ = lab.clients()
+    configure(lab, f"buckets.eu:.regions={FIRST},{SECOND}", f"databases.3.home={FIRST}")
+    tool(lab, FIRST, "home", "move", "homed:", FIRST)
+    first.set(KEY, MARKER)
+    for words in (["KEYS", "*"], ["FLUSHDB"]):
+        with pytest.raises(redis.ResponseError, match="RESIDENCY"):
+            outside.pipeline().set("homed:a", 1).execute_command(*words).execute()
+    assert outside.set("homed:a", 1)
+    assert outside.flushdb()
+    assert (first.get("homed:a"), first.get(KEY)) == (None, MARKER)
+    outside.execute_command("EW.CONSISTENCY", "GLOBAL_QUORUM")
+    with pytest.raises(redis.ResponseError, match="stored only in"):
+        outside.eval("return redis.call('GET', ARGV[1])", 0, KEY)
+    assert outside.pipeline(transaction=False).select(3).set("a", 1).flushdb().exists("a").execute()[-1] == 0

@@ -1,0 +1,63 @@
+"""The keys that a session, a staleness bound or GLOBAL_QUORUM must cover, including those that a script leaves out.
+
+Undeclared keys are found by trial runs, which are rolled back. The waits are then repeated with them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from everwrite.server.requests.deferred.home_runs import Trace
+
+__all__ = ["UsedKeys"]
+
+# Names that come from the clock or from a busy counter differ in every run, so the trials must end.
+TRIALS: Final = 2
+
+
+class UsedKeys:
+    """A trace, as in `Frontend.serve_forward`, over the runs of one command. It consults `home_trace` first.
+
+    `bars(keys)`: whether the command will be refused these keys. `is_current(key)`: whether a key needs no wait.
+
+    Attributes:
+        awaited: The keys to wait for before a run.
+        used: The declared keys, and the others of the last run.
+        written: The declared keys, and the others that the last run wrote.
+    """
+
+    def __init__(
+        self,
+        declared: list[bytes],
+        home_trace: Trace | None,
+        bars: Callable[[Sequence[bytes]], bool],
+        is_current: Callable[[bytes], bool],
+    ) -> None:
+        self._declared, self._home_trace, self._bars, self._is_current = declared, home_trace, bars, is_current
+        self.awaited, self._trials = {*declared}, 0
+        self.begin_run(behind=False)
+
+    def begin_run(self, *, behind: bool) -> None:
+        """Forget the last run. `behind`: the session's token is ahead of the log, so trials go on until it is not."""
+        self._may_try = behind or self._trials < TRIALS
+        self.used, self.written, self._is_trial = {*self._declared}, {*self._declared}, False
+
+    def __call__(self, key: bytes | None, writes: bool) -> bool:
+        """Note the use of a key (None: of all keys). Returns whether the run can stand."""
+        if self._home_trace is not None and not self._home_trace(key, writes):
+            return False
+        if key is not None and not self._bars([key]):
+            self.used.add(key)
+            if writes:
+                self.written.add(key)
+            if self._may_try and key not in self.awaited and not self._is_current(key):
+                self._is_trial = True
+        return not self._is_trial
+
+    def end_trial(self) -> bool:
+        """After a refused run: whether it was a trial, whose keys are now `awaited`."""
+        if self._is_trial:
+            self.awaited |= self.used
+            self._trials += 1
+        return self._is_trial
