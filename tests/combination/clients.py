@@ -62,6 +62,12 @@ class Client(Worker):
     def suspect(self, check, text):
         self.run.suspect(self.lane, self.place, check, f"{time.strftime('%T')} {text}")
 
+    def maybe_undeclared(self, command, key, *arguments):
+        """The words of a GET or SET of a tagged key, at times as a script that declares only another key."""
+        if self.lane.level == "SERIAL" or self.run.cluster.is_mixed or self.rng.random() < 0.7:
+            return command, key, *arguments
+        return "EVAL_RO" if command == "GET" else "EVAL", SCRIPT, 1, key + b".declared", command, key, *arguments
+
     def rejected(self, text):
         self.suspect("errors are documented", text)
 
@@ -180,8 +186,9 @@ class Writer(Client):
         if kind is Sum and len(updates.unknown) >= Sum.UNKNOWN_MAX:
             return
         updates.unknown.append(argument)
+        words = self.maybe_undeclared(command, key, argument) if kind is Register else (command, key, argument)
         try:
-            connection.call(command, key, argument)
+            connection.call(*words)
         except Refused:
             updates.unknown.remove(argument)
             raise
@@ -194,7 +201,7 @@ class Writer(Client):
 
     @property
     def register(self):
-        return self.lane.key(f"register.{self._index}.{self.region}.{self.run.load.generation}")
+        return self.lane.key(f"{{register.{self._index}.{self.region}.{self.run.load.generation}}}")
 
     def write_register(self):
         """Overwrite a key of this client with a greater value."""
@@ -271,8 +278,9 @@ class Reader(Client):
         if not versions:
             return
         key, written, token = self.rng.choice(versions)
+        read = self.maybe_undeclared("GET", key)
         try:
-            seen = self.connection.pipeline([("EW.TOKEN", token)] * bool(token) + [("GET", key)])[-1]
+            seen = self.connection.pipeline([("EW.TOKEN", token)] * bool(token) + [read])[-1]
         except Rejected as error:
             # A write of unknown outcome can be concurrent with the next one.
             if self.lane.policy in ("lww", "delete-wins") or not str(error).startswith("SIBLINGS"):

@@ -12,6 +12,7 @@ REPLY_SECONDS = 40.0
 NOT_APPLIED = ("UNAVAILABLE", "LOADING", "OVERLOADED", "BEHIND", "READTIMEOUT", "CROSSSLOT", "NORIGHTS", "OOM")
 # Stored code replicates asynchronously. Each checkpoint requires that every node and lane can run it.
 NOT_APPLIED += ("NOSCRIPT", "ERR Function not found")
+NOT_APPLIED += ("TRYAGAIN the script used an undeclared key", "TRYAGAIN the leader is catching up")
 
 
 class Failed(Exception):
