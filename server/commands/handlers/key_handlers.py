@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 __all__ = ["swapdb"]
 
 SWAPPED_KEYS_MAX: Final = 10_000
+SPARE_STEM_BYTES: Final = 65_000  # leaves room for a suffix
 
 
 @contextmanager
@@ -64,9 +65,11 @@ def swapdb(call: StoreCall) -> object:
             written += [call.stored(name) for name in names[first] | names[second]]
     if written and call.host is not None and (home := call.host.intake.home_of([b"del", *written])) is not None:
         raise CommandError(f"CROSSSLOT SWAPDB would write keys whose home is {home}; nothing was done: run it there")
-    spare = b"\0ew.swap\0" + random.randbytes(16)
+    suffix = b"\0ew.swap\0" + random.randbytes(16)
     try:
         for name in sorted(names[first] | names[second]):
+            # In the key's own bucket, because the copy is logged and a residency rule must cover it.
+            spare = name[:SPARE_STEM_BYTES] + suffix
             # COPY and MOVE do nothing if the source is missing, or has expired since it was listed.
             if name in names[second]:
                 _run_in(call, second, "copy", name, spare)

@@ -36,6 +36,7 @@ from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
 
 from everwrite.server.commands.handlers.flush_history import record_flush
+from everwrite.server.commands.resp.arguments import CommandError
 
 # What one call of SCAN may do, whatever its COUNT and pattern say.
 cdef enum:
@@ -656,6 +657,10 @@ cdef bint _refuses_home(Call* call, int database) noexcept with gil:
         return False
     home = (<object>call.host).intake.home_of([b"del", *stems])
     if home is None:
+        # The trace of another region's command knows whether this region may write that one's instances.
+        for stem in stems if call.selectable != NULL else ():
+            if key_map.instance_of(stem) and not _use_undeclared(call, slice_of(<const char*>stem, len(stem))):
+                return True
         return False
     error = (
         f"CROSSSLOT the flush would write a database whose home is {home}; nothing was done: send the command "
@@ -702,7 +707,7 @@ cdef void run_flushdb(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_flushall(Store store, Call* call) noexcept nogil:
-    _flush(store, call, call.databases.ids, DATABASES)
+    _flush(store, call, &call.databases.ids[0] if call.selectable == NULL else call.selectable, DATABASES)
 
 
 # -- renaming and copying
@@ -777,7 +782,7 @@ cdef void _transfer_to(Store store, Call* call, int database, Slice name, bint r
     elif not _is_routed(store, call, target):
         reply_error(call.reply, b"CROSSSLOT the key has another replica set in that database; nothing was done: give "
                     b"it a {hash tag}")
-    else:
+    elif call.internal or call.host == NULL or _declares_target(call, target) or _use_undeclared(call, target):
         outcome = _transfer(store, call, target, replaces, moves)
         if outcome >= 0:
             reply_integer(call.reply, outcome == TRANSFERRED)
@@ -789,10 +794,27 @@ cdef bint _is_of_other_region(const Call* call, Slice target) noexcept nogil:
     return tag != 0 and instance != 0 and instance & REGION_TAG_MASK != tag and mixes_scopes(call.databases, instance)
 
 
+cdef bint _declares_target(const Call* call, Slice target) noexcept nogil:
+    return call.command.run != run_move and slice_equal(target, call.args[2])
+
+
+cdef bint _use_undeclared(Call* call, Slice target) noexcept with gil:
+    """See `Frontend.use_undeclared`. False: the error was replied."""
+    cdef bytes text = b"TRYAGAIN the leader is catching up and could not fetch the target key; nothing was done"
+    try:
+        if (<object>call.host).frontend.use_undeclared(target.data[: target.size], writes=True):
+            return True
+        call.aborted = True
+    except CommandError as error:
+        text = error.reply.encode()
+    reply_error(call.reply, text)
+    return False
+
+
 cdef bint _is_routed(Store store, const Call* call, Slice target) noexcept nogil:
     """Whether this node runs commands on `target`, which a nested MOVE or COPY has not declared."""
     cdef int bits = call.partition_bits
-    if not call.sharded or (call.command.run != run_move and slice_equal(target, call.args[2])):
+    if not call.sharded or _declares_target(call, target):
         return True
     return store.keyspace.placement.partition(target, bits) == store.keyspace.placement.partition(call.args[1], bits)
 

@@ -185,6 +185,11 @@ class Row:
         return bool(self.keys) or (on_data and "names_databases" not in self.flags)
 
     @property
+    def may_create(self) -> bool:
+        """Whether it may create a key, if it writes. Scripts, and commands with a target, do so without `denyoom`."""
+        return "denyoom" in self.flags or "routed" in self.flags or len(self.keys) > 1
+
+    @property
     def encloses(self) -> bool:
         """Whether its arguments contain other commands."""
         return "wraps" in self.flags or self.commands_at > 0

@@ -385,6 +385,8 @@ cdef class Interpreter:
             self.job.missing = self.state == NULL
             if not self.job.missing:
                 self._invoke(call, cache, name, key_count)
+                if cache == BY_BODY and self.scope.may_repeat and not (self.job.missing or call.aborted):
+                    _remember_again(self, name)
             if self.job.missing and self._fetch(call, cache, name):
                 self._invoke(call, cache, name, key_count)
                 if self.job.missing:
@@ -430,7 +432,9 @@ cdef class Interpreter:
         session.active = False
         call.hits = session.call.hits
         call.misses = session.call.misses
-        if self.scope.stale:
+        if self.scope.stale and self.limits.aborted == Abort.ABORT_KILLED:
+            self.scope.stale, call.aborted = False, True    # it must not start again
+        elif self.scope.stale:
             call.aborted = True
             call.reply.out.size = self.job.mark
             reply_error(call.reply, b"TRYAGAIN the leader is catching up and could not fetch the keys that the script "
@@ -660,6 +664,13 @@ cdef int64_t _staged_messages(const Call* call) noexcept with gil:
 cdef void _drop_messages(const Call* call, int64_t mark) noexcept with gil:
     if mark >= 0:
         (<object>call.host).pubsub.truncate(mark)
+
+
+cdef void _remember_again(Interpreter interpreter, Slice body) noexcept with gil:
+    try:
+        interpreter._remember(slice_bytes(body))
+    except (EverwriteError, MemoryError):
+        pass    # the script has run, and its copy is only a cache
 
 
 cdef inline void _handle(Call* call, int cache, bint read_only) noexcept nogil:

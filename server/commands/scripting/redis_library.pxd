@@ -33,6 +33,8 @@ cdef class KeyScope:
     cdef bint stale
     # A script has exceeded the time limit, so later ones of the same transaction do not start.
     cdef bint timed_out
+    # An earlier run may have been rolled back, and with it the stored copy of a script that is still compiled.
+    cdef bint may_repeat
 
     # Whether the running command may use any key.
     cdef bint is_open(self) noexcept nogil

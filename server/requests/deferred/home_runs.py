@@ -171,8 +171,16 @@ def _queued(words: list[bytes]) -> list[list[bytes]]:
 
 def undeclaring(words: list[bytes]) -> list[Row]:
     """The rows of a command, or of those in a transaction or group, that may use keys without naming them."""
-    rows = map(row_of, _queued(words))
-    return [row for row in rows if row is not None and ("routed" in row.flags or "listing" in row.flags)]
+    return [
+        row
+        for each in _queued(words)
+        if (row := row_of(each)) is not None
+        and ("routed" in row.flags or "listing" in row.flags or (each is not words and _names_database(row, each)))
+    ]
+
+
+def _names_database(row: Row, words: list[bytes]) -> bool:
+    return row.name == "move" or (row.name == "copy" and b"db" in map(bytes.lower, words[3:]))
 
 
 def _uses_all_keys(words: list[bytes]) -> bool:

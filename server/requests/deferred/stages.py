@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import EverwriteError, TokenError, Unavailable
-from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
+from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
 from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, question_for, undeclaring
@@ -169,8 +169,8 @@ class Stages:
         words, writes, ages = command.words, is_write(command.words), {}
         if command.positions:
             await self.sessions.reach(command.positions, () if writes else keys, deadline)
-            if writes:
-                self.sessions.write_after(command.positions, written, creates=has_flag(words, "denyoom"))
+            if writes and (row := row_of(words)) is not None:
+                self.sessions.write_after(command.positions, written, creates=row.may_create)
         if has_flag(words, "resolves"):
             with suppress(TokenError):  # the command reports it
                 await self.sessions.reach(tokens_of(self.store).decode(words[2]), keys, deadline)

@@ -37,7 +37,6 @@ from everwrite.server.requests.reactor.events cimport Events
 from everwrite.server.requests.reactor.lookahead cimport look_ahead
 from everwrite.server.requests.reactor.python_commands cimport PythonCommands
 from everwrite.server.requests.reactor.redirects cimport Redirects
-from everwrite.server.requests.reactor.sessions cimport session_begin, session_learn
 from everwrite.server.requests.reactor.shedding cimport Shedding
 from everwrite.server.requests.routing.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forwarder
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
@@ -47,6 +46,7 @@ from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.server.requests.routing.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
 from everwrite.server.requests.routing.script_scope cimport ScriptScope
+from everwrite.server.requests.routing.sessions cimport session_begin, session_learn
 from everwrite.server.requests.routing.stopped_store cimport correct_disk_error, reply_stopped, stopped_by_damage
 from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_EXEC, VERB_MULTI
 from everwrite.util.arguments cimport bytes_slice
@@ -209,6 +209,7 @@ cdef class Executor:
         self.shedding = shedding
         self.script_scope = ScriptScope(self.reads, KeySpread(forwarder.routes))
         self.script_scope.call = &self.call
+        self.script_scope.seen = &self.seen
         self.policy = forwarder.policy
         self.call.policy = <void*>self.policy
         self.call.authorize = authorize_nested
@@ -775,7 +776,7 @@ cdef class Executor:
         self.script_scope.begin(c)
         if not command.only_key:
             self.script_scope.spread.begin(command, &c.parser, self.connections.now_ns)
-        if not self._call(c, command, level) or (session and self.script_scope.lacks) or (
+        if not self._call(c, command, level) or (session and self.script_scope.is_trial()) or (
             self.call.unresolved and self.resolves and command.family == Family.FAMILY_READ
         ):
             c.output.size = start
@@ -830,7 +831,7 @@ cdef class Executor:
         cdef int64_t manual_ms = self.store.clock.manual_ms
         cdef size_t start = c.output.size
         cdef uint64_t before
-        cdef bint leased = self.leaders.governs(level, c.flags), ready = True
+        cdef bint leased = self.leaders.governs(level, c.flags), ready = True, changed
         self.call.level = level
         self.call.leased = leased
         if leased:
@@ -846,7 +847,9 @@ cdef class Executor:
             run_command(self.store, command, &self.call)
             self.call.selectable = NULL
         if self.events.has_staged:
-            self.events.settle(c, &self.call, level, start, self.store.keyspace.last_timestamp() != before)
+            # A discarded EVAL_RO may have stored its script.
+            changed = self.store.keyspace.last_timestamp() != before and not self.script_scope.stale
+            self.events.settle(c, &self.call, level, start, changed)
         if leased:
             self.store.clock.manual_ms = manual_ms
             self.store.clock.ordering = False

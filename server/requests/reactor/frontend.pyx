@@ -423,7 +423,7 @@ cdef class Frontend:
     @property
     def in_trial(self):
         """Whether the running command will be rolled back without a reply, because of its undeclared keys."""
-        return self.executor.script_scope.lacks
+        return self.executor.script_scope.is_trial()
 
     def set_host(self, host):
         """Give command handlers the node's services, as `StoreCall.host`."""
@@ -471,6 +471,8 @@ cdef class Frontend:
         """Refuse or forward commands on the keys of a `KeyFilter`; None: there are no rules. See `KeyGate`."""
         self.executor.gate = None if barred is None else KeyGate(barred, explain, explain_record)
         self.executor.call.gate = NULL if barred is None else <void*>self.executor.gate
+        if barred:
+            self.blocking.wake_barred(barred)
 
     def set_homes(self, homes):
         """Say which keys are written in which region; see `Levels.set_homes`."""

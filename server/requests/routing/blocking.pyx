@@ -386,6 +386,13 @@ cdef class Blocking:
             if self._waiter(waiter.text, database, 0).words != waiter.words:
                 self._wake(waiter)
 
+    def wake_barred(self, barred):
+        """Retry the commands with a key in a `KeyFilter`, so that they are refused."""
+        cdef Waiter waiter
+        for waiter in [*self.clients.values(), *self.served.values()]:
+            if any([key in barred for key in waiter.keys]):
+                self._wake(waiter)
+
     def renumber(self, list moved not None):
         """Members have other numbers: the new one of each by its old one, -1 for one that is gone."""
         cdef Waiter waiter

@@ -8,6 +8,7 @@ script: that run is rolled back, the keys are fetched, and the command starts ag
 
 cimport cython
 
+from everwrite.crdt.clock cimport Vector
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
 from everwrite.server.requests.connections.connection cimport Connection
@@ -26,6 +27,7 @@ cdef class ScriptScope(KeyScope):
     cdef Levels levels
     cdef const Call* call               # the executor's: the outermost command
     cdef const Connection* connection   # that it is from
+    cdef Vector* seen                   # the executor's, for a command in a session
     cdef QuorumReads reads
     cdef KeySpread spread
     cdef list unfetched                 # the keys that have made it `stale`
@@ -35,12 +37,18 @@ cdef class ScriptScope(KeyScope):
     cdef inline void begin(self, const Connection* c) noexcept nogil:
         self.connection = c
         self.stale = self.timed_out = self.lacks = False
+        self.may_repeat = c.traced
+
+    cdef inline bint is_trial(self) noexcept nogil:
+        """Whether the run is rolled back without a reply, and left to Python."""
+        return self.stale and self.lacks
 
     # After a stale run, ask a quorum for the keys, or refuse the command so that the owner of its trace gets them.
     # False: the command's time is up, and its error reply stays.
     cdef bint fetch(self, Connection* c, int level) noexcept with gil
 
     cdef bint _allows_all(self) noexcept nogil
+    cdef void _report(self, Slice key, bint writes) noexcept nogil
     cdef void _trace(self, const Slice* key, bint writes) noexcept with gil
     cdef bint _note_use(self, Slice key) noexcept with gil
     cdef object _current_fetch(self)

@@ -3,12 +3,14 @@
 cimport cython
 
 from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
 from everwrite.server.requests.connections.connection cimport Connection, ConnectionState, monotonic_ns
 from everwrite.server.requests.routing.key_spread cimport KeySpread
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
 from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
 from everwrite.server.requests.routing.quorums cimport Placement
+from everwrite.server.requests.routing.sessions cimport session_use
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, slice_equal
 
@@ -91,8 +93,7 @@ cdef class ScriptScope(KeyScope):
             return OTHER_LEVEL
         if not shares_all or (self.call.leased and self.leaders.roles[partition] < ROLE_CATCHING_UP):
             return MOVING
-        if self.connection.traced or self.connection.in_session:
-            self._trace(&key, writes)
+        self._report(key, writes)
         if self.call.leased and self.leaders.roles[partition] == ROLE_CATCHING_UP and not self._note_use(key):
             return b"OOM out of memory"
         return NULL
@@ -101,11 +102,17 @@ cdef class ScriptScope(KeyScope):
         if self.connection.traced:
             self._trace(NULL, False)
 
+    cdef void _report(self, Slice key, bint writes) noexcept nogil:
+        """Pass an undeclared key to the connection's trace or session."""
+        if self.connection.traced:
+            self._trace(&key, writes)
+        elif self.connection.in_session and (self.call.gate == NULL or not (<KeyGate>self.call.gate).barred.has(key)):
+            if not session_use(self.reads.store, self.levels, self.connection, key, writes, self.seen):
+                self.stale = self.lacks = True
+
     cdef void _trace(self, const Slice* key, bint writes) noexcept with gil:
-        # The native path of sessions covers only declared keys, so the executor defers the command.
-        if self.connection.in_session or not self.reads.connections.client_of(<Connection*>self.connection).trace(
-            slice_bytes(key[0]) if key != NULL else None, writes
-        ):
+        trace = self.reads.connections.client_of(<Connection*>self.connection).trace
+        if not trace(slice_bytes(key[0]) if key != NULL else None, writes):
             self.stale = self.lacks = True
 
     def use_undeclared(self, bytes key not None, bint writes):
@@ -114,9 +121,8 @@ cdef class ScriptScope(KeyScope):
         if name.size > KEY_BYTES_MAX:
             return True
         if writes and self.levels.home_count and self.levels.is_away(name):
-            raise CommandError("CROSSSLOT the command writes an undeclared key whose home is another region")
-        if self.connection.traced or self.connection.in_session:
-            self._trace(&name, writes)
+            raise CommandError("CROSSSLOT the target key's home is another region; nothing was done: run it there")
+        self._report(name, writes)
         if self.call.leased and self.leaders.roles[self.quorums.ring_partition(name)] == ROLE_CATCHING_UP:
             return self._note_use(name) and not self.stale
         return not self.lacks

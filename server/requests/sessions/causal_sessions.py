@@ -4,7 +4,7 @@ A session is a token (tokens.py) that its requests carry. The node that runs one
 that the token names, and afterwards the token names what the request has seen, too: the contexts of its keys. So a
 session reads its own writes, never goes back behind what it has read, and its writes follow what it has read.
 
-The reactor runs the commands whose token it has reached (reactor/sessions.pxd). The others wait here.
+The reactor runs the commands whose token it has reached (routing/sessions.pxd). The others wait here.
 """
 
 from __future__ import annotations

@@ -1,18 +1,23 @@
 """Undeclared keys at GLOBAL_QUORUM and in sessions, while the log of region `slow` is an hour behind."""
 
+import hashlib
 import random
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 
 import hiredis
 import pytest
 import redis
 
+from everwrite.crdt.tokens import fewest_tokens
+from tests.cluster.failover.test_homes import configure
 from tests.cluster.processes import Region, client
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow
 
 OPTIONS = ("--bucket=homed:=@slow", "--durability=os", "--request-timeout-ms=10000")
+CREATE = "return redis.call('SET', KEYS[1] or ARGV[1], 1)"
 FOLLOW = "return redis.call('GET', redis.call('GET', ARGV[1]) or 'absent')"
 
 
@@ -31,6 +36,9 @@ def nodes(tmp_path_factory):
         there, here = (opened.enter_context(node.client()) for node in nodes.values())
         for one in (here, there):
             eventually(lambda one=one: one.set("linked", 1) and one.wait(1, 100))
+        assert configure(nodes["fast"], {"databases.2.home": "fast", "databases.3.scope": "regional"}) == ""
+        with client(nodes["fast"].redis_port, db=3) as one, client(nodes["slow"].redis_port, db=3) as other:
+            eventually(lambda: one.set("job", 1) and one.wait(1, 100) and not other.exists("job"))
         for number in range(200):
             here.set(f"ballast:{number}", random.Random(number).randbytes(100_000))
         yield nodes
@@ -41,8 +49,8 @@ def nodes(tmp_path_factory):
 def connect(nodes):
     with ExitStack() as opened:
 
-        def connect(region, level="GLOBAL_QUORUM"):
-            connection = opened.enter_context(client(nodes[region].redis_port))
+        def connect(region, level="GLOBAL_QUORUM", database=0):
+            connection = opened.enter_context(client(nodes[region].redis_port, db=database))
             connection.execute_command("EW.CONSISTENCY", level)
             return connection
 
@@ -176,3 +184,74 @@ def test_a_script_in_a_session_writes_and_publishes_once(connect, session):
         local.publish("counts", "end")
         assert [subscription.get_message(timeout=30)["data"] for _ in range(2)] == [b"counted", b"end"]
     assert session("fast", writer).get("count") == b"1"
+
+
+@pytest.mark.parametrize(
+    ("level", "words"),
+    [
+        ("LOCAL_QUORUM", ["RENAME", "source"]),
+        *((level, ["EVAL", CREATE, declared]) for level in ("LOCAL_QUORUM", "GLOBAL_QUORUM") for declared in (0, 1)),
+    ],
+)
+def test_the_reader_of_a_new_key_waits_for_what_its_writer_had_seen(connect, session, level, words):
+    earlier, local, key = session("fast"), connect("slow", "ONE"), f"effect:{level}:{words[-1]}"
+    earlier.set("cause", key)
+    eventually(lambda: local.get("cause") == key.encode())
+    writer, reader = session("slow", earlier), session("slow")
+    writer.set("source", 1)
+    writer.execute_command("EW.CONSISTENCY", level)
+    writer.execute_command(*words, key)
+    assert reader.get(key) == b"1"
+    tokens = [each.execute_command("EW.TOKEN") for each in (reader, earlier)]
+    assert fewest_tokens(tokens) == {tokens[0]}
+
+
+@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+def test_a_new_script_is_stored_and_publishes_once_despite_its_trial(connect, command):
+    script, local = f"redis.call('PUBLISH', 'new', '{command}') return redis.call('GET', 'x')", connect("fast", "ONE")
+    with local.pubsub() as subscription:
+        subscription.subscribe("new")
+        subscription.get_message(timeout=30)
+        connect("fast").execute_command(command, script, 0)
+        local.publish("new", "end")
+        assert [subscription.get_message(timeout=30)["data"] for _ in range(2)] == [command.encode(), b"end"]
+    other = connect("slow", "ONE")
+    eventually(lambda: other.script_exists(hashlib.sha1(script.encode()).hexdigest()) == [True])
+
+
+def test_a_queued_move_sees_its_target_in_the_other_region(connect):
+    connect("slow", "ONE", 1).set("moved", "first")
+    assert connect("fast").pipeline().set("moved", "second").move("moved", 1).execute() == [True, False]
+
+
+@pytest.mark.parametrize("words", [["MOVE", "stays", 2], ["COPY", "stays", "stays", "DB", 2]])
+def test_a_nested_move_or_copy_does_not_bypass_the_home(connect, words):
+    local = connect("slow", "ONE")
+    local.set("stays", 1)
+    with pytest.raises(redis.ResponseError, match="home is another region"):
+        local.pipeline().execute_command(*words).execute()
+    with pytest.raises(redis.ResponseError, match="home is another region"):
+        local.eval("return redis.call(unpack(ARGV))", 1, "stays", *words)
+    assert (local.exists("stays"), connect("slow", "ONE", 2).exists("stays")) == (1, 0)
+
+
+def test_a_forwarded_flushall_spares_the_regional_databases_of_the_home(connect):
+    jobs = connect("slow", "ONE", 3)
+    jobs.set("job", 1)
+    with pytest.raises(redis.ResponseError, match="cannot write a regional key"):
+        connect("fast", "ONE").eval("return redis.call('FLUSHALL')", 1, "homed:flushing")
+    assert jobs.exists("job")
+
+
+@pytest.mark.soak
+def test_a_script_that_is_killed_on_trial_does_not_start_again(connect):
+    runner, killer = connect("fast"), connect("fast", "ONE")
+
+    def kill():
+        with suppress(redis.ResponseError):
+            return killer.script_kill()
+
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(runner.eval, "redis.call('GET', 'x') while true do end", 0)
+        eventually(kill)
+        assert "killed" in str(running.exception())

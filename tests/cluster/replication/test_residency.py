@@ -233,7 +233,11 @@ def test_expel_can_be_repeated_for_its_list_of_databases(lab):
 
 def test_undeclared_keys_stay_out_of_an_excluded_region(lab):
     outside, first, _ = lab.clients()
+    blocked = outside.connection_pool.get_connection()
+    blocked.send_command("BLPOP", "eu:jobs", 0)
     configure(lab, f"buckets.eu:.regions={FIRST},{SECOND}", f"databases.3.home={FIRST}")
+    with pytest.raises(redis.ResponseError, match="stored only in"):
+        blocked.read_response()
     tool(lab, FIRST, "home", "move", "homed:", FIRST)
     first.set(KEY, MARKER)
     for words in (["KEYS", "*"], ["FLUSHDB"]):
@@ -242,6 +246,9 @@ def test_undeclared_keys_stay_out_of_an_excluded_region(lab):
     assert outside.set("homed:a", 1)
     assert outside.flushdb()
     assert (first.get("homed:a"), first.get(KEY)) == (None, MARKER)
+    first.pipeline(transaction=False).swapdb(1, 0).swapdb(1, 0).set("swapped", 1).execute()
+    eventually(lambda: outside.get("swapped"))
+    assert (first.get(KEY), marked_files(lab, OUTSIDE)) == (MARKER, [])
     outside.execute_command("EW.CONSISTENCY", "GLOBAL_QUORUM")
     with pytest.raises(redis.ResponseError, match="stored only in"):
         outside.eval("return redis.call('GET', ARGV[1])", 0, KEY)

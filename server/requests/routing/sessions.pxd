@@ -8,11 +8,16 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.util.coding cimport Slice
 
 # Prepare the command that the connection's parser holds: set `seen` to what its keys show, and record a write's
 # dependencies. False: nothing was done, and the command has to go the slow way.
 cdef bint session_begin(
     Store store, Levels levels, const Connection* c, const Command* command, Vector* seen
+) noexcept nogil
+# The same for a key that the running command has not declared. False: it has to be rolled back.
+cdef bint session_use(
+    Store store, Levels levels, const Connection* c, Slice key, bint writes, Vector* seen
 ) noexcept nogil
 # Add `seen` to the connection's token, and drop the stable entries of replaced incarnations. False: out of memory.
 cdef bint session_learn(Store store, Connection* c, const Vector* seen) noexcept nogil
