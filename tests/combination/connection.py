@@ -1,5 +1,6 @@
 """A Redis connection that never retries, and tells a refusal from an unknown outcome."""
 
+import re
 import socket
 from typing import NamedTuple
 
@@ -42,7 +43,9 @@ class Error(NamedTuple):
 def checked(reply):
     if not isinstance(reply, Error):
         return reply
-    if reply.text.startswith(NOT_APPLIED):
+    if re.sub(r"^EXECABORT .* failed while it was running: (?=TRYAGAIN|CROSSSLOT)", "", reply.text).startswith(
+        NOT_APPLIED
+    ):
         raise Refused(reply.text)
     raise (Unknown if reply.text.startswith("WRITETIMEOUT") else Rejected)(reply.text)
 

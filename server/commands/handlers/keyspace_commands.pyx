@@ -655,6 +655,11 @@ cdef bint _refuses_home(Call* call, int database) noexcept with gil:
     stems = [stem for stem in [key_map.stored(database, prefix) for prefix in (b"", *key_map.prefixes)] if stem]
     if not stems:
         return False
+    if call.selectable != NULL and mixes_scopes(call.databases, database):
+        # A listing covers either another region's regional keys or the global ones.
+        reply_error(call.reply, b"CROSSSLOT the flush would run in another region, and the database has regional "
+                    b"prefixes; nothing was done: send the command outside of transactions and scripts")
+        return True
     home = (<object>call.host).intake.home_of([b"del", *stems])
     if home is None:
         # The trace of another region's command knows whether this region may write that one's instances.
@@ -767,6 +772,7 @@ cdef void _transfer_to(Store store, Call* call, int database, Slice name, bint r
         reply_status(call.reply, Status.ERR_MEMORY)
         return
     target = buffer_slice(call.scratch)
+    cdef bint undeclared = not (call.internal or call.host == NULL or _declares_target(call, target))
     cdef const char* refusal = (<KeyGate>call.gate).check_key(target, False) if call.gate != NULL else NULL
     if refusal != NULL:
         reply_error(call.reply, refusal)
@@ -782,8 +788,10 @@ cdef void _transfer_to(Store store, Call* call, int database, Slice name, bint r
     elif not _is_routed(store, call, target):
         reply_error(call.reply, b"CROSSSLOT the key has another replica set in that database; nothing was done: give "
                     b"it a {hash tag}")
-    elif call.internal or call.host == NULL or _declares_target(call, target) or _use_undeclared(call, target):
+    elif not undeclared or _use_undeclared(call, target):
         outcome = _transfer(store, call, target, replaces, moves)
+        if undeclared and outcome == TRANSFERRED:
+            call.aborted |= not _note_undeclared_write(call, target)
         if outcome >= 0:
             reply_integer(call.reply, outcome == TRANSFERRED)
 
@@ -804,11 +812,15 @@ cdef bint _use_undeclared(Call* call, Slice target) noexcept with gil:
     try:
         if (<object>call.host).frontend.use_undeclared(target.data[: target.size], writes=True):
             return True
-        call.aborted = True
     except CommandError as error:
         text = error.reply.encode()
+    call.aborted = True
     reply_error(call.reply, text)
     return False
+
+
+cdef bint _note_undeclared_write(Call* call, Slice target) noexcept with gil:
+    return (<object>call.host).frontend.note_undeclared_write(target.data[: target.size])
 
 
 cdef bint _is_routed(Store store, const Call* call, Slice target) noexcept nogil:

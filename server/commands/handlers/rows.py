@@ -186,8 +186,8 @@ class Row:
 
     @property
     def may_create(self) -> bool:
-        """Whether it may create a key, if it writes. Scripts, and commands with a target, do so without `denyoom`."""
-        return "denyoom" in self.flags or "routed" in self.flags or len(self.keys) > 1
+        """Whether it may create a key, if it writes. Commands with a target do so without `denyoom`."""
+        return "denyoom" in self.flags or len(self.keys) > 1
 
     @property
     def encloses(self) -> bool:

@@ -101,10 +101,13 @@ def _use_undeclared(call: StoreCall, key: bytes, *, writes: bool) -> bool:
                 "CROSSSLOT SORT names keys that may have another replica set; nothing was done: give them the "
                 "{hash tag} of the sorted key"
             )
-    if call.host is None or call.host.frontend.use_undeclared(call.stored(key), writes=writes):
-        return True
-    call.abort()
-    return False
+    stands = False
+    try:
+        stands = call.host is None or call.host.frontend.use_undeclared(call.stored(key), writes=writes)
+    finally:
+        if not stands:
+            call.abort()
+    return stands
 
 
 def _options(args: list[bytes], *, may_store: bool) -> _Options:
@@ -185,10 +188,12 @@ def sort(call: StoreCall) -> object:
     if options.target is None:
         return result
     # Routing has seen the argument after the first STORE.
-    declared = call.args[[word(arg) for arg in call.args].index("store", 2) + 1]
-    if options.target != declared and not _use_undeclared(call, options.target, writes=True):
+    undeclared = options.target != call.args[[word(arg) for arg in call.args].index("store", 2) + 1]
+    if undeclared and not _use_undeclared(call, options.target, writes=True):
         raise CommandError(UNFETCHED)
     with Replacing(call, options.target):
         if result:
             call.run("rpush", options.target, *(value or b"" for value in result))
+    if undeclared and call.host and not call.host.frontend.note_undeclared_write(call.stored(options.target)):
+        call.abort()
     return len(result)

@@ -35,6 +35,8 @@ cdef class KeyScope:
     cdef bint timed_out
     # An earlier run may have been rolled back, and with it the stored copy of a script that is still compiled.
     cdef bint may_repeat
+    # The command belongs to a causal session, so `note_session` has to be called.
+    cdef bint in_session
 
     # Whether the running command may use any key.
     cdef bint is_open(self) noexcept nogil
@@ -42,6 +44,8 @@ cdef class KeyScope:
     cdef const char* refusal(self, Slice key, bint writes) noexcept nogil
     # It is about to list, count or delete all keys.
     cdef void use_all(self) noexcept nogil
+    # It has read or changed a stored key. This may make the run stale.
+    cdef void note_session(self, Slice key, bint changed) noexcept nogil
 
 
 cdef struct Session:

@@ -1,7 +1,7 @@
 """The `redis` library; see redis_library.pxd."""
 
 from libc.math cimport fabs, floor
-from libc.stdint cimport int64_t, uint8_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memchr, memcmp, memcpy, strcasecmp, strlen
 from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 
@@ -57,6 +57,9 @@ cdef class KeyScope:
         return NULL
 
     cdef void use_all(self) noexcept nogil:
+        pass
+
+    cdef void note_session(self, Slice key, bint changed) noexcept nogil:
         pass
 
 
@@ -136,6 +139,19 @@ cdef void _check_keys(State* L, Session* session, const Command* command, size_t
             refuse_script(L, _text(error))
 
 
+cdef void _note_session_keys(
+    State* L, Session* session, const Command* command, size_t count, bint changed
+) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(command, <Slice*>session.arguments.data, count)
+    if session.call.aborted or session.reply.failed or session.output.data[0] == c'-':
+        return
+    while keys_next(&walk) and walk.position:
+        session.key.size = 0
+        if put_stored_key(&session.key, session.call.databases, session.call.database, walk.key):
+            abort_script(L, Abort.ABORT_MEMORY)
+        (<KeyScope>session.scope).note_session(buffer_slice(&session.key), changed and command.family == FAMILY_WRITE)
+
+
 cdef bint _authorize(Session* session, const Command* command, size_t count) noexcept nogil:
     """The ACL check of a command that `run_nested` does not run. False: the error was replied."""
     cdef Call inner
@@ -185,6 +201,7 @@ cdef const char* _dispatch(State* L, Session* session) noexcept nogil:
     cdef const Slice* args = <Slice*>session.arguments.data
     cdef size_t count = lua.gettop(L)
     cdef const Command* command
+    cdef uint64_t before
     if error != NULL:
         return error
     command = command_of(args, count)
@@ -210,7 +227,10 @@ cdef const char* _dispatch(State* L, Session* session) noexcept nogil:
         if not (<KeyScope>session.scope).is_open():
             _check_keys(L, session, command, count)
         session.wrote |= command.family == FAMILY_WRITE
+        before = (<Store>session.store).keyspace.last_timestamp()
         run_nested(<Store>session.store, &session.call, args, count)
+        if (<KeyScope>session.scope).in_session:
+            _note_session_keys(L, session, command, count, (<Store>session.store).keyspace.last_timestamp() != before)
     if session.reply.failed:
         abort_script(L, Abort.ABORT_MEMORY)
     if session.call.aborted:

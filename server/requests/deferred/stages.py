@@ -127,7 +127,7 @@ class Stages:
         if self.home_of(words) is not None:
             return await self.home_writes.send(self.bounded(replace(command, following=[]), deadline), deadline)
         script = self._used_keys(command, keys, trace)
-        ages = await once_repaired(partial(self._await_session, command, keys, keys, deadline), deadline)
+        ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
         while (reply := await self._run_at_level(command, keys, trace, script, deadline)) is None:
             if trace is not None and trace.barred:
                 return Answer(BARRED, {})
@@ -135,8 +135,8 @@ class Stages:
                 return Answer(CROSSES_REGIONS, {})
             fetched = trace is not None and await self.home_runs.fetch(trace, deadline)
             if script is not None and script.end_trial():
-                keys, written = sorted(script.awaited), sorted(script.written)
-                ages = await once_repaired(partial(self._await_session, command, keys, written, deadline), deadline)
+                keys = sorted(script.awaited)
+                ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
             elif not fetched:
                 return None
         if not reply:
@@ -162,15 +162,13 @@ class Stages:
         trusts_home = positions is None and is_write(words) and not self.homes.table.residency.active
         return UsedKeys(keys, trace, self.sessions.fetches.bars, lambda key: trusts_home and self.homes.is_home(key))
 
-    async def _await_session(
-        self, command: Command, keys: list[bytes], written: list[bytes], deadline: float
-    ) -> dict[str, float]:
+    async def _await_session(self, command: Command, keys: list[bytes], deadline: float) -> dict[str, float]:
         """Wait for its token, its context and its staleness bound. Returns the ages of the regions."""
         words, writes, ages = command.words, is_write(command.words), {}
         if command.positions:
             await self.sessions.reach(command.positions, () if writes else keys, deadline)
             if writes and (row := row_of(words)) is not None:
-                self.sessions.write_after(command.positions, written, creates=row.may_create)
+                self.sessions.write_after(command.positions, keys_of(words), creates=row.may_create)
         if has_flag(words, "resolves"):
             with suppress(TokenError):  # the command reports it
                 await self.sessions.reach(tokens_of(self.store).decode(words[2]), keys, deadline)
@@ -205,7 +203,7 @@ class Stages:
             if script is not None:
                 script.begin_run(behind=lack_of(self.store.applied, command.positions or {}) is not None)
             replies, refused = await self.remote.run_pipeline(
-                text, level, protocol, seconds, trace=script or trace,
+                text, level, protocol, seconds, trace=script or trace, after=command.positions,
                 flags=flags, user=user, view=view, selectable=command.origin.selectable, gate=gate,
             )  # fmt: skip
             if command.following and not refused and len(split_replies(replies)) <= len(command.following):

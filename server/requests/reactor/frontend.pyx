@@ -11,6 +11,7 @@ from cpython.ref cimport PyObject
 from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.crdt.clock cimport vector_load
 from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.replica.store cimport Store
@@ -420,6 +421,10 @@ cdef class Frontend:
         """
         return self.executor.script_scope.use_undeclared(key, writes)
 
+    def note_undeclared_write(self, key):
+        """After `use_undeclared`: the handler has changed the key. False: it has to abort."""
+        return self.executor.script_scope.note_undeclared_write(key)
+
     @property
     def in_trial(self):
         """Whether the running command will be rolled back without a reply, because of its undeclared keys."""
@@ -699,7 +704,8 @@ cdef class Frontend:
 
     def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,
                       bint roams=False, bint bypass=False, int flags=0, bytes user not None=b"", bint expires=False,
-                      uint64_t request_id=0, uint64_t tenure=0, trace=None, int view=0, selectable=(), gate=None):
+                      uint64_t request_id=0, uint64_t tenure=0, trace=None, int view=0, selectable=(), gate=None,
+                      after=None):
         """Run commands as a client's, at this level, each waiting at most `timeout_ns`; 0: the default of either.
 
         `on_served(token, replies, more, refused, wrote_at)` is called once or several times, not before this returns;
@@ -716,6 +722,7 @@ cdef class Frontend:
         False, the command is rolled back and refused. `view` is the `KeyMap.view` that maps such keys.
         `selectable`: for a client of another region, the id of each database there. Raises ValueError for a bad one.
         `gate`: a `MessageGate` for the commands' messages and keyspace events.
+        `after`: with a `trace`, the positions of a session, which scripts record in the keys that they change.
         """
         if selectable and (len(selectable) != DATABASES or not all([is_database_id(each) for each in selectable])):
             raise ValueError(f"not the ids of {DATABASES} databases: {selectable[:20]}")
@@ -734,6 +741,7 @@ cdef class Frontend:
         if trace is not None:
             self.connections.client_of(self.connections.first).trace = trace
             self.connections.first.traced = True
+            vector_load(&self.connections.first.seen, after or {})
         if gate is not None:
             self.connections.client_of(self.connections.first).gate = gate
         if expires and timeout_ns:

@@ -38,6 +38,7 @@ cdef class ScriptScope(KeyScope):
         self.connection = c
         self.stale = self.timed_out = self.lacks = False
         self.may_repeat = c.traced
+        self.in_session = c.in_session or (c.traced and c.seen.size != 0)
 
     cdef inline bint is_trial(self) noexcept nogil:
         """Whether the run is rolled back without a reply, and left to Python."""
@@ -48,7 +49,6 @@ cdef class ScriptScope(KeyScope):
     cdef bint fetch(self, Connection* c, int level) noexcept with gil
 
     cdef bint _allows_all(self) noexcept nogil
-    cdef void _report(self, Slice key, bint writes) noexcept nogil
     cdef void _trace(self, const Slice* key, bint writes) noexcept with gil
     cdef bint _note_use(self, Slice key) noexcept with gil
     cdef object _current_fetch(self)

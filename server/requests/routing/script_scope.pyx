@@ -2,15 +2,15 @@
 
 cimport cython
 
+from everwrite.replica.read_repair cimport put_dependencies
 from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, KeyWalk, keys_begin, keys_next
-from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
 from everwrite.server.requests.connections.connection cimport Connection, ConnectionState, monotonic_ns
 from everwrite.server.requests.routing.key_spread cimport KeySpread
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
 from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
 from everwrite.server.requests.routing.quorums cimport Placement
-from everwrite.server.requests.routing.sessions cimport session_use
+from everwrite.server.requests.routing.sessions cimport session_read
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, slice_equal
 
@@ -59,7 +59,6 @@ cdef class ScriptScope(KeyScope):
         return not (
             self.quorums.sharded
             or self.connection.traced
-            or self.connection.in_session
             or self.levels.home_count
             or self.levels.bucket_count
             or (self.call.leased and self.leaders.least_role < ROLE_LEADER)
@@ -93,7 +92,8 @@ cdef class ScriptScope(KeyScope):
             return OTHER_LEVEL
         if not shares_all or (self.call.leased and self.leaders.roles[partition] < ROLE_CATCHING_UP):
             return MOVING
-        self._report(key, writes)
+        if self.connection.traced:
+            self._trace(&key, writes)
         if self.call.leased and self.leaders.roles[partition] == ROLE_CATCHING_UP and not self._note_use(key):
             return b"OOM out of memory"
         return NULL
@@ -102,13 +102,18 @@ cdef class ScriptScope(KeyScope):
         if self.connection.traced:
             self._trace(NULL, False)
 
-    cdef void _report(self, Slice key, bint writes) noexcept nogil:
-        """Pass an undeclared key to the connection's trace or session."""
-        if self.connection.traced:
-            self._trace(&key, writes)
-        elif self.connection.in_session and (self.call.gate == NULL or not (<KeyGate>self.call.gate).barred.has(key)):
-            if not session_use(self.reads.store, self.levels, self.connection, key, writes, self.seen):
-                self.stale = self.lacks = True
+    cdef void note_session(self, Slice key, bint changed) noexcept nogil:
+        # A traced command's reads are followed in Python.
+        if (self.connection.in_session and not session_read(self.reads.store, self.levels, key, self.seen)) or (
+            changed and put_dependencies(self.reads.store, key, &self.connection.seen, True) < 0
+        ):
+            self.stale = self.lacks = True
+
+    def note_undeclared_write(self, bytes key not None):
+        """See `Frontend.note_undeclared_write`."""
+        if self.in_session:
+            self.note_session(bytes_slice(key), True)
+        return not self.stale
 
     cdef void _trace(self, const Slice* key, bint writes) noexcept with gil:
         trace = self.reads.connections.client_of(<Connection*>self.connection).trace
@@ -121,8 +126,10 @@ cdef class ScriptScope(KeyScope):
         if name.size > KEY_BYTES_MAX:
             return True
         if writes and self.levels.home_count and self.levels.is_away(name):
-            raise CommandError("CROSSSLOT the target key's home is another region; nothing was done: run it there")
-        self._report(name, writes)
+            raise CommandError("CROSSSLOT the target key's home is another region, or is changing; nothing was done")
+        if self.connection.traced:
+            self._trace(&name, writes)
+        self.note_session(name, False)
         if self.call.leased and self.leaders.roles[self.quorums.ring_partition(name)] == ROLE_CATCHING_UP:
             return self._note_use(name) and not self.stale
         return not self.lacks

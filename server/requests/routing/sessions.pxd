@@ -15,9 +15,7 @@ from everwrite.util.coding cimport Slice
 cdef bint session_begin(
     Store store, Levels levels, const Connection* c, const Command* command, Vector* seen
 ) noexcept nogil
-# The same for a key that the running command has not declared. False: it has to be rolled back.
-cdef bint session_use(
-    Store store, Levels levels, const Connection* c, Slice key, bint writes, Vector* seen
-) noexcept nogil
+# Add what one key shows to `seen`. False: the command has to be rolled back, and go the slow way.
+cdef bint session_read(Store store, Levels levels, Slice key, Vector* seen) noexcept nogil
 # Add `seen` to the connection's token, and drop the stable entries of replaced incarnations. False: out of memory.
 cdef bint session_learn(Store store, Connection* c, const Vector* seen) noexcept nogil

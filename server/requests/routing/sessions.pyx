@@ -28,27 +28,19 @@ cdef bint session_begin(
     if order != EQUAL and order != AFTER:
         return False
     while keys_next(&walk):
-        if not _read(store, levels, walk.key, seen):
+        if not session_read(store, levels, walk.key, seen):
             return False
     if command.family != FAMILY_WRITE or (<GuardedClock>store.clock).refuses_writes:
         return True
     walk = keys_begin(command, c.parser.args, c.parser.count)
     while keys_next(&walk):
         # As `Row.may_create`. A failure, such as a full disk, is reported by the slow path.
-        if put_dependencies(store, walk.key, &c.seen, command.creates or command.routed or command.spec_count > 1) < 0:
+        if put_dependencies(store, walk.key, &c.seen, command.creates or command.spec_count > 1) < 0:
             return False
     return True
 
 
-cdef bint session_use(
-    Store store, Levels levels, const Connection* c, Slice key, bint writes, Vector* seen
-) noexcept nogil:
-    if not _read(store, levels, key, seen):
-        return False
-    return not writes or (<GuardedClock>store.clock).refuses_writes or put_dependencies(store, key, &c.seen, True) >= 0
-
-
-cdef bint _read(Store store, Levels levels, Slice key, Vector* seen) noexcept nogil:
+cdef bint session_read(Store store, Levels levels, Slice key, Vector* seen) noexcept nogil:
     if key.size <= KEY_BYTES_MAX and not _look(store, key, seen):
         return False
     return not (levels.home_count and levels.is_away(key) and _may_be_superseded(store, levels, key))

@@ -206,6 +206,8 @@ def test_a_script_that_runs_in_another_region_finds_its_own_keys(lab, clients):
     west.eval(ENQUEUE, 1, "wait", "jobs:", "x")
     assert west.copy("wait", "jobs:copy", destination_db=2)
     west.pipeline().select(2).set("jobs:queued", 1).select(0).execute()
+    with pytest.raises(redis.ResponseError, match="the flush would run in another region"):
+        west.pipeline().flushall().execute()
     assert tool("region", "restore", "eu-west").returncode == 0
     assert (west.get("jobs:8"), east.keys("jobs:*")) == (b"x", [])
     with client(lab.port("eu-west"), db=2) as other:

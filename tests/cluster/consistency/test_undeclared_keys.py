@@ -219,6 +219,20 @@ def test_a_new_script_is_stored_and_publishes_once_despite_its_trial(connect, co
     eventually(lambda: other.script_exists(hashlib.sha1(script.encode()).hexdigest()) == [True])
 
 
+def test_a_script_in_a_session_leaves_no_record_in_keys_that_it_does_not_change(connect, session):
+    earlier, local = session("fast"), connect("slow", "LOCAL_QUORUM")
+    earlier.set("recent", 1)
+    eventually(lambda: local.get("recent"))
+    writer, script = session("slow", earlier), "redis.call('GET', KEYS[1]) return redis.call('SET', 'lock2', 1, 'XX')"
+    for level in ("LOCAL_QUORUM", "GLOBAL_QUORUM"):
+        writer.execute_command("EW.CONSISTENCY", level)
+        with local.pipeline() as watching:
+            watching.watch("", "lock1", "lock2")
+            assert (writer.eval(script, 1, "lock1"), writer.eval("return 1", 0)) == (None, 1)
+            watching.multi()
+            assert watching.set("watched", 1).execute() == [True]
+
+
 def test_a_queued_move_sees_its_target_in_the_other_region(connect):
     connect("slow", "ONE", 1).set("moved", "first")
     assert connect("fast").pipeline().set("moved", "second").move("moved", 1).execute() == [True, False]
@@ -229,7 +243,7 @@ def test_a_nested_move_or_copy_does_not_bypass_the_home(connect, words):
     local = connect("slow", "ONE")
     local.set("stays", 1)
     with pytest.raises(redis.ResponseError, match="home is another region"):
-        local.pipeline().execute_command(*words).execute()
+        local.pipeline().execute_command(*words).delete("stays").execute()
     with pytest.raises(redis.ResponseError, match="home is another region"):
         local.eval("return redis.call(unpack(ARGV))", 1, "stays", *words)
     assert (local.exists("stays"), connect("slow", "ONE", 2).exists("stays")) == (1, 0)
