@@ -341,6 +341,21 @@ def test_a_node_that_does_not_become_ready_in_time_is_named(tmp_path: Path, monk
     monkeypatch.setattr(lab_module, "READY_SECONDS_MAX", 0.1)
     monkeypatch.setattr(lab_module, "STARTING_TELL_SECONDS", 0.0)
     view = Recorder()
+    wait_ready, reported = Lab._wait_ready, trio.Event()
+
+    def record(text):
+        view.events.append(text)
+        if len({event for event in view.events if event.endswith("no answer over HTTP")}) == 3:
+            reported.set()
+
+    async def after_progress(lab, node):
+        # On a busy machine the first poll of the three nodes can outlast the shortened timeout.
+        with trio.fail_after(30):
+            await reported.wait()
+        await wait_ready(lab, node)
+
+    monkeypatch.setattr(view, "event", record)
+    monkeypatch.setattr(Lab, "_wait_ready", after_progress)
     with pytest.raises(LabError, match=r"isn't ready after 0\.1 s: no answer over HTTP"):
         trio.run(Lab(options(tmp_path / "lab", "silent"), view).run)
     assert "apac-0 isn't ready yet: no answer over HTTP" in view.events
