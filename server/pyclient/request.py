@@ -559,7 +559,11 @@ class Requests:
         self._note_loss(progress, address, failure)
 
     def _note_loss(self, progress: _Progress, address: Address, failure: Unconnected | Lost) -> None:
-        progress.failures[address] = str(failure)
+        reason = str(failure)
+        if isinstance(failure, Unconnected) and (earlier := progress.failures.get(address)):
+            # A retry that runs out of time must not hide the cause, such as an untrusted certificate.
+            reason = earlier if reason in earlier else f"{earlier}, then {reason}"
+        progress.failures[address] = reason
         if isinstance(failure, Lost) and failure.sent:
             progress.unknown |= progress.safety > Safety.READ
             if self._safety(progress) is Safety.SINGLE:

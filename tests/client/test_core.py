@@ -222,6 +222,15 @@ def test_keeps_to_one_node_of_home_while_it_answers() -> None:
     assert {World({}, seed).router.choose(0.0) for seed in range(20)} == set(HOME), "clients start at different nodes"
 
 
+def test_a_connect_timeout_does_not_hide_the_earlier_failure() -> None:
+    world = World({address: [REFUSES, *[SILENT] * 100] for address in NODES})
+    error = outcome_of(world, Safety.READ)
+    assert isinstance(error, UnreachableError)
+    assert str(error).count("refused") == len(NODES)
+    assert "refused, then no connection in time" in str(error)
+    assert "in time, then" not in str(error)
+
+
 def test_goes_back_home_after_a_pause() -> None:
     world = World({address: [REFUSES] * 3 for address in HOME})
     world.ask(command(Safety.READ))
