@@ -152,7 +152,10 @@ class HomeWrites:
         homes.writes[home] += (writes := sum(map(is_write, commands[: len(done.replies)])))
         homes.seconds[home] += writes * (trio.current_time() - began)
         states = [state for each in done.states.values() for state in each]
-        return Answer(b"".join(done.replies), {}, "", states, transactions=done.transactions, undeclared=[*done.states])
+        return Answer(
+            b"".join(done.replies), {}, "", states,
+            transactions=done.transactions, undeclared=[*done.states], omitted=done.omitted,
+        )  # fmt: skip
 
     async def _serve_batch(self, batch: Batch, deadline: float) -> Done:
         """Hand the first unanswered command to the router. Its leader also runs those that follow, as far as it can."""
@@ -174,6 +177,7 @@ class HomeWrites:
             done.states = {key: [] for key in keys_in(run[:count]) + answer.undeclared} | done.states
             done.states |= states_by_key(answer.states)
             done.transactions = merge(done.transactions, answer.transactions)
+            done.omitted |= answer.omitted
             length = max(1, min(4 * count + FIRST_RUN_COMMANDS, BYTES_MAX * count // len(data)))
         return done
 
@@ -182,12 +186,13 @@ class HomeWrites:
     ) -> dict[bytes, WriteTimeout]:
         """Show what was written at the keys' leaders in this region. Returns the errors by key."""
         states = {key: list[bytes]() for key in keys + answer.undeclared} | states_by_key(answer.states)
-        by_leader, unshown = defaultdict[int, list[bytes]](list), dict[bytes, WriteTimeout]()
+        groups, unshown = defaultdict[tuple[int, bool], list[bytes]](list), dict[bytes, WriteTimeout]()
         for key, leader in zip(states, self._frontend.targets([*states], level.routed_as), strict=True):
-            by_leader[leader].append(key)
+            groups[leader, key in answer.omitted].append(key)  # a late log must not fail the other keys
 
         async def show(leader: int, keys: list[bytes]) -> None:
-            asked = Show(keys, [state for key in keys for state in states[key]], level, answer.transactions)
+            omitted = {key: answer.omitted[key] for key in keys if key in answer.omitted}
+            asked = Show(keys, [state for key in keys for state in states[key]], level, answer.transactions, omitted)
             try:
                 if leader == 0:
                     await self._show_here(asked, deadline)
@@ -201,13 +206,14 @@ class HomeWrites:
                 unshown.update({} if level is Level.ONE else dict.fromkeys(keys, failure))
 
         async with trio.open_nursery() as nursery:
-            for each in by_leader.items():
-                nursery.start_soon(show, *each)
+            for (leader, _), group in groups.items():
+                nursery.start_soon(show, leader, group)
         return unshown
 
     async def _show_here(self, asked: Show, deadline: float) -> None:
         async def show() -> None:
-            await self._homes.show(asked.keys, asked.states, asked.level, seconds_until(deadline), asked.transactions)
+            seconds = seconds_until(deadline)
+            await self._homes.show(asked.keys, asked.states, asked.level, seconds, asked.transactions, asked.omitted)
 
         await once_repaired(show, deadline, wrote=True)
 

@@ -263,6 +263,7 @@ class Intake:
             states=[state for answer in answers for state in answer.states],
             others=[node for answer in answers for node in (answer.node, *answer.others) if node],
             transactions=merge(*(answer.transactions for answer in answers)),
+            omitted={key: positions for answer in answers for key, positions in answer.omitted.items()},
         )
 
     async def _route_part(self, command: Command, deadline: float) -> Answer:

@@ -58,6 +58,7 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
     others: list[str] = []  # further nodes that ran parts of it
     transactions: dict[int, int] = {}  # the log positions that `states` and `undeclared` need
     undeclared: list[bytes] = []  # other keys that it wrote at its home
+    omitted: dict[bytes, dict[int, int]] = {}  # see `Homes.omitted`
 
 
 def failed(command: Command, error: EverwriteError) -> Answer:
@@ -85,6 +86,7 @@ class Done(msgspec.Struct, array_like=True):
     replies: list[bytes] = []
     states: dict[bytes, list[bytes]] = {}
     transactions: dict[int, int] = {}
+    omitted: dict[bytes, dict[int, int]] = {}
 
 
 class Show(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=2):
@@ -94,3 +96,4 @@ class Show(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=2
     states: list[bytes]
     level: Level
     transactions: dict[int, int]
+    omitted: dict[bytes, dict[int, int]] = {}

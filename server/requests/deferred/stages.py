@@ -16,7 +16,7 @@ from everwrite.errors import EverwriteError, TokenError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
-from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, question_for, undeclaring
+from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, keys_in, question_for, undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
 from everwrite.server.requests.deferred.used_keys import UsedKeys
 from everwrite.server.requests.quorum.global_quorum import TIMEOUT_REPLIES
@@ -144,13 +144,18 @@ class Stages:
         used = keys if script is None else script.used
         # The session must not wait for what may never come of a failed command.
         seen = {} if command.positions is None or reply[:1] == b"-" else self.sessions.seen(command.positions, used)
+        ran = [words]
         if command.following:
-            question = question_for([words, *command.following][: len(split_replies(reply))])
+            ran = [words, *command.following][: len(split_replies(reply))]
+            question = question_for(ran)
         states = await read_repaired(partial(self.homes.beyond, question), deadline, wrote=writes)
         answer = Answer(reply, seen, self.coordination.node, states, ages)
         if trace is None:
             return answer
-        return replace(answer, transactions=self.home_runs.needed(answer.states, trace), undeclared=[*trace.written])
+        written = {*keys_in(filter(is_write, ran)), *trace.written}
+        omitted = await read_repaired(partial(self.homes.omitted, written, states), deadline, wrote=writes)
+        needed = self.home_runs.needed(states, trace)
+        return replace(answer, transactions=needed, undeclared=[*trace.written], omitted=omitted)
 
     def _used_keys(self, command: Command, keys: list[bytes], trace: Trace | None) -> UsedKeys | None:
         """None unless the command waits for its keys, and may not declare them all."""

@@ -23,6 +23,8 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
+from everwrite.crdt.parts import states_by_key
+from everwrite.crdt.tokens import lack_of, positions_in
 from everwrite.errors import ConfigError, EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.settings.consistency import Level
@@ -263,6 +265,14 @@ class Homes:
         """What goes back with the answer: states that the question doesn't cover, but for large ones."""
         return self._store.answer_piece(question, 0, {})[0] if question else []
 
+    def omitted(self, written: Collection[bytes], states: list[bytes]) -> dict[bytes, dict[int, int]]:
+        """For each written key without a state, the log position of this node's last write to it."""
+        own, keys = self._store.origin, sorted({*written} - states_by_key(states).keys())
+        return {key: {own: at} for key in keys if (at := self._context(key).get(own))}
+
+    def _context(self, key: bytes) -> dict[int, int]:
+        return positions_in(self.question([key]))
+
     async def show(
         self,
         keys: Sequence[bytes],
@@ -270,10 +280,12 @@ class Homes:
         level: Level,
         seconds: float,
         transactions: Mapping[int, int] = {},
+        omitted: Mapping[bytes, Mapping[int, int]] = {},
     ) -> None:
         """Show here what was written there: to whoever reads these keys at a quorum, unless the level is ONE.
 
-        The log must first bring the `transactions` of the states. Raises `WriteTimeout`: it isn't shown in time.
+        The log must first bring the `transactions` of the states and, above ONE, the `omitted` writes.
+        Raises `WriteTimeout`: it isn't shown in time.
         """
         across, deadline = self._coordination.across, trio.current_time() + seconds
         try:
@@ -281,14 +293,25 @@ class Homes:
             if states:
                 self._store.join_states(states)
                 self._joined()
-            if level is not Level.ONE and across is not None:
+            if level is Level.ONE:
+                return
+            await self._await_omitted(omitted, deadline)
+            if across is not None:
                 # Also when nothing is new: the answer may rest on a write that is still being shown.
-                await across.publish(keys, max(0.0, deadline - trio.current_time()))
+                await across.publish(keys, seconds_until(deadline), omitted)
         except (ReadTimeout, Unavailable) as error:
             if level is Level.ONE:
                 return
             received = error.received if isinstance(error, ReadTimeout) else error.alive
             raise not_shown(received, error.required) from None
+
+    async def _await_omitted(self, omitted: Mapping[bytes, Mapping[int, int]], deadline: float) -> None:
+        """Unlike the wait for transactions, this one is never waived: no state can replace the log."""
+        if missing := [at for key, at in omitted.items() if lack_of(self._context(key), at)]:
+            with trio.move_on_at(deadline) as waiting:
+                await self._arrivals.reach_writes(merge({}, *missing))
+            if waiting.cancelled_caught:
+                raise not_shown(0, 1)
 
     async def write(self, keys: Sequence[bytes], kind: int, request: bytes, level: Level, seconds: float) -> bytes:
         """Have a request carried out in the home region of the keys that it writes; the answer.

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 import msgspec
 import trio
 
+from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import database_of
 from everwrite.crdt.tokens import positions_in
 from everwrite.errors import (
@@ -51,6 +52,7 @@ from everwrite.server.commands.handlers.windowed import newest_register
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
+from everwrite.server.replication.protocol.stable_positions import missing_positions
 from everwrite.server.requests.quorum.read_tracker import SHOWN_SECONDS, Shown
 from everwrite.server.requests.quorum.region_calls import (
     KeyStates,
@@ -133,6 +135,7 @@ class _Held(msgspec.Struct, array_like=True, frozen=True):
     back: float = SHOWN_SECONDS
     others: list[bytes] = []
     transactions: dict[int, int] | None = None  # None: from a release that cannot decode a `StatesReply`
+    positions: dict[int, int] = {}  # to apply in place of large states
 
 
 class LocalQuorum(Protocol):
@@ -513,10 +516,18 @@ class GlobalQuorum:
 
     # -- replicas of this region ------------------------------------------------------------------
 
-    async def hold(self, keys: Sequence[bytes], seconds: float, *, large: bool = False) -> None:
+    async def hold(
+        self,
+        keys: Sequence[bytes],
+        seconds: float,
+        *,
+        large: bool = False,
+        logged: Mapping[bytes, Mapping[int, int]] = {},
+    ) -> None:
         """Have a majority of the replicas of each key in this region hold what this store has of it.
 
-        Unless `large`, large states are left out: the log brings those. Raises `ReadTimeout`.
+        Unless `large`, large states are left out: the log brings those, and replicas wait for the positions that
+        `logged` has for their keys. Raises `ReadTimeout`.
         """
         deadline = trio.current_time() + seconds
         together: defaultdict[Sequence[Sequence[str]], list[_Held]] = defaultdict(list)
@@ -529,14 +540,18 @@ class GlobalQuorum:
             else:
                 pieces[-1].others.append(key)
             pieces[-1].states.extend(states)
+            if not states and key in logged:
+                pieces[-1].positions.update(merge(pieces[-1].positions, logged[key]))
             sizes[pieces[-1].key] += sum(map(len, states))
         pieces_by_key = {held.key: held for pieces in together.values() for held in pieces}
         await _each(list(pieces_by_key), lambda key: self._hold(pieces_by_key[key], deadline))
 
-    async def publish(self, keys: Sequence[bytes], seconds: float) -> None:
+    async def publish(
+        self, keys: Sequence[bytes], seconds: float, logged: Mapping[bytes, Mapping[int, int]] = {}
+    ) -> None:
         """As `hold`, and have LOCAL_QUORUM reads see it. Raises `ReadTimeout` or `Unavailable`."""
         deadline = trio.current_time() + seconds
-        await self.hold(keys, seconds)
+        await self.hold(keys, seconds, logged=logged)
         await self._local.include_leader(keys, deadline - trio.current_time())
 
     def _write_sets(self, keys: Iterable[bytes]) -> tuple[tuple[str, ...], ...]:
@@ -549,7 +564,7 @@ class GlobalQuorum:
         What each of the others has answered.
         """
         # Even for an absent key, another replica may know that its database has a newer generation.
-        if not (held.states or (held.question and database_of(held.key))):
+        if not (held.states or held.positions or (held.question and database_of(held.key))):
             return []
         keys, own = [held.key, *held.others], self._local.node
         self._local.note_joined(keys)
@@ -580,7 +595,10 @@ class GlobalQuorum:
     async def take(self, payload: bytes, seconds: float) -> bytes:
         """Hold states for another replica. Raises `Unavailable` when this node isn't one."""
         held = msgspec.msgpack.decode(payload, type=_Held)
-        await self._reach_transactions(held.transactions or {}, seconds)
+        missing = missing_positions(self._store, held.positions) if held.positions else {}
+        await self._reach_transactions(merge(held.transactions or {}, missing), seconds)
+        if missing and missing_positions(self._store, missing):  # that wait gives up on a stalled log
+            raise Unavailable("the key's last write has not replicated to this node", required=1, alive=0)
         if held.question:
             await self.check_generation(held.key, seconds)
         if not all(self._local.stores(key) for key in (held.key, *held.others)):

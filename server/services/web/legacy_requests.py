@@ -47,6 +47,7 @@ class _Response(msgspec.Struct, array_like=True, frozen=True):
     headers: list[tuple[bytes, bytes]]
     body: bytes
     states: list[bytes] = []
+    omitted: dict[bytes, dict[int, int]] = {}
 
     def reply(self) -> Reply:
         return Reply(self.status, [each for each in self.headers if each[0] != b"content-length"], self.body)
@@ -103,8 +104,8 @@ class LegacyRequests:
         payload = msgspec.msgpack.encode(msgspec.structs.replace(request, question=self._homes.question([key])))
         answer = await self._homes.write([key], HTTP, payload, level, self._timeout_seconds)
         response = msgspec.msgpack.decode(answer, type=_Response)
-        shown_at = level if response.status < 400 else Level.ONE
-        await self._homes.show([key], response.states, shown_at, deadline - trio.current_time())
+        shown_at, seconds = level if response.status < 400 else Level.ONE, deadline - trio.current_time()
+        await self._homes.show([key], response.states, shown_at, seconds, omitted=response.omitted)
         return response.reply()
 
     async def _ask_replica(self, request: _Request, level: Level) -> Reply:
@@ -139,4 +140,6 @@ async def _serve(app: ASGIApp, homes: Homes, payload: bytes, _seconds: float) ->
     target = {"raw_path": request.path, "query_string": request.query}
     await app({"type": "http", "method": request.method, "headers": headers, **target}, receive, send)
     start, body = messages[0], b"".join(each.get("body", b"") for each in messages[1:])
-    return msgspec.msgpack.encode(_Response(start["status"], start["headers"], body, homes.beyond(request.question)))
+    states = homes.beyond(request.question)
+    omitted = homes.omitted([request.key], states) if request.question else {}
+    return msgspec.msgpack.encode(_Response(start["status"], start["headers"], body, states, omitted))

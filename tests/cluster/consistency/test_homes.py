@@ -80,6 +80,19 @@ def test_the_undeclared_writes_of_a_script_are_visible_with_its_reply(
             assert pipeline.strlen(key).execute()[-1] == size
 
 
+def test_writes_to_large_keys_are_visible_with_their_replies(regions):
+    for node in regions[1].nodes:
+        with node.client() as client:
+            queue, keys = f"orders:queue:{node.name}", [f"orders:large:{number}" for number in range(3)]
+            client.rpush(queue, *range(300))
+            for _ in range(5):
+                assert client.rpush(queue, "x") == client.llen(queue)
+                length = client.pipeline(transaction=False).rpush(queue, "y").rpush(queue, "z").execute()[-1]
+                assert client.llen(queue) == length
+                client.mset(dict.fromkeys(keys, "v" * (70_000 + length)))
+                assert {*map(client.strlen, keys)} == {70_000 + length}
+
+
 def test_transactions_run_at_home_and_an_item_is_popped_once_worldwide(regions: tuple[Region, Region]) -> None:
     home, away = regions
     with ExitStack() as stack:

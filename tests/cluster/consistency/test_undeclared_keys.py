@@ -143,6 +143,17 @@ def test_every_script_of_a_transaction_reads_from_the_other_region_and_writes_on
     assert (replies[::2], replies[1::2]) == (keys, [1, 2, 3, 4, 5])
 
 
+def test_a_forwarded_write_times_out_only_if_it_needs_the_log(connect):
+    writer = connect("fast", "LOCAL_QUORUM")
+    writer.execute_command("EW.DEADLINE", 1500, "EACH")
+    assert connect("fast", "ONE").rpush("homed:long", *range(300)) == 300
+    assert [writer.setnx("homed:small", 1) for _ in range(2)] == [True, False]
+    pipeline = writer.pipeline(transaction=False).set("homed:small", 2).rpush("homed:long", "x")
+    small, large = pipeline.execute(raise_on_error=False)
+    assert (small, writer.get("homed:small")) == (True, b"2")
+    assert str(large).startswith("WRITETIMEOUT written in the home region")
+
+
 def test_a_second_store_of_sort_does_not_bypass_the_home(connect):
     sorter = connect("fast", "ONE")
     sorter.rpush("unsorted", 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -27,7 +28,7 @@ def homes_of(node: WorldNode) -> Homes:
     coordination: Any = node
     return Homes(
         node.store,
-        Arrivals(node.store),
+        Arrivals(node.store, lambda _positions: True),  # as after a stalled log
         coordination,
         remote,
         region=node.region,
@@ -86,6 +87,38 @@ def test_a_write_at_home_that_too_few_replicas_here_take_has_not_failed() -> Non
         near.at_its_time()
         await homes.show([KEY], written_there(world, b"w"), Level.ONE, 0.0)
         assert near.store.get(KEY) == b"w"
+
+    play(main)
+
+
+@pytest.mark.parametrize(
+    ("size", "arrives_at", "acknowledged"),
+    [
+        (1, [], False),
+        (1, ["r0-0"], True),
+        (70_000, ["r0-1", "r0-2"], False),
+        (70_000, ["r0-0"], False),
+        (70_000, ["r0-0", "r0-2"], True),
+    ],
+)
+def test_a_write_without_a_state_is_acknowledged_only_when_a_majority_has_it(size, arrives_at, acknowledged):
+    async def main(world):
+        home, homes, value = world.nodes["r1-0"], homes_of(world.nodes["r0-0"]), b"v" * size
+        home.at_its_time().put(KEY, value)
+        omitted = homes_of(home).omitted([KEY], [])
+
+        async def replicate():
+            for name in arrives_at:
+                await trio.sleep(0.1)
+                for batch in home.store.changes({}):
+                    world.nodes[name].at_its_time().apply(batch)
+                homes._arrivals.log_grew()
+
+        world.nursery.start_soon(replicate)
+        with nullcontext() if acknowledged else pytest.raises(WriteTimeout, match="written in the home region"):
+            await homes.show([KEY], [], Level.LOCAL_QUORUM, 1.0, omitted[KEY], omitted)
+        if acknowledged:
+            assert [world.nodes[name].store.get(KEY) for name in world.regions["r0"]].count(value) >= 2
 
     play(main)
 
