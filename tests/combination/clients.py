@@ -135,6 +135,8 @@ class Writer(Client):
         outside = self.rng.choice(["", "a", "b"])  # this key is not in the lane's bucket
         if self.run.cluster.is_mixed:
             outside = ""  # release 0.3 runs such a request before its region's earlier writes have reached the home
+            if case.is_large:
+                return  # it acknowledges a forwarded write before the client's region has it
         keys = [lane.key(name + letter, in_bucket=letter != outside) for letter in "ab"]
         commands = list(case.commands)
         if lane.level != "ONE" and lane.lifetime == "ttl":

@@ -77,6 +77,14 @@ SPILLING = {
     "sorted set": [f"ZADD A {many('# n#', 12)}; ZADD A 5 a & ZINCRBY A 6 b & ZADD A 0 z & ZRANK A b; ZPOPMIN A 9"],
     "json": [f"JSON.ARRAPPEND A $.a {many('#', 40)}; JSON.ARRINSERT A $.a 1 {many('#', 90)}; JSON.ARRTRIM A $.a 9 30"],
 }
+# Each grows A until replies between nodes have log positions in place of its state.
+LARGE = {
+    "string": ["SETRANGE A 66000 x; APPEND A y"],
+    "map": [f"HSET A {many('g# #', 260)}; HDEL A g0"],
+    "set": [f"SADD A {many('#', 260)}; SMOVE A B 7"],
+    "sequence": [f"RPUSH A {many('#', 260)}; LPOP A"],
+    "sorted set": [f"ZADD A {many('# n#', 260)}; ZPOPMIN A"],
+}
 # Scripts whose updates of a key share a change.
 COALESCING = {
     "map": ["HSET A g 1 & HSET B f 1 & HINCRBY A f 2 & HINCRBY A h 3 & HSET A g 2; HDEL A g & HDEL A M; HINCRBY A h 1"],
@@ -98,6 +106,7 @@ AT_SERIAL = {
 class Case(NamedTuple):
     type: str
     commands: tuple[str, ...]
+    is_large: bool = False
 
     @property
     def names(self):
@@ -109,6 +118,7 @@ CASES = [
     for name, (create, own) in TYPES.items()
     for rest in own + SPILLING.get(name, []) + COALESCING.get(name, []) + FOR_EVERY_TYPE
 ]
+CASES += [Case(name, (TYPES[name][0], *rest.split("; ")), is_large=True) for name in LARGE for rest in LARGE[name]]
 
 
 def cases_of(lane):
