@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.parts import states_by_key
-from everwrite.crdt.tokens import lack_of, positions_in
+from everwrite.crdt.tokens import positions_in
 from everwrite.errors import ConfigError, EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.settings.consistency import Level
@@ -36,6 +36,7 @@ from everwrite.server.requests.homes.home_table import HomeTable, Stage
 from everwrite.server.requests.homes.moves import Fence, Move, complete, database_with, name_of
 from everwrite.server.requests.quorum.region_calls import any_generation
 from everwrite.server.requests.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody, seconds_until
+from everwrite.server.requests.quorum.write_waits import await_writes
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -266,12 +267,15 @@ class Homes:
         return self._store.answer_piece(question, 0, {})[0] if question else []
 
     def omitted(self, written: Collection[bytes], states: list[bytes]) -> dict[bytes, dict[int, int]]:
-        """For each written key without a state, the log position of this node's last write to it."""
-        own, keys = self._store.origin, sorted({*written} - states_by_key(states).keys())
-        return {key: {own: at} for key in keys if (at := self._context(key).get(own))}
-
-    def _context(self, key: bytes) -> dict[int, int]:
-        return positions_in(self.question([key]))
+        """For each written key without a state, the log position of the last write that the reply depends on."""
+        found = {}
+        for key in sorted({*written} - states_by_key(states).keys()):
+            if context := positions_in(self.question([key])):
+                # A retry that changes nothing depends on the first attempt, which may be a former leader's.
+                origin = max(context, key=context.__getitem__) if self.is_home(key) else self._store.origin
+                if origin in context:
+                    found[key] = {origin: context[origin]}
+        return found
 
     async def show(
         self,
@@ -295,7 +299,7 @@ class Homes:
                 self._joined()
             if level is Level.ONE:
                 return
-            await self._await_omitted(omitted, deadline)
+            await await_writes(self._store, self._arrivals.reach_transactions, omitted, deadline)
             if across is not None:
                 # Also when nothing is new: the answer may rest on a write that is still being shown.
                 await across.publish(keys, seconds_until(deadline), omitted)
@@ -304,14 +308,6 @@ class Homes:
                 return
             received = error.received if isinstance(error, ReadTimeout) else error.alive
             raise not_shown(received, error.required) from None
-
-    async def _await_omitted(self, omitted: Mapping[bytes, Mapping[int, int]], deadline: float) -> None:
-        """Unlike the wait for transactions, this one is never waived: no state can replace the log."""
-        if missing := [at for key, at in omitted.items() if lack_of(self._context(key), at)]:
-            with trio.move_on_at(deadline) as waiting:
-                await self._arrivals.reach_writes(merge({}, *missing))
-            if waiting.cancelled_caught:
-                raise not_shown(0, 1)
 
     async def write(self, keys: Sequence[bytes], kind: int, request: bytes, level: Level, seconds: float) -> bytes:
         """Have a request carried out in the home region of the keys that it writes; the answer.

@@ -34,7 +34,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 import msgspec
 import trio
 
-from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import database_of
 from everwrite.crdt.tokens import positions_in
 from everwrite.errors import (
@@ -52,7 +51,6 @@ from everwrite.server.commands.handlers.windowed import newest_register
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
-from everwrite.server.replication.protocol.stable_positions import missing_positions
 from everwrite.server.requests.quorum.read_tracker import SHOWN_SECONDS, Shown
 from everwrite.server.requests.quorum.region_calls import (
     KeyStates,
@@ -65,6 +63,7 @@ from everwrite.server.requests.quorum.region_calls import (
 )
 from everwrite.server.requests.quorum.repair_waits import once_repaired
 from everwrite.server.requests.quorum.rpc import RETRY_SECONDS, Quorum, Request, Threshold, call_peers
+from everwrite.server.requests.quorum.write_waits import await_writes
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -135,7 +134,7 @@ class _Held(msgspec.Struct, array_like=True, frozen=True):
     back: float = SHOWN_SECONDS
     others: list[bytes] = []
     transactions: dict[int, int] | None = None  # None: from a release that cannot decode a `StatesReply`
-    positions: dict[int, int] = {}  # to apply in place of large states
+    positions: dict[bytes, dict[int, int]] = {}  # by large key, the writes to wait for
 
 
 class LocalQuorum(Protocol):
@@ -541,7 +540,7 @@ class GlobalQuorum:
                 pieces[-1].others.append(key)
             pieces[-1].states.extend(states)
             if not states and key in logged:
-                pieces[-1].positions.update(merge(pieces[-1].positions, logged[key]))
+                pieces[-1].positions[key] = dict(logged[key])
             sizes[pieces[-1].key] += sum(map(len, states))
         pieces_by_key = {held.key: held for pieces in together.values() for held in pieces}
         await _each(list(pieces_by_key), lambda key: self._hold(pieces_by_key[key], deadline))
@@ -595,10 +594,9 @@ class GlobalQuorum:
     async def take(self, payload: bytes, seconds: float) -> bytes:
         """Hold states for another replica. Raises `Unavailable` when this node isn't one."""
         held = msgspec.msgpack.decode(payload, type=_Held)
-        missing = missing_positions(self._store, held.positions) if held.positions else {}
-        await self._reach_transactions(merge(held.transactions or {}, missing), seconds)
-        if missing and missing_positions(self._store, missing):  # that wait gives up on a stalled log
-            raise Unavailable("the key's last write has not replicated to this node", required=1, alive=0)
+        deadline = trio.current_time() + seconds
+        await self._reach_transactions(held.transactions or {}, seconds)
+        await await_writes(self._store, self._reach_transactions, held.positions, deadline)
         if held.question:
             await self.check_generation(held.key, seconds)
         if not all(self._local.stores(key) for key in (held.key, *held.others)):

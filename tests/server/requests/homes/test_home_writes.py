@@ -101,7 +101,8 @@ def test_a_write_at_home_that_too_few_replicas_here_take_has_not_failed() -> Non
         (70_000, ["r0-0", "r0-2"], True),
     ],
 )
-def test_a_write_without_a_state_is_acknowledged_only_when_a_majority_has_it(size, arrives_at, acknowledged):
+@pytest.mark.parametrize("by_log", [True, False])
+def test_a_write_without_a_state_is_acknowledged_only_when_a_majority_has_it(size, arrives_at, acknowledged, by_log):
     async def main(world):
         home, homes, value = world.nodes["r1-0"], homes_of(world.nodes["r0-0"]), b"v" * size
         home.at_its_time().put(KEY, value)
@@ -110,15 +111,29 @@ def test_a_write_without_a_state_is_acknowledged_only_when_a_majority_has_it(siz
         async def replicate():
             for name in arrives_at:
                 await trio.sleep(0.1)
-                for batch in home.store.changes({}):
-                    world.nodes[name].at_its_time().apply(batch)
-                homes._arrivals.log_grew()
+                store = world.nodes[name].at_its_time()
+                if by_log:
+                    for batch in home.store.changes({}):
+                        store.apply(batch)
+                else:
+                    store.join_states(home.store.answer(store.question([KEY])))
 
         world.nursery.start_soon(replicate)
         with nullcontext() if acknowledged else pytest.raises(WriteTimeout, match="written in the home region"):
             await homes.show([KEY], [], Level.LOCAL_QUORUM, 1.0, omitted[KEY], omitted)
         if acknowledged:
             assert [world.nodes[name].store.get(KEY) for name in world.regions["r0"]].count(value) >= 2
+
+    play(main)
+
+
+def test_a_retry_at_a_new_leader_depends_on_the_first_attempt():
+    async def main(world):
+        former, leader = world.nodes["r2-0"].at_its_time(), world.nodes["r1-0"]
+        former.put(KEY, b"v" * 70_000)
+        for batch in former.changes({}):
+            leader.at_its_time().apply(batch)
+        assert homes_of(leader).omitted([KEY, b"orders:absent"], []) == {KEY: {former.origin: former.last_timestamp}}
 
     play(main)
 
