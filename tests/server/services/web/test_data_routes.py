@@ -173,11 +173,17 @@ def test_only_plain_reads_of_a_bucket_with_a_max_age_may_be_cached(api, server):
 
 
 def test_a_request_that_a_node_of_the_last_release_forwards_whole(api, server):
+    class ReleasedResponse(msgspec.Struct, array_like=True):
+        status: int
+        headers: list[tuple[bytes, bytes]]
+        body: bytes
+        states: list[bytes]
+
     def forwarded(method, query=b"", body=b"", token=None):
         payload = msgspec.msgpack.encode([b"a/b", method, b"/v1/keys/a%2Fb", query, body, token, {}, b""])
         answer = trio.from_thread.run(server.node.regions.homes.carriers[HTTP], payload, 60, trio_token=server._token)
-        status, headers, content, _ = msgspec.msgpack.decode(answer)
-        return status, dict(headers), content
+        response = msgspec.msgpack.decode(answer, type=ReleasedResponse)
+        return response.status, dict(response.headers), response.body
 
     assert forwarded("PUT", b"consistency=LOCAL_QUORUM", b"v")[0] == 204
     assert api("GET", "a%2Fb") == (200, b"v")
