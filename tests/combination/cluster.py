@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import threading
@@ -12,6 +13,8 @@ from contextlib import suppress
 from http.client import HTTPException
 from itertools import count
 
+import psutil
+
 from everwrite.server.common.settings import certs
 from tests.cluster.processes import EVERWRITE, HOST, Node, environment, http_get
 from tests.combination.connection import Connection, Failed, Refused
@@ -19,6 +22,18 @@ from tests.combination.findings import HANG_SECONDS, Progress, Stuck, until
 from tests.combination.tables.data import POLICIES, RESOLVER, SCOPES
 
 FIRST_REGION = "r0"  # is never removed
+# Of tools and starting nodes. On a saturated host, a fault would otherwise end before the tool has done its imports.
+STARTING_NICENESS = -12
+
+
+def _set_niceness(pid, change):
+    """Relative to the harness, for all threads and children. Without the privilege to lower it, nothing changes."""
+    niceness = os.getpriority(os.PRIO_PROCESS, 0) + change
+    with suppress(psutil.Error, OSError):
+        for process in [parent := psutil.Process(pid), *parent.children()]:
+            for thread in process.threads():
+                with suppress(ProcessLookupError):
+                    os.setpriority(os.PRIO_PROCESS, thread.id, niceness)
 
 
 def _end(nodes):
@@ -136,6 +151,15 @@ class Cluster:
 
         until(are_current, "the voters follow the members")
 
+    def delete_old_files(self, pending):
+        """Delete the damaged files that an erasure or a change of residency names in its `pending` nodes."""
+        for node in self.nodes:
+            advice = re.match(r"keeping old files: delete (\S+(, \S+)*)", pending.get(f"{node.region}/{node.name}", ""))
+            for name in advice[1].split(", ") if advice else []:
+                if (path := node.folder / "data" / name).exists():
+                    self.note(f"delete {path}")
+                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+
     def follow_advice(self, status):
         """Run the routine commands that a status report asks for."""
         status = " ".join(status.split())
@@ -170,6 +194,7 @@ class Cluster:
             self.note(f"start {node.name}")
             node.launch()
             self.network.pids[node] = node.background.process.pid
+            _set_niceness(node.background.process.pid, STARTING_NICENESS)
 
     def start(self, nodes):
         self.launch(nodes)
@@ -194,7 +219,9 @@ class Cluster:
                 raise
             node.python = self.python
             self.launch([node])
-        return self.get(node, "/v1/status")["state"] != "starting"
+        state = self.get(node, "/v1/status")["state"]
+        _set_niceness(node.background.process.pid, 0)
+        return state != "starting"
 
     def _require_running(self, node):
         if (status := node.background.process.poll()) is not None:
@@ -289,6 +316,7 @@ class Cluster:
             [self.python, *EVERWRITE[1:], *words], cwd=self.folder, env=environment(),
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         ) as process:  # fmt: skip
+            _set_niceness(process.pid, STARTING_NICENESS)
             output, status = _output_of(process).decode(errors="replace"), process.poll()
             process.kill()
         self.note(f"exit status {status}: {output[-2000:].strip()}")

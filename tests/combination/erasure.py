@@ -1,7 +1,6 @@
 """Erases marker keys, and searches the decoded files of all nodes."""
 
 import re
-import shutil
 
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Refused
@@ -18,11 +17,7 @@ def erase_and_search(run, rng, fault):
 
     def is_complete():
         found = [cluster.get(node, f"/v1/erasures/progress?id={name}") for node in cluster.nodes]
-        for node in cluster.nodes:
-            # As the status tells the operator.
-            if "keeping old files" in found[0]["pending"].get(f"{node.region}/{node.name}", ""):
-                for path in [*node.folder.rglob("*damaged*")]:
-                    shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+        cluster.delete_old_files(found[0]["pending"])
         if pending := [each["pending"] for each in found if not each["complete"]]:
             raise Refused(f"pending: {pending[0]}")
         return True

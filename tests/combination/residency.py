@@ -75,6 +75,7 @@ class Markers:
             status = self.cluster.get(node, "/v1/cluster")["residency"]
             if status:
                 progress.observe((status["phase"], *each) for each in status["pending"].items())
+                self.cluster.delete_old_files(status["pending"])
             if not (status and status["hold"] if restricted else status is None):
                 raise Refused(f"{node.name}: {status}")
             return True

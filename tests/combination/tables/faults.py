@@ -179,9 +179,9 @@ def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
     data, files = node.folder / "data", PosixFiles()
     # The drain gives its writes at ONE a second copy.
     cluster.stop(victims)
-    node.launch()
+    cluster.launch(victims)
     until(lambda: cluster.has_started(node), f"{node.name} starts")
-    node.end()
+    cluster.kill(victims)
     paths = rng.choice([found for pattern in patterns if (found := paths_of(files, str(data), pattern))])
     path, kind = paths[-1] if tail else rng.choice(paths), rng.choice(DAMAGE)
     heals = was_active(RingFile(data, "features"), Feature.REFETCH)
