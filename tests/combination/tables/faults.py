@@ -169,6 +169,7 @@ def _asks_for_restore(node, logged):
 
 def _start_empty(cluster, node):
     shutil.rmtree(node.folder / "data")
+    node.python = cluster.python  # as the upgrade guide says
     cluster.launch(cluster.being_replaced)  # two lost replicas would leave no majority
     cluster.start([node])
 
