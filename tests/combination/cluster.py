@@ -154,8 +154,8 @@ class Cluster:
     def delete_old_files(self, pending):
         """Delete the damaged files that an erasure or a change of residency names in its `pending` nodes."""
         for node in self.nodes:
-            advice = re.match(r"keeping old files: delete (\S+(, \S+)*)", pending.get(f"{node.region}/{node.name}", ""))
-            for name in advice[1].split(", ") if advice else []:
+            advice = pending.get(f"{node.region}/{node.name}", "").partition("keeping old files: delete ")[2]
+            for name in filter(None, advice.removesuffix(" in its data directory").split(", ")):
                 if (path := node.folder / "data" / name).exists():
                     self.note(f"delete {path}")
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -194,7 +194,8 @@ class Cluster:
             self.note(f"start {node.name}")
             node.launch()
             self.network.pids[node] = node.background.process.pid
-            _set_niceness(node.background.process.pid, STARTING_NICENESS)
+            if node not in self.being_replaced:  # `has_started` is not asked about it
+                _set_niceness(node.background.process.pid, STARTING_NICENESS)
 
     def start(self, nodes):
         self.launch(nodes)

@@ -1,10 +1,12 @@
 """The parts of the combination test that need no processes."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from everwrite.feed.events import Change
+from tests.combination.cluster import Cluster
 from tests.combination.contents import Value, string
 from tests.combination.findings import Progress
 from tests.combination.ledger import Contended, Flushed, GrowingSet, Ledger, OneOf, Register, Sum
@@ -129,3 +131,15 @@ def test_a_step_makes_no_pair_with_a_row_that_has_ended(row, operation):
     pairs = pairs_of(replace(PLAN, release="mixed", layout="sharded", steps=(Step(1, operation), Step(2, "backup"))))
     assert (row, f"operation={operation}") in pairs
     assert (row, "operation=backup") not in pairs
+
+
+@pytest.mark.parametrize("ending", ["", " in its data directory"])
+def test_only_the_old_files_that_the_status_names_are_deleted(tmp_path, ending):
+    nodes = [SimpleNamespace(region="r0", name=name, folder=tmp_path / name) for name in ("r0-0", "r0-1")]
+    for node in nodes:
+        for name in ("damaged", "conflicts.damaged-1", "conflicts.damaged-2"):
+            (node.folder / "data" / name).mkdir(parents=True)
+    pending = {"r0/r0-0": f"keeping old files: delete conflicts.damaged-1, damaged{ending}", "r0/r0-1": "down"}
+    Cluster.delete_old_files(SimpleNamespace(nodes=nodes, note=print), pending)
+    left = [sorted(path.name for path in (node.folder / "data").iterdir()) for node in nodes]
+    assert left == [["conflicts.damaged-2"], ["conflicts.damaged-1", "conflicts.damaged-2", "damaged"]]
