@@ -42,8 +42,8 @@ cdef class KeyScope:
     cdef bint is_open(self) noexcept nogil
     # The error if it may not use this stored key, else NULL.
     cdef const char* refusal(self, Slice key, bint writes) noexcept nogil
-    # It is about to list, count or delete all keys.
-    cdef void use_all(self) noexcept nogil
+    # It is about to list, count or delete all keys of the database with this id, or of ALL_DATABASES.
+    cdef void use_all(self, int database) noexcept nogil
     # It has read or changed a stored key. This may make the run stale.
     cdef void note_session(self, Slice key, bint changed) noexcept nogil
 

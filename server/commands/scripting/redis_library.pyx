@@ -8,6 +8,7 @@ from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 from everwrite.crdt.databases cimport DATABASES
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.auth.policy cimport ALLOWED, Policy
+from everwrite.server.commands.handlers.keyspace_commands cimport ALL_DATABASES
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next, put_stored_key, require_types,
     run_nested, selected_id,
@@ -56,7 +57,7 @@ cdef class KeyScope:
     cdef const char* refusal(self, Slice key, bint writes) noexcept nogil:
         return NULL
 
-    cdef void use_all(self) noexcept nogil:
+    cdef void use_all(self, int database) noexcept nogil:
         pass
 
     cdef void note_session(self, Slice key, bint changed) noexcept nogil:
@@ -127,8 +128,12 @@ cdef const char* _collect_arguments(State* L, Session* session) noexcept nogil:
 cdef void _check_keys(State* L, Session* session, const Command* command, size_t count) noexcept nogil:
     cdef KeyWalk walk = keys_begin(command, <Slice*>session.arguments.data, count)
     cdef const char* error
+    cdef Slice name
+    cdef bint leaves
     if command.spec_count == 0 and command.family <= FAMILY_WRITE:
-        (<KeyScope>session.scope).use_all()
+        name = (<Slice*>session.arguments.data)[0]
+        leaves = is_word(name, b"FLUSHALL") or is_word(name, b"SWAPDB")
+        (<KeyScope>session.scope).use_all(<int>ALL_DATABASES if leaves else session.call.database)
     while keys_next(&walk) and walk.position:
         spend(L, limits_of(L), 64 + walk.key.size)
         session.key.size = 0

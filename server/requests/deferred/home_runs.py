@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.crdt.clock import merge
+from everwrite.crdt.database_keys import database_number, database_of, database_prefix, is_regional_id
 from everwrite.crdt.tokens import lack_of, positions_in
 from everwrite.errors import Behind, EverwriteError
 from everwrite.replica.read_repair import question_about
@@ -37,6 +38,7 @@ __all__ = ["HomeRuns", "Trace", "keys_in", "question_for", "undeclaring"]
 
 # A log that takes longer has a backlog.
 LOG_SECONDS: Final = 0.1
+ALL_DATABASES: Final = -1
 
 
 @dataclass(slots=True)
@@ -45,16 +47,18 @@ class Trace:
 
     after: Mapping[int, int]
     is_home: Callable[[bytes], bool]
+    is_home_database: Callable[[int], bool]
     is_foreign: Callable[[bytes], bool]  # only the client's region may write it
     crossed: bool = False  # a command has tried to
     is_barred: Callable[[bytes | None], bool] = lambda _key: False  # the client's region may not get it
     barred: bool = False
-    fetched: set[bytes | None] = field(default_factory=set)
+    fetched: set[bytes | None] = field(default_factory=set)  # None: all keys
     lacking: set[bytes | None] = field(default_factory=set)
     written: set[bytes] = field(default_factory=set)
 
-    def __call__(self, key: bytes | None, writes: bool) -> bool:
-        """Note the use of a key (None: of all keys). Returns whether the run can stand."""
+    def __call__(self, used: bytes | int, writes: bool) -> bool:
+        """Note the use of a key, or of all keys of the database with this id. Returns whether the run can stand."""
+        key = used if isinstance(used, bytes) else None
         if self.is_barred(key):
             self.barred = True
             return False
@@ -63,7 +67,9 @@ class Trace:
                 self.crossed = True
                 return False
             self.written.add(key)
-        if self.after and key not in self.fetched and (key is None or not self.is_home(key)):
+        if self.after and key not in self.fetched:
+            if self.is_home(used) if isinstance(used, bytes) else self.is_home_database(used):
+                return True
             self.lacking.add(key)
         return key not in self.lacking
 
@@ -94,18 +100,20 @@ class HomeRuns:
         """Get the declared keys, up to their contexts or else to `origin.after`. Raises `Unavailable`."""
         key_map, contexts = self.frontend.key_map, origin.contexts
         foreign = {*origin.selectable}.difference([0], origin.writable, map(key_map.view, key_map.ids))
-        after = await self._await_log(origin.after)
-        trace = Trace(after, self.homes.is_home, lambda key: key_map.instance_of(key) in foreign)
+        keys = keys_in(commands) if contexts or origin.after else []
+        outside = [each for each in commands if origin.after and not self._is_home_database(_database_of(each, origin))]
+        # Few scripts leave a database that has a home, so they do not wait in advance.
+        after = await self._await_log(origin.after, eagerly=bool(outside))
+        trace = Trace(after, self._is_home, self._is_home_database, lambda key: key_map.instance_of(key) in foreign)
         if (residency := self.homes.table.residency).active:
             withheld = [*filter(None, map(residency.withheld, origin.regions))]
             trace.is_barred = lambda key: any(key is None or key in each for each in withheld)
             trace.barred = bool(withheld) and any(map(_uses_all_keys, commands))
-        keys = keys_in(commands) if contexts or trace.after else []
         if stale := [key for key in keys if key in contexts and lack_of(self._context([key]), contexts[key])]:
             await self._reach(merge({}, *(contexts[key] for key in stale)), stale, deadline)
         if trace.after:
-            trace.lacking.update(key for key in keys if key not in contexts and not self.homes.is_home(key))
-            if any(map(_uses_all_keys, commands)):
+            trace.lacking.update(key for key in keys if key not in contexts and not self._is_home(key))
+            if any(map(_uses_all_keys, outside)):
                 trace.lacking.add(None)
             if any(origin.code.get(name) not in (None, b"", sha) for name, sha in self.code_of(commands).items()):
                 trace.lacking.add(None)  # only the log brings code
@@ -126,9 +134,22 @@ class HomeRuns:
                         found[name] = sha_of(catalog.library_of(name)[0])
         return found
 
-    async def _await_log(self, after: Mapping[int, int]) -> Mapping[int, int]:
+    def _is_home(self, key: bytes) -> bool:
+        """Whether no other region writes a key. A keeper's regional keys can lie in a homed database or bucket."""
+        if self.frontend.key_map.instance_of(key):
+            return False
+        return self.homes.is_home(key) or self._is_home_database(database_of(key))
+
+    def _is_home_database(self, database: int) -> bool:
+        """Whether no other region writes any key that this id selects, which may be that of a later generation."""
+        if database <= 0 or is_regional_id(database):
+            return False
+        prefix = database_prefix(database_number(database))
+        return self.homes.table.has_database_home(prefix) and self.homes.is_home(prefix)
+
+    async def _await_log(self, after: Mapping[int, int], *, eagerly: bool) -> Mapping[int, int]:
         """Wait briefly for log positions, unless a backlog is known. Returns them if they are still missing."""
-        if not lack_of(self.store.applied, {origin: self._overdue.get(origin, 0) for origin in after}):
+        if eagerly and not lack_of(self.store.applied, {origin: self._overdue.get(origin, 0) for origin in after}):
             try:
                 await self.sessions.reach(after, (), trio.current_time() + LOG_SECONDS)
             except Behind:
@@ -181,6 +202,15 @@ def undeclaring(words: list[bytes]) -> list[Row]:
 
 def _names_database(row: Row, words: list[bytes]) -> bool:
     return row.name == "move" or (row.name == "copy" and b"db" in map(bytes.lower, words[3:]))
+
+
+def _database_of(words: list[bytes], origin: Origin) -> int:
+    """The id of the one database that a command names, as its client's region selects it; else `ALL_DATABASES`."""
+    keys = keys_of(words)
+    leaves = any(each[0].lower() in (b"select", b"flushall", b"swapdb") for each in _queued(words) if each)
+    if leaves or len(databases := {*map(database_of, keys)}) != 1:
+        return ALL_DATABASES
+    return origin.selectable[database_number(databases.pop())]
 
 
 def _uses_all_keys(words: list[bytes]) -> bool:

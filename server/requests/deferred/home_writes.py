@@ -126,7 +126,6 @@ class HomeWrites:
                 raise not_done("the keys without a home could not be read in this region")
         # By the keys of the commands that may use this region's writes without a context.
         logged = keys_in(commands if drained and command.following else filter(undeclaring, commands))
-        logged = [key for key in logged if command.view or drained or not homes.table.has_database_home(key)]
         nodes = {self._coordination.name_of(max(to, 0)) for to in self._frontend.targets(logged, level.routed_as)}
         after = merge(command.origin.after, await homes.log_positions(nodes, seconds_until(deadline) * STARTING_PART))
         contexts = {key: positions_in(homes.question([key])) for key in shared}

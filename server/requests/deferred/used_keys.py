@@ -43,11 +43,11 @@ class UsedKeys:
         self._may_try = behind or self._trials < TRIALS
         self.used, self.written, self._is_trial = {*self._declared}, {*self._declared}, False
 
-    def __call__(self, key: bytes | None, writes: bool) -> bool:
-        """Note the use of a key (None: of all keys). Returns whether the run can stand."""
+    def __call__(self, key: bytes | int, writes: bool) -> bool:
+        """Note the use of a key, or of a whole database. Returns whether the run can stand."""
         if self._home_trace is not None and not self._home_trace(key, writes):
             return False
-        if key is not None and not self._bars([key]):
+        if isinstance(key, bytes) and not self._bars([key]):
             self.used.add(key)
             if writes:
                 self.written.add(key)

@@ -718,8 +718,9 @@ cdef class Frontend:
         With `expires`, `timeout_ns` limits the batch as a whole: writes that have not started by then fail. With a
         `request_id`, replies are recorded, and commands are refused in tenures that began after `tenure`.
 
-        `trace(key, writes)` is told of each undeclared key that a command uses; None stands for all keys. If it returns
-        False, the command is rolled back and refused. `view` is the `KeyMap.view` that maps such keys.
+        `trace(key, writes)` is told of each undeclared key that a command uses. For a listing or flush it gets the
+        database's id instead, or -1 for all databases. If it returns False, the command is rolled back and refused.
+        `view` is the `KeyMap.view` that maps such keys.
         `selectable`: for a client of another region, the id of each database there. Raises ValueError for a bad one.
         `gate`: a `MessageGate` for the commands' messages and keyspace events.
         `after`: with a `trace`, the positions of a session, which scripts record in the keys that they change.

@@ -49,7 +49,7 @@ cdef class ScriptScope(KeyScope):
     cdef bint fetch(self, Connection* c, int level) noexcept with gil
 
     cdef bint _allows_all(self) noexcept nogil
-    cdef void _trace(self, const Slice* key, bint writes) noexcept with gil
+    cdef void _trace(self, const Slice* key, bint writes, int database) noexcept with gil
     cdef bint _note_use(self, Slice key) noexcept with gil
     cdef object _current_fetch(self)
     cdef bint _shares_replicas(self, int partition, Slice declared) noexcept nogil

@@ -93,14 +93,14 @@ cdef class ScriptScope(KeyScope):
         if not shares_all or (self.call.leased and self.leaders.roles[partition] < ROLE_CATCHING_UP):
             return MOVING
         if self.connection.traced:
-            self._trace(&key, writes)
+            self._trace(&key, writes, 0)
         if self.call.leased and self.leaders.roles[partition] == ROLE_CATCHING_UP and not self._note_use(key):
             return b"OOM out of memory"
         return NULL
 
-    cdef void use_all(self) noexcept nogil:
+    cdef void use_all(self, int database) noexcept nogil:
         if self.connection.traced:
-            self._trace(NULL, False)
+            self._trace(NULL, False, database)
 
     cdef void note_session(self, Slice key, bint changed) noexcept nogil:
         # A traced command's reads are followed in Python.
@@ -115,9 +115,9 @@ cdef class ScriptScope(KeyScope):
             self.note_session(bytes_slice(key), True)
         return not self.stale
 
-    cdef void _trace(self, const Slice* key, bint writes) noexcept with gil:
+    cdef void _trace(self, const Slice* key, bint writes, int database) noexcept with gil:
         trace = self.reads.connections.client_of(<Connection*>self.connection).trace
-        if not trace(slice_bytes(key[0]) if key != NULL else None, writes):
+        if not trace(slice_bytes(key[0]) if key != NULL else database, writes):
             self.stale = self.lacks = True
 
     def use_undeclared(self, bytes key not None, bint writes):
@@ -128,7 +128,7 @@ cdef class ScriptScope(KeyScope):
         if writes and self.levels.home_count and self.levels.is_away(name):
             raise CommandError("CROSSSLOT the target key's home is another region, or is changing; nothing was done")
         if self.connection.traced:
-            self._trace(&name, writes)
+            self._trace(&name, writes, 0)
         self.note_session(name, False)
         if self.call.leased and self.leaders.roles[self.quorums.ring_partition(name)] == ROLE_CATCHING_UP:
             return self._note_use(name) and not self.stale

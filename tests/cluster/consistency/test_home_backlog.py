@@ -6,12 +6,13 @@ import random
 import re
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
 
 import hiredis
 import pytest
 import redis
 
-from tests.cluster.failover.test_homes import configure
+from tests.cluster.failover.test_homes import configure, reply_of
 from tests.cluster.processes import HOST, Node, Region, http_get
 from tests.support import eventually
 
@@ -22,9 +23,7 @@ LIBRARY = "#!lua name=lib\nredis.register_function('version', function() return 
 COPY = "redis.call('INCR', KEYS[1]) return redis.call('GET', redis.call('GET', ARGV[1]) or '')"
 
 
-@pytest.fixture(scope="module")
-def away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    folder = tmp_path_factory.mktemp("backlog")
+def behind_backlog(folder: Path, *, regional_prefix: bool) -> Iterator[Node]:
     home = Region(folder, 1, *OPTIONS, name="home")
     region = Region(folder, 1, *OPTIONS, "--link-bytes-per-second=5000", name="away", beside=[home])
     try:
@@ -35,18 +34,39 @@ def away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         with region.nodes[0].client() as client, home.nodes[0].client() as there:
             for one in (client, there):
                 eventually(lambda one=one: one.set("linked", 1) and one.wait(1, 100))
-            assert configure(region.nodes[0], {"buckets.jobs:.scope": "regional"}) == ""
-            # Until both regions have the setting, the key is the same.
-            eventually(lambda: there.set("jobs:0", 1) and there.wait(1, 100) and not client.exists("jobs:0"))
+            node = region.nodes[0]
+            assert configure(node, {"databases.2.home": "home"}) == ""
+            eventually(lambda: reply_of(node, "SET", "homed", 1, database=2) and round_trips(node))
+            if regional_prefix:
+                kept = {"buckets.kept:.scope": "regional", "buckets.kept:.keeper": "away"}
+                assert configure(node, {"buckets.jobs:.scope": "regional", **kept}) == ""
+                # Until both regions have the setting, the key is the same.
+                eventually(lambda: there.set("jobs:0", 1) and there.wait(1, 100) and not client.exists("jobs:0"))
             client.function_load(LIBRARY % 1)
             eventually(there.function_list)
             for number in range(200):
                 client.set(f"ballast:{number}", random.Random(number).randbytes(100_000))
-            yield region.nodes[0]
+            yield node
             assert not there.exists("ballast:199")
     finally:
         home.end()
         region.end()
+
+
+def round_trips(node: Node) -> float:
+    counts = re.findall(rb'home_round_trips_total\{.*"home".*\} (\S+)', http_get(node.http_port, "/metrics")[1])
+    return sum(map(float, counts))
+
+
+@pytest.fixture(scope="module")
+def away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    yield from behind_backlog(tmp_path_factory.mktemp("backlog"), regional_prefix=True)
+
+
+@pytest.fixture(scope="module")
+def unscoped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """Without a regional prefix, the home writes every key of database 2."""
+    yield from behind_backlog(tmp_path_factory.mktemp("backlog"), regional_prefix=False)
 
 
 @pytest.fixture
@@ -91,6 +111,13 @@ def test_a_script_reads_its_clients_regional_keys_and_cannot_write_them(client: 
     assert client.get("jobs:0") == b"7"
 
 
+def test_a_script_reads_a_keepers_regional_keys_in_a_homed_database(away):
+    with away.client(db=2) as homed:
+        homed.set("kept:pointer", "kept:value")
+        homed.set("kept:value", 7)
+        assert homed.eval(COPY, 1, "runs", "kept:pointer") == b"7"
+
+
 def test_code_that_is_in_the_backlog_is_waited_for(client: redis.Redis) -> None:
     assert client.fcall("version", 1, "orders:code") == 1
     client.function_load(LIBRARY % 2, replace=True)
@@ -111,10 +138,6 @@ def test_a_script_that_lists_keys_needs_the_whole_log(client: redis.Redis) -> No
 
 
 def test_a_pipeline_of_a_drained_region_sees_its_writes_and_stays_one_batch(away: Node, client: redis.Redis) -> None:
-    def round_trips() -> float:
-        (count,) = re.findall(rb'home_round_trips_total\{.*"home".*\} (\S+)', http_get(away.http_port, "/metrics")[1])
-        return float(count)
-
     pipeline = client.pipeline(transaction=False)
     for number in range(50):
         client.set(f"count:{number}", number)
@@ -124,15 +147,60 @@ def test_a_pipeline_of_a_drained_region_sees_its_writes_and_stays_one_batch(away
     eventually(
         lambda: (
             client.set("orders:probe", 1)
-            and (sent := round_trips())
+            and (sent := round_trips(away))
             and client.set("probe", 1)
-            and round_trips() > sent
+            and round_trips(away) > sent
         )
     )
-    before = round_trips()
+    before = round_trips(away)
     assert pipeline.execute() == list(range(1, 51))
-    assert round_trips() == before + 1
+    assert round_trips(away) == before + 1
     client.set("jobs:1", 1)
     assert client.eval("return redis.call('INCR', 'jobs:1')", 0) == 2
     assert client.eval("return redis.call('INCR', 'jobs:1')", 1, "global") == 3
     assert client.get("jobs:1") == b"3"
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+def test_a_script_that_leaves_a_homed_database_sees_its_clients_writes(unscoped, depth):
+    script = "redis.call('INCR', KEYS[1]) redis.call('SELECT', 0) return redis.call('GET', ARGV[1])"
+    with unscoped.client() as client, unscoped.client(db=2) as homed:
+        pipeline = homed.pipeline(transaction=False)
+        for number in range(depth):
+            client.set(f"outside:{depth}:{number}", number)
+            pipeline.eval(script, 1, f"runs:{depth}", f"outside:{depth}:{number}")
+        assert pipeline.execute() == [b"0", b"1"][:depth]
+        assert int(homed.get(f"runs:{depth}")) == depth
+
+
+def test_a_listing_of_a_homed_database_does_not_need_the_log(unscoped):
+    with unscoped.client(db=2) as homed:
+        script = "redis.call('SET', KEYS[1], 1) return redis.call('KEYS', 'listed*')"
+        assert homed.eval(script, 1, "listed") == [b"listed"]
+        assert homed.pipeline().incr("listed").keys("listed*").execute() == [2, [b"listed"]]
+
+
+@pytest.mark.parametrize("calls", [[("SELECT", 0), ("DBSIZE",)], [("FLUSHALL",)], [("SWAPDB", 4, 5)]], ids=str)
+@pytest.mark.parametrize("how", ["script", "transaction"])
+def test_a_listing_beyond_a_homed_database_needs_the_log(unscoped, calls, how):
+    calls = [("INCR", key := f"beyond:{how}:{calls[0][0]}"), *calls]
+    with unscoped.client(db=2) as homed:
+        homed.execute_command("EW.DEADLINE", 400, "EACH")
+        pipeline = homed.pipeline(transaction=how == "transaction")
+        if how == "script":
+            pipeline.eval(" ".join(f"redis.call({', '.join(map(repr, words))})" for words in calls), 1, key)
+        for words in calls if how == "transaction" else []:
+            pipeline.execute_command(*words)
+        with pytest.raises(redis.ResponseError, match=r"UNAVAILABLE|WRITETIMEOUT|OVERLOADED"):
+            pipeline.execute()
+    with unscoped.client(db=2) as homed:
+        assert homed.incr(key) == 1
+
+
+def test_a_homed_database_does_not_run_a_replaced_function(unscoped):
+    with unscoped.client(db=2) as homed:
+        assert homed.fcall("version", 1, "code") == 1
+        homed.function_load(LIBRARY % 2, replace=True)
+        homed.execute_command("EW.DEADLINE", 400, "EACH")
+        with pytest.raises(redis.ResponseError, match=r"UNAVAILABLE|WRITETIMEOUT|OVERLOADED"):
+            homed.fcall("version", 1, "code")
