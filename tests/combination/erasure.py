@@ -4,19 +4,21 @@ import re
 
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Refused
-from tests.combination.findings import until
+from tests.combination.findings import Progress, until
 from tests.combination.residency import BUCKET, DATABASE, Markers, check_audit
 from tests.support.markers import files_with
 
 
 def erase_and_search(run, rng, fault):
     cluster, erased, control = run.cluster, Markers(run, rng), Markers(run, rng)
+    progress = Progress()
 
     def files(markers):
         return [f"{node.name}/{name}" for node in cluster.nodes for name in files_with(node.folder, markers.marker)]
 
     def is_complete():
         found = [cluster.get(node, f"/v1/erasures/progress?id={name}") for node in cluster.nodes]
+        progress.observe(found[0]["pending"].items())
         cluster.delete_old_files(found[0]["pending"])
         if pending := [each["pending"] for each in found if not each["complete"]]:
             raise Refused(f"pending: {pending[0]}")
@@ -39,7 +41,7 @@ def erase_and_search(run, rng, fault):
     with fault:
         run.load.advance()
     cluster.wait_ready()
-    until(is_complete, "the erasure is complete")
+    until(is_complete, "the erasure is complete", blocked=progress.was_made)
     run.load.pause()
     left = files(erased)
     cluster.must("restore", backup, prefix, f"--database={DATABASE}", at=FIRST_REGION)

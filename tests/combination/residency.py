@@ -1,6 +1,7 @@
 """Restricts marker keys to some regions, and searches the files and the traffic of the other one."""
 
 from contextlib import suppress
+from functools import partial
 
 from tests.combination import users
 from tests.combination.cluster import FIRST_REGION
@@ -115,9 +116,16 @@ def refuse_before_upgrade(run, rng, fault):
     if not cluster.is_mixed:  # an earlier step has removed or upgraded the last older node
         return
     rule = "config", "set", f"databases.{DATABASE}.regions={FIRST_REGION}"
+
+    def decision(words, node):
+        status, said = cluster.tool(*words, at=node)
+        if status and "can't be reached" in said:  # links between regions return after the nodes are ready
+            raise Refused(said)
+        return status, said
+
     for node in [each for each in cluster.nodes if each.python == cluster.python]:
         for words in (rule, ("erase", f"--prefix={BUCKET}", "--wait=0")):
-            status, said = cluster.tool(*words, at=node)
+            status, said = until(partial(decision, words, node), f"`{words[0]}` is decided")
             if not (status and "upgrade" in said):
                 run.report("an older node prevents new features", node.name, f"{words}: {said}")
         with Connection(node) as connection, suppress(Rejected):
