@@ -129,7 +129,7 @@ class LocalRegions:
         self.expulsion_obstacle: Callable[[str, bool], str] = lambda _region, _reachable: ""
         self.drain = drains.start
         self.draining = drains.status
-        self._drained = homes.drained
+        self._drained, self._drop_drain = homes.drained, homes.drop_drain
         self._homes = homes.by_name
         self.prove = convergence.start
         self.proof = convergence.status
@@ -188,7 +188,9 @@ class LocalRegions:
         if dry_run:
             return None
         expel(self._store, region, stores)
-        end_failure(self._store, region)  # who comes under its name another time is another one
+        # A region that rejoins under its name is neither failed nor drained.
+        end_failure(self._store, region)
+        self._drop_drain(region)
         self._transport.local_write()
         return None
 

@@ -596,6 +596,11 @@ class Homes:
         self.apply_stored()
         return move
 
+    def drop_drain(self, region: str) -> None:
+        """End the drain of an expelled region, whose nodes take no part."""
+        if self.drain_of(region) is not None:
+            self.accept(Move(b"", take_timestamp(self._store), self._store.store_id, None, {}, region))
+
     def check_drain(self, region: str, to: str | None) -> None:
         """Raise `Unavailable` when `drain` would refuse that, whoever can be reached."""
         self.refresh()
