@@ -35,6 +35,7 @@ from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.settings.scope_settings import instance_rows, key_map_of
 from everwrite.server.control.config_sync.config_agent import newest_in
+from everwrite.server.replication.protocol.expulsions import expelled_stores
 from everwrite.server.requests.homes.home_table import HomeTable, Layout
 from everwrite.server.services.backup.capture import Progress
 from everwrite.server.services.backup.repository import Entry, Repository, Source, covering
@@ -53,6 +54,8 @@ class Image:
         self._settings = newest_in(stores[0]).settings
         self.regional = regional_in(self._settings)
         self.rules = rules_in(self._settings)
+        # An expelled region's regional keys stay stored.
+        self.regions = sorted({*self.backup.regions, *(each.region for each in expelled_stores(stores[0]).values())})
         self._key_maps: dict[str, KeyMap] = {}
         self._owners = {
             partition: store

@@ -217,6 +217,8 @@ class Restore:
     dry_run: bool = False
     # Let "replace" delete keys although it restores none.
     allow_empty: bool = False
+    # The operator has chosen the scope's region, so the backup must know it.
+    needs_region: bool = False
     # Whether the cluster may have been changed, also after an exception.
     started: bool = False
 
@@ -255,6 +257,9 @@ class Restore:
             config = whole and not is_source(target, [self.entry])
         result = Result(writer.counts, lagging=lagging)
         with rebuilt(repository, self.entry, self.at_ms, self.scratch, progress) as image:
+            if self.needs_region and self.scope.region not in image.regions:
+                known = ", ".join(image.regions)
+                raise BackupError(f"the backup has the regions {known}, so nothing was restored: check --from-region")
             writer.leave_out(image, orders := erasures_of(nodes))
             if found and self.existing == "replace" and not self.allow_empty and not writer.has_live_keys(image):
                 raise BackupError(
@@ -291,7 +296,7 @@ class Restore:
         return result
 
     def _other_regions(self, image: Image) -> dict[int, list[str]]:
-        found, others = {}, [region for region in image.backup.regions if region != self.scope.region]
+        found, others = {}, [region for region in image.regions if region != self.scope.region]
         for number in self.scope.databases:
             if regions := [region for region in others if image.regional_scopes(number, region, self.scope.prefix)]:
                 found[number] = regions

@@ -411,12 +411,9 @@ def restore(
         elif at_ms is None and backup_id is None:
             at_ms = _latest_time(catalog, flushes, existing, reporter)
         entry, at_ms = choose(catalog, backup_id, at_ms)
-        if from_region is not None and from_region not in entry.backup.regions:
-            known = ", ".join(entry.backup.regions)
-            raise click.BadParameter(f"the backup has the regions {known}", param_hint="--from-region")
         if lagging := entry.archive.missing:
             reporter.warning(f"the backup may lack the latest writes of {', '.join(lagging)}")
-        job = Restore(entry, at_ms, scope, existing, config, scratch, dry_run, allow_empty)
+        job = Restore(entry, at_ms, scope, existing, config, scratch, dry_run, allow_empty, from_region is not None)
         redis = redis or f"{address.removeprefix('https://').rpartition(':')[0]}:{target.redis_port}"
 
         @functools.cache
