@@ -25,7 +25,6 @@ from everwrite.crdt.kinds import EVENT_NAMES, KIND_NAMES
 from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
-from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import (
     REQUESTS,
@@ -35,7 +34,6 @@ from everwrite.server.control.database_moves.messages import (
     Discard,
     Job,
     Late,
-    Measure,
     News,
     Order,
     Outcome,
@@ -206,18 +204,20 @@ class Standby:
         self._check(order, known)
         if isinstance(order, ShowLate):
             return await self._late_page(order)
-        merged = False
+        notes: dict[str, object] = {}
         if isinstance(order, Discard):
             keys: int | None = await self._transfers.discard(order)
         elif order.to not in (self.region, order.region):
             raise ConfigError(f"{order.to} was expelled")
         else:
-            merged = await self._transfers.transfer(order)
-            stored = key_map_of(settings, self.region).stored_prefixes(self._instance(order.number, order.region).id)
+            if await self._transfers.transfer(order):
+                notes["merged"] = True
+            if order.to in self._expelled():
+                notes["expelled"] = True
             keys = None
             with suppress(EverwriteError):  # the move has succeeded
-                keys = sum(each.sizes[0][0] for each in await self._jobs.run_everywhere(Measure([(*stored,)], 1 << 62)))
-        return {**self._shown(order.number, order.region), "keys": keys} | ({"merged": True} if merged else {})
+                keys = await self._transfers.count_keys(self._instance(order.number, order.region))
+        return {**self._shown(order.number, order.region), "keys": keys} | notes
 
     def _check(self, order: Transfer | Discard | ShowLate, known: Sequence[str]) -> None:
         is_regional = order.number in regional_in(self._configuration.document.settings)

@@ -26,7 +26,7 @@ from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionEr
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.control.config_sync.config_agent import Wish, refused
-from everwrite.server.control.database_moves.messages import Clear, Discard, Done, LateKey, ListLate, Transfer
+from everwrite.server.control.database_moves.messages import Clear, Discard, Done, LateKey, ListLate, Measure, Transfer
 from everwrite.server.control.database_moves.seals import Seal
 from everwrite.server.requests.homes.moves import Fence, Move, complete
 
@@ -187,8 +187,19 @@ class Transfers:
     async def _clear_unused(self, instance: Instance) -> None:
         try:
             await self._clear(Clear(instance.id))
+            for kept in self._stored_prefixes(instance)[1:]:
+                await self._clear(Clear(_NO_DATABASE, records=kept))
         except EverwriteError as error:
             logger.warning("unused keys of %s stay stored: %s [event=keys_kept]", instance, error)
+
+    async def count_keys(self, instance: Instance, keys_max: int = 1 << 62) -> int:
+        """The number of an instance's keys in this region, up to about `keys_max`."""
+        shares = await self._jobs.run_everywhere(Measure([(*self._stored_prefixes(instance),)], keys_max))
+        return sum(each.sizes[0][0] for each in shares)
+
+    def _stored_prefixes(self, instance: Instance) -> list[bytes]:
+        """Its own prefix, then those that its region keeps."""
+        return key_map_of(self._configuration.document.settings, self._region).stored_prefixes(instance.id)
 
     async def list_late(self, seal: Seal, start: bytes) -> tuple[list[LateKey], bytes | None]:
         """A page of a seal's late writes from the stored key `start` on, and the start of the next page."""
@@ -242,8 +253,7 @@ class Transfers:
             raise ConfigError(f"{self._region} is drained: run `everwrite region restore {self._region}` first")
         if takes_over:
             self._homes.check_fences(order.to)
-            prefixes = key_map_of(settings, before.region).stored_prefixes(before.id)
-            if not all(self._table.residency.keeps(order.to, prefix) for prefix in prefixes):
+            if not all(self._table.residency.keeps(order.to, prefix) for prefix in self._stored_prefixes(before)):
                 raise ConfigError(f"{order.to} is no standby of {before}: see `everwrite ownership`")
         if takes_over and (not 0 < order.alias < DATABASES or order.alias == order.number):
             raise ConfigError(f"--as must be a database from 1 to {DATABASES - 1} other than {order.number}")
@@ -263,6 +273,9 @@ class Transfers:
             raise ConfigError(f"database {order.alias} is not empty in {order.to}: choose another number")
         if order.force:
             return
+        # First, because the other refusals recommend --force.
+        if not takes_over and order.region in self.expelled() and await self.count_keys(before, 1):
+            raise ConfigError(f"{before.region} was expelled, so this deletes {before}: flush it, or add --force")
         if before.holder and (users := nodes(findings.selected, before.id, before.holder)):
             raise ConfigError(
                 f"clients of {users[0]} still use {before} as database {before.alias}: stop them, or add --force"
@@ -275,8 +288,6 @@ class Transfers:
                 f"{before.holder}, which serves {before}, is unreachable: wait for it, or add --force to continue "
                 "from the standby copy"
             )
-        if not takes_over and order.region in self.expelled() and nodes(findings.stored, before.id, self._region):
-            raise ConfigError(f"{before.region} was expelled, so this deletes {before}: flush it, or add --force")
 
     async def _delete(self, seal: Seal, positions: dict[int, int], *, force: bool) -> int:
         database, records = _subject_of(seal)

@@ -73,7 +73,8 @@ def take_over(number: int, region: str, address: str, output: str, alias: int, t
 def hand_back(number: int, region: str, address: str, output: str, force: bool) -> None:
     """Return database NUMBER to its REGION.
 
-    REGION continues with the keys as the holder has left them. If it was expelled, this only frees the holder's number.
+    REGION continues with the keys as the holder has left them. If it was expelled, this frees the holder's number:
+    the database must be empty, or --force deletes its keys.
     """
     _tell_served(_post(address, "hand-back", database=number, region=region, force=force), output)
 
@@ -133,7 +134,11 @@ def _tell_served(found: Any, output: str) -> None:
         click.echo(json.dumps(found, indent=2))
         return
     number, region = found["database"], found["region"]
-    echo_line(f"{found['served_by']} serves database {number} of {region} as database {found['served_as']}")
+    if found.get("expelled"):
+        state = "is empty" if found["keys"] == 0 else "may still have keys: take it over to reach them"
+        echo_line(f"{region} was expelled, so no region serves its database {number}, which {state}")
+    else:
+        echo_line(f"{found['served_by']} serves database {number} of {region} as database {found['served_as']}")
     if found.get("merged"):
         echo_line(f"no other copy was reachable, so late writes of {found['served_by']} may take effect", err=True)
     if found["sealed"]:
