@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from everwrite.errors import ServerError, UnreachableError
+from everwrite.server.tools.cmdline.database import await_order
 from everwrite.server.tools.cmdline.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
 from everwrite.util.quantities import plural
@@ -204,7 +205,7 @@ def expel(name: str, address: str, output: str, force: bool, dry_run: bool) -> N
 def _unserved_instances(address: str, gone: str) -> list[str]:
     """The instances of regional databases that no client can select without the region `gone`, with the remedy."""
     try:
-        instances = call_node(address, "GET", "/v1/databases")
+        instances = await_order(address, "GET", "/v1/databases")
     except (ServerError, UnreachableError) as error:
         is_old = isinstance(error, ServerError) and error.code == "not_found"
         remedy = "this node's release has none" if is_old else "run this command again to check them"

@@ -22,6 +22,7 @@ from everwrite.server.requests.quorum import counter_rights as rights_module
 from everwrite.server.requests.quorum.counter_rights import Rights
 from everwrite.server.requests.quorum.rpc import Outcome, Server
 from everwrite.server.tools.cmdline import cli
+from everwrite.server.tools.cmdline import database as database_command
 from everwrite.server.tools.cmdline import region as region_command
 from tests.server.services.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode
@@ -421,6 +422,11 @@ def test_the_command_says_how_far_it_is_and_what_fails(
     assert said in capsys.readouterr().err
 
 
+def answer_with(monkeypatch, answer):
+    for module in (region_command, database_command):
+        monkeypatch.setattr(module, "call_node", answer)
+
+
 @pytest.mark.parametrize("options", [[], ["--dry-run"], ["--output=json"]])
 def test_expel_names_the_instances_that_the_region_served(monkeypatch, capsys, options) -> None:
     served = [(1, "apac", "apac"), (1, "eu", "eu"), (2, "eu", "apac"), (3, "apac", "eu"), (4, None, "apac")]
@@ -429,7 +435,7 @@ def test_expel_names_the_instances_that_the_region_served(monkeypatch, capsys, o
     def answer(_address, method, path, *body):
         return instances if path == "/v1/databases" else call(FakeNode(), method, path, *body)[1]
 
-    monkeypatch.setattr(region_command, "call_node", answer)
+    answer_with(monkeypatch, answer)
     region_command.expel.main(["apac", *options], standalone_mode=False)
     printed = capsys.readouterr()
     said = printed.err if "--output=json" in options else printed.out
@@ -453,16 +459,27 @@ def test_expel_advises_a_retry_only_if_it_can_succeed(monkeypatch, capsys, error
             raise error
         return call(FakeNode(), method, path, *body)[1]
 
-    monkeypatch.setattr(region_command, "call_node", answer)
+    answer_with(monkeypatch, answer)
     region_command.expel.main(["apac"], standalone_mode=False)
     assert capsys.readouterr().out.splitlines()[-2:] == [f"regional databases were not checked: {error}", advice]
+
+
+def test_expel_waits_for_a_slow_listing_of_regional_databases(monkeypatch, capsys):
+    listings = iter([{"running": True}, [{"database": 1, "region": "apac", "served_by": "apac"}]])
+
+    def answer(_address, method, path, *body):
+        return next(listings) if path == "/v1/databases" else call(FakeNode(), method, path, *body)[1]
+
+    answer_with(monkeypatch, answer)
+    region_command.expel.main(["apac"], standalone_mode=False)
+    assert "no region serves database 1 of apac" in capsys.readouterr().out
 
 
 def test_the_command_says_what_an_expelled_region_leaves_unwritten(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = FakeNode()
-    monkeypatch.setattr(region_command, "call_node", lambda _, *asked: call(node, *asked)[1])
+    answer_with(monkeypatch, lambda _, *asked: call(node, *filter(None, asked))[1])
     region_command.expel.main(["apac", "--dry-run"], standalone_mode=False)
     assert ("whose home it is: cart:" in capsys.readouterr().out, node.regions.expelled) == (True, [])
     for name, said in (("list", False), ("expel", True)):
@@ -479,7 +496,7 @@ def test_the_command_says_what_an_expelled_region_leaves_unwritten(
 
 def run_drain(answer: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> Any:
     """The exit status of `everwrite region drain` when nodes answer so."""
-    monkeypatch.setattr(region_command, "call_node", answer)
+    answer_with(monkeypatch, answer)
     monkeypatch.setattr(region_command, "LOOK_SECONDS", 0.0)
     monkeypatch.setattr(sys, "argv", ["everwrite", "region", "drain", "apac", "--to", "eu"])
     with pytest.raises(SystemExit) as caught:
