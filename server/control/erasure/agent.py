@@ -254,6 +254,8 @@ class ErasureAgent:
             own = [key for key in keys if self._homes.home_of(key) is None and residency.allows(residency.region, key)]
             if len(own) < len(keys):
                 note = "waiting for the region that writes the keys to delete them"
+                for region in sorted(self._membership.left_out.intersection(map(self._homes.home_of, keys)))[:1]:
+                    note = f"waiting for the expelled region {region}: take over its database, or move the keys' home"
             if own:
                 replies = await self._run_commands([(b"EW.ERASE", key, key, job.order.id.encode()) for key in own])
                 done = (key for key, reply in zip(own, replies, strict=True) if reply == 1)

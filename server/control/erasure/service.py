@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from everwrite.crdt.database_keys import DATABASES
+from everwrite.crdt.database_keys import DATABASES, database_number
 from everwrite.errors import ConfigError, StorageError
 from everwrite.server.commands.handlers.erasures import Erasure, Order, Stage, orders_in, post_order
 from everwrite.server.replication.protocol.reports import origin_names
@@ -50,7 +50,10 @@ class ErasureStatus(msgspec.Struct):
 
 
 class Erasures:
-    """`older_nodes()` are those that cannot erase. `kafka`: whether this node replicates through Kafka."""
+    """`older_nodes()` are those that cannot erase. `kafka`: whether this node replicates through Kafka.
+
+    `selected(number)` is the id of the database that this region's clients get under a number.
+    """
 
     def __init__(
         self,
@@ -59,11 +62,12 @@ class Erasures:
         agent: ErasureAgent,
         *,
         older_nodes: Callable[[], list[str]],
+        selected: Callable[[int], int],
         written: Callable[[], object],
         kafka: bool,
     ) -> None:
         self.agent, self._store, self._membership = agent, store, membership
-        self._older_nodes, self._written, self._kafka = older_nodes, written, kafka
+        self._older_nodes, self._selected, self._written, self._kafka = older_nodes, selected, written, kafka
 
     def start(
         self, keys: Sequence[bytes], prefix: bytes | None, databases: Collection[int], *, dry_run: bool = False
@@ -73,6 +77,12 @@ class Erasures:
             raise ConfigError("an erasure needs either keys, or a prefix that is not empty")
         if not all(0 <= number < DATABASES for number in databases):
             raise ConfigError(f"a database has a number from 0 to {DATABASES - 1}")
+        for alias in databases:
+            if (number := database_number(self._selected(alias))) not in databases:
+                raise ConfigError(
+                    f"database {alias} is another region's database {number} here, so nothing was erased: name "
+                    f"database {number}, which covers the instances of all regions"
+                )
         if not self._membership.stores:
             raise ConfigError("this node stores no keys, so nothing was erased: ask a data node")
         if older := self._older_nodes():

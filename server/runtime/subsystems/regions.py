@@ -135,7 +135,7 @@ class Regions:
             neighbours=neighbours,
             written=transport.local_write,
         )
-        self.residency, self.erasures = self._residency(core, messaging, routing)
+        self.residency, self.erasures = self._residency(core, redis, messaging, routing)
         self.databases, self.standby = self._instances(core, redis, messaging, routing, members)
         # The parts with a background task.
         self.agents = (
@@ -144,7 +144,9 @@ class Regions:
             self.erasures.agent,
         )  # fmt: skip
 
-    def _residency(self, core: Core, messaging: Messaging, routing: Routing) -> tuple[ResidencyAgent, Erasures]:
+    def _residency(
+        self, core: Core, redis: RedisServer, messaging: Messaging, routing: Routing
+    ) -> tuple[ResidencyAgent, Erasures]:
         replicator, membership, configuration = core.replicator, core.membership, self.configuration
 
         def replicated(vector: Mapping[int, int]) -> bool:
@@ -170,7 +172,10 @@ class Regions:
         jobs = KeyJobs(core.store, routing.coordination, routing.remote, messaging.arrivals)
         eraser = ErasureAgent(replicator, self.homes.table, shredding, jobs.run_commands, flush)
         kafka = core.config.kafka is not None
-        return agent, Erasures(core.store, membership, eraser, older_nodes=older_nodes, written=flush, kafka=kafka)
+        return agent, Erasures(
+            core.store, membership, eraser, older_nodes=older_nodes,
+            selected=lambda number: redis.frontend.key_map.ids[number], written=flush, kafka=kafka,
+        )  # fmt: skip
 
     def _instances(
         self,
