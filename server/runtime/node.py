@@ -112,7 +112,9 @@ class Node:
         self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node, regions)
         self.sessions = intake  # its name up to release 0.3
         self.locator = assemble_discovery(core, redis, messaging, routing, failover, multi_node)
-        self.eviction = assemble_eviction(core, redis, routing.remote, regions.configuration, messaging.pubsub)
+        self.eviction = assemble_eviction(
+            core, redis, routing.remote, regions.configuration, messaging.pubsub, regions.homes.table.drained
+        )
         routing.configure_admission()
         self.web = Web(
             self, core, redis, messaging, routing, events, regions, conflicts, failover, intake,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 __all__ = ["Trimming"]
@@ -13,7 +13,7 @@ SILENCE_SECONDS: Final = 5.0
 
 
 class Trimming:
-    """Of the regions that hear from each other, the first by name trims.
+    """Of the regions that hear from each other, the first by name trims. A `drained` one does not count.
 
     A region is heard if one of its nodes is connected, or if its writes arrive, which they may through a relay.
     `reachable` gives the connected nodes by region, and `names` the region and node of each origin.
@@ -24,8 +24,9 @@ class Trimming:
         region: str,
         reachable: Callable[[], Mapping[str, Sequence[str]]],
         names: Callable[[], Mapping[int, tuple[str, str]]],
+        drained: Callable[[], Collection[str]] = tuple,
     ) -> None:
-        self._region, self._reachable, self._names = region, reachable, names
+        self._region, self._reachable, self._names, self._drained = region, reachable, names, drained
         self._regions: dict[int, str] = {}
         self._applied: Mapping[int, int] | None = None
         self._heard_at = -math.inf
@@ -36,8 +37,8 @@ class Trimming:
         advanced = {origin for origin, timestamp in applied.items() if timestamp > before.get(origin, 0)}
         if not advanced <= self._regions.keys():
             self._regions = {origin: region for origin, (region, _) in self._names().items()}
-        if any(self._regions.get(origin, self._region) < self._region for origin in advanced) or any(
-            nodes and region < self._region for region, nodes in self._reachable().items()
-        ):
+        heard = {self._regions.get(origin, self._region) for origin in advanced}
+        heard |= {region for region, nodes in self._reachable().items() if nodes}
+        if any(region < self._region for region in heard.difference(self._drained())):
             self._heard_at = now
         return now - self._heard_at >= SILENCE_SECONDS

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 import trio
@@ -21,10 +21,15 @@ __all__ = ["assemble_eviction"]
 
 
 def assemble_eviction(
-    core: Core, redis: RedisServer, remote: Remote, configuration: ConfigAgent, carrier: UseCarrier
+    core: Core,
+    redis: RedisServer,
+    remote: Remote,
+    configuration: ConfigAgent,
+    carrier: UseCarrier,
+    drained: Callable[[], Collection[str]],
 ) -> Eviction:
     """Build the node's eviction, and let CONFIG SET change the cluster's limits."""
-    trimming = Trimming(core.config.region, core.reachable, core.origin_names)
+    trimming = Trimming(core.config.region, core.reachable, core.origin_names, drained)
     eviction = Eviction(
         redis.frontend.evictor,
         redis.frontend.wake_up,

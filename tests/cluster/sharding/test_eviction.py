@@ -1,4 +1,4 @@
-"""A limit on live data in real regions, through the loss of a leader."""
+"""A limit on live data in real regions, through the loss of a leader or a drain."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 import redis
 
+from tests.cluster.consistency.test_takeover import run
 from tests.cluster.leader_faults import leader_of
-from tests.cluster.processes import Node, running_region
+from tests.cluster.processes import Node, running_lab, running_region
 from tests.support import eventually
 
 KEYS_HELD = 2000
@@ -67,3 +68,13 @@ def test_the_limit_holds_through_a_leader_kill(tmp_path: Path, size: int) -> Non
             eventually(lambda: KEYS_HELD - size <= len(held_keys(client)) <= KEYS_HELD)
             assert sum(key.startswith(b"a") for key in held_keys(client)) < KEYS_HELD // 20
             assert client.info("stats")["evicted_keys"] > KEYS_HELD
+
+
+@pytest.mark.slow
+def test_a_lowered_limit_holds_while_the_first_region_is_drained(tmp_path):
+    with running_lab(tmp_path, regions=2) as lab:
+        run(lab, "us-east", "region", "drain", "eu-west", "--to=us-east")
+        east = lab.client("us-east")
+        east.mset({f"k{number:07}": VALUE for number in range(500)})
+        east.config_set("maxmemory-policy", "allkeys-lru", "maxmemory", 100 * KEY_BYTES)
+        eventually(lambda: east.dbsize() == 100)

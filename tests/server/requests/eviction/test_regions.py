@@ -118,7 +118,8 @@ def test_a_database_that_was_taken_over_has_a_limit_of_its_own(node: Region) -> 
 
 def test_the_first_region_that_is_heard_trims() -> None:
     reachable: dict[str, list[str]] = {"a": [], "c": ["c-0"]}
-    trimming = Trimming("b", lambda: reachable, lambda: {1: ("a", "a-0"), 2: ("b", "b-0"), 3: ("c", "c-0")})
+    origins, drained = {1: ("a", "a-0"), 2: ("b", "b-0"), 3: ("c", "c-0")}, set()
+    trimming = Trimming("b", lambda: reachable, lambda: origins, lambda: drained)
     assert trimming.is_ours(0, {1: 5})
     assert trimming.is_ours(1, {1: 5, 2: 1, 3: 1})
     assert not trimming.is_ours(2, {1: 6}), "the writes of a arrive through a relay"
@@ -126,6 +127,8 @@ def test_the_first_region_that_is_heard_trims() -> None:
     assert trimming.is_ours(2 + SILENCE_SECONDS, {1: 6})
     reachable["a"].append("a-0")
     assert not trimming.is_ours(60, {1: 6})
+    drained.add("a")
+    assert trimming.is_ours(60 + SILENCE_SECONDS, {1: 7})
 
 
 class Carrier:
