@@ -327,7 +327,7 @@ class Membership:
             self._note_rings()
             if self._storage is not None:
                 self._storage.save(encode_rings(self.rings().values()))
-            self.peers.arrange(region, {})
+            self.peers.leave_out(region)
             self._emit(
                 Log(logging.WARNING, "expelled", f"region {region} was expelled: no node waits for it any more", {})
             )

@@ -330,6 +330,13 @@ class PeerTable:
             peer.listed = None if peer.former else peer.given or addresses[name] or None
         self.arranged += 1
 
+    def leave_out(self, region: str) -> None:
+        """Stop dialling an expelled region, also at addresses that name no node."""
+        for peer in self._peers:
+            if peer.region == region:
+                peer.former, peer.listed = True, None
+        self.arranged += 1
+
     def readdress(self, configured: Mapping[tuple[str, str | None], str]) -> None:
         """Use these configured addresses, by region and node, for the next dials of the named peers."""
         self._given |= {place: address for place, address in configured.items() if place[1] is not None}

@@ -29,13 +29,20 @@ from tests.support.replication import Network, Node, connected, errors, messages
 def test_a_region_that_was_expelled_and_is_back_is_reached_on_the_configured_way() -> None:
     """Its ring has the address by which its own nodes know it, which may lead nowhere from here."""
     peers = PeerTable("us", [PeerAddress("eu", "eu-0", "tunnel:1")])
-    peers.arrange("eu", {})
+    peers.leave_out("eu")
     peers.forget_former()
     assert not len(peers)
     peer = peers.settle(Identity("test", "eu", "eu-0"))
     peers.arrange("eu", {"eu-0": "eu-0:7381", "eu-1": "eu-1:7381"})
     assert peer.address == "tunnel:1"
     assert {each.address for each in peers} == {"tunnel:1", "eu-1:7381"}
+
+
+def test_an_expelled_region_is_forgotten_also_if_its_peer_names_no_node():
+    peers = PeerTable("us", [PeerAddress("eu", None, "eu:7381"), PeerAddress("apac", None, "apac:7381")])
+    peers.leave_out("eu")
+    peers.forget_former()
+    assert [peer.region for peer in peers] == ["apac"]
 
 
 # -- who may connect ----------------------------------------------------------------------------------
