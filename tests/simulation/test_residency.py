@@ -113,6 +113,21 @@ def test_operations_that_would_break_a_rule_are_refused(three):
         three.configure("buckets.b:.regions=")
 
 
+def test_expelling_the_last_copy_of_restricted_keys_needs_force(three):
+    three.configure("buckets.b:.regions=r2", "buckets.c:.regions=r2")
+    expel = partial(three.nodes[0].path.regions.control.expel, "r2")
+    assert expel(force=False) == "only r2 stores keys of bucket b:, bucket c:: allow another region first"
+    three.nodes[2].stop()
+    three.wait(5.0)
+    three.configure("buckets.b:.regions=r0", settle=False)
+    assert "only copy of bucket b:, bucket c:: start it, or add --force" in expel(force=False)
+    assert expel(force=True) is None
+    three.wait(30.0)
+    three.configure("buckets.c:.regions=r0", settle=False)
+    three.wait(30.0)
+    assert three.nodes[0].agent.status()["hold"]
+
+
 @pytest.mark.soak
 def test_an_allowed_region_runs_anti_entropy_if_the_first_is_excluded(three):
     assert [node.path.regions.convergence._leads() for node in three.nodes] == [True, False, False]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -93,12 +93,27 @@ class ResidencyChecks:
         keys = plan.active and unshared(plan.serving, region, to) | unshared(plan.new, region, to)
         return f"{to} may not store {name_keys(keys)}, which {region} writes: choose another region" if keys else ""
 
-    def expulsion_obstacle(self, region: str, reachable: bool) -> str:
-        """Why a region cannot be expelled; empty if it can."""
+    def expulsion_obstacle(self, region: str, reachable: bool, force: bool) -> str:
+        """Why a region cannot be expelled; empty if it can. With `force`, a lost region's last copies are given up."""
         plan, others = self.membership.residency.plan, self.membership.rings().keys() - {region}
         if not (plan.active and others):
             return ""
-        if keys := stored_nowhere(plan.new, others) - excluded(plan.new, region):
-            return f"only {region} stores keys of {name_keys(keys)}: allow another region first"
-        moving = plan.phase < Phase.NARROW and stored_nowhere(plan.old, others) - excluded(plan.old, region)
-        return f"{name_keys(moving)} is still being copied from {region}: wait for that" if moving and reachable else ""
+        sole = _only_in(plan.new, region, others)
+        # An unfinished change waits for a lost region, and blocks further changes.
+        if sole and (reachable or plan.phase is Phase.DONE):
+            return f"only {region} stores keys of {', '.join(sole)}: allow another region first"
+        moving = _only_in(plan.old, region, others) if plan.phase < Phase.NARROW else []
+        if moving and reachable:
+            return f"{moving[0]} is still being copied from {region}: wait for that"
+        if (sole or moving) and not force:
+            names = ", ".join(sorted({*sole, *moving}))
+            return f"{region} may have the only copy of {names}: start it, or add --force to lose these keys"
+        return ""
+
+
+def _only_in(rules: Rules, region: str, others: Collection[str]) -> list[str]:
+    """The buckets and databases with keys that `region` may store, and none of the `others`."""
+    if not (keys := stored_nowhere(rules, others) - excluded(rules, region)):
+        return []
+    # It may take two rules together to exclude the others.
+    return [rule.name for rule in rules if keys & stored_nowhere((rule,), others)] or [name_keys(keys)]

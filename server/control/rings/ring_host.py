@@ -126,7 +126,7 @@ class LocalRegions:
         drains: Drains,
     ) -> None:
         # See `ResidencyChecks`.
-        self.expulsion_obstacle: Callable[[str, bool], str] = lambda _region, _reachable: ""
+        self.expulsion_obstacle: Callable[[str, bool, bool], str] = lambda _region, _reachable, _force: ""
         self.drain = drains.start
         self.draining = drains.status
         self._drained, self._drop_drain = homes.drained, homes.drop_drain
@@ -175,10 +175,11 @@ class LocalRegions:
             return f"no store of a region {region} is known here: there is nothing to expel"
         forwards, rings = self._replicator.forwards, self._replicator.membership.rings()
         reachable = forwards.reachable(rings)
+        # First, because the remedy needs the region's nodes.
+        if obstacle := self.expulsion_obstacle(region, bool(reachable.get(region)), force):
+            return obstacle
         if reachable.get(region) and not force:
             return f"region {region} is connected: stop its nodes first, or use force"
-        if obstacle := self.expulsion_obstacle(region, bool(reachable.get(region))):
-            return obstacle
         away = [name for name, nodes in reachable.items() if not nodes and name != region]
         if away and not force:
             return (
@@ -190,7 +191,9 @@ class LocalRegions:
         expel(self._store, region, stores)
         # A region that rejoins under its name is neither failed nor drained.
         end_failure(self._store, region)
-        self._drop_drain(region)
+        # While the drain lasts, a takeover also fences the unreplicated writes of its stand-in.
+        if self._drained().get(region) not in away:
+            self._drop_drain(region)
         self._transport.local_write()
         return None
 
