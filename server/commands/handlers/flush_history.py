@@ -12,6 +12,8 @@ from everwrite.bindings.access import system_get, system_items, system_set
 from everwrite.crdt.database_keys import region_tag
 from everwrite.errors import EverwriteError
 from everwrite.replica.store import Store, take_timestamp
+from everwrite.server.replication.protocol.reports import origin_register
+from everwrite.server.replication.protocol.system_entries import OriginEntry
 
 __all__ = ["Flush", "recent_flushes", "record_flush"]
 
@@ -26,6 +28,7 @@ class Flush(msgspec.Struct, frozen=True):
     A cluster client flushes each shard separately; `shard` is then the lowest partition of that shard.
     `databases`: the ids that a FLUSHALL has emptied, which depend on its region. Earlier releases do not record them.
     `region`: the `region_tag` of the region whose regional prefixes it has emptied; 0 if there were none.
+    `client_region`: the name of the region whose keys it covers, for residency rules; empty if that is not known.
     """
 
     at_ms: int
@@ -33,6 +36,7 @@ class Flush(msgspec.Struct, frozen=True):
     shard: int | None = None
     databases: tuple[int, ...] = ()
     region: int = 0
+    client_region: str = ""
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(list[Flush])
@@ -47,7 +51,9 @@ def record_flush(store: Store, databases: Sequence[int], shard: int | None = Non
     name = _PREFIX + f"{store.store_id:012x}/{'all' if database is None else database}".encode()
     with suppress(EverwriteError):  # the deletes report a store that refuses writes
         flushes = _DECODER.decode(record) if (record := system_get(store, name)) else []
-        flushes.append(Flush(take_timestamp(store) >> 16, database, shard, emptied, region_tag(view)))
+        entry = system_get(store, origin_register(store.origin))
+        region = msgspec.msgpack.decode(entry, type=OriginEntry).region if entry else ""
+        flushes.append(Flush(take_timestamp(store) >> 16, database, shard, emptied, region_tag(view), region))
         system_set(store, name, msgspec.msgpack.encode(flushes[-_KEPT:]))
 
 

@@ -21,12 +21,25 @@ from everwrite.server.replication.protocol.system_entries import OriginEntry, Re
 if TYPE_CHECKING:
     from everwrite.server.replication.protocol.protocol import Identity
 
-__all__ = ["Reporter", "announce_origin", "durable_vector", "has_run", "known_stores", "origin_names"]
+__all__ = [
+    "Reporter",
+    "announce_origin",
+    "durable_vector",
+    "has_run",
+    "known_stores",
+    "origin_names",
+    "origin_register",
+]
+
+
+def origin_register(origin: int) -> bytes:
+    """The name of the system register with an origin's `OriginEntry`."""
+    return b"origin/%016x" % origin
 
 
 def announce_origin(store: ReplicatedStore, identity: Identity) -> None:
     """Write the name of this node's origin, once an origin and name."""
-    name = b"origin/%016x" % store.origin
+    name = origin_register(store.origin)
     value = msgspec.msgpack.encode(OriginEntry(identity.region, identity.node))
     if store.system_get(name) != value:
         store.system_set(name, value)

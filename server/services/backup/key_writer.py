@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from everwrite.bindings import access, contents
 from everwrite.crdt.database_keys import client_key
+from everwrite.crdt.key_filter import NO_KEYS
 from everwrite.errors import (
     AuthenticationError,
     BackupError,
@@ -27,6 +28,7 @@ from everwrite.errors import (
 )
 from everwrite.replica.withholding import unheld_keys
 from everwrite.server.commands.handlers.loading import commands_for
+from everwrite.server.common.placement.residency import excluded
 from everwrite.server.common.util.batches import batches_of
 from everwrite.server.services.backup.erased import erased_keys
 
@@ -65,6 +67,8 @@ class Scope:
     region: str = ""
     # Whether a key of a database is left out.
     spares: Callable[[int, bytes], bool] | None = None
+    # The region of a flush that is being undone. The keys that it could not store are left out.
+    flushed_in: str = ""
 
 
 @dataclass
@@ -92,9 +96,11 @@ class KeyWriter:
         self._repairs_ttls = repairs_ttls
         self._total = 0
         self._erased: set[bytes] = set()
+        self._unflushed = NO_KEYS
 
     def leave_out(self, image: Image, orders: Sequence[Order]) -> None:
-        """Neither write nor delete the image's keys that these erasures cover."""
+        """Neither write nor delete the image's keys that these erasures cover, or that the undone flush spared."""
+        self._unflushed = excluded(image.rules, self._scope.flushed_in) if self._scope.flushed_in else NO_KEYS
         self._erased |= erased_keys(orders, image.stores, self.keys(image))
         self.counts.erased = len(self._erased)
 
@@ -143,6 +149,7 @@ class KeyWriter:
     def _keys(self, image: Image, database: int) -> Iterator[_Found]:
         keys, spares = image.keys_of(database, self._scope.region, self._scope.prefix), self._scope.spares
         keys = (each for each in keys if each[1] not in self._erased) if self._erased else keys
+        keys = (each for each in keys if each[1] not in self._unflushed) if self._unflushed else keys
         return (each for each in keys if not spares(database, client_key(each[1]))) if spares else keys
 
     def _existing(self, database: int) -> Iterator[bytes]:
@@ -155,7 +162,7 @@ class KeyWriter:
 
         def had(key: bytes) -> bool:
             stored = key_map.stored(selected, key)
-            if stored in self._erased:
+            if stored in self._erased or stored in self._unflushed:
                 return or_unheld
             store = image.store_of(stored)
             return (or_unheld and stored in unheld_keys(store)) or _is_live(store, stored)

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from everwrite.crdt.database_keys import client_key, database_prefix
-from everwrite.crdt.key_filter import NO_KEYS
 from everwrite.errors import BackupError
 from everwrite.server.common.placement.residency import excluded
 from everwrite.server.common.settings.residency_settings import rules_in
@@ -43,21 +42,23 @@ class RestoreResidency:
 
         With `keeps_rules` the rules of the backup count too.
         """
-        released = NO_KEYS
-        for region in self._target.regions if keeps_rules else ():
-            released |= excluded(image.rules, region) - excluded(self._rules, region)
+        # What each region might not store then, and may not now. Another region's keys change their instance.
+        limits = [(excluded(image.rules, each), excluded(self._rules, each)) for each in self._target.regions]
+        moves = scope.region != self._target.region
+        released = [(then, now) for then, now in limits if keeps_rules and (then if moves else then - now)]
         status = json.loads(self._nodes.fetch("GET", "/v1/cluster", None))["residency"] if self._rules else None
         if status and not status["hold"]:
             raise BackupError("the residency rules do not hold yet, so nothing was restored: see `everwrite status`")
         for number in scope.databases if self._barred or released else ():
             selected = self._key_map.ids[number]
             for _, key, _ in image.keys_of(number, scope.region, scope.prefix):
-                if key in released:
+                stored = self._key_map.stored(selected, client_key(key))
+                if any(key in then and stored not in now for then, now in released):
                     raise BackupError(
                         f"the backup keeps {'; '.join(map(str, image.rules))}, and this cluster would store such keys "
                         "elsewhere, so nothing was restored: set these rules, or add --no-config to ignore them"
                     )
-                if self._key_map.stored(selected, client_key(key)) in self._barred:
+                if stored in self._barred:
                     raise BackupError(
                         f"{self._target.region} may not store some keys of database {number} in the backup, so nothing "
                         "was restored: restore in an allowed region, or choose other keys with --database or --prefix"

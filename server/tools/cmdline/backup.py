@@ -401,13 +401,13 @@ def restore(
                 _warn_of_instances(
                     [*flushes][-1], spared if databases else [], scope.region, target.regions, at_ms, reporter
                 )
-            spares, numbers = None, sorted({*databases}) or scope.databases
-            if in_place and (last := [*flushes][-1]).region not in (0, instance_id(0, scope.region)):
+            spares, numbers, last = None, sorted({*databases}) or scope.databases, [*flushes][-1]
+            if in_place and last.region not in (0, instance_id(0, scope.region)):
                 prefixes = tuple(regional_prefixes(settings_of(nodes)))
                 spares = spared_by(last, scope.region, regional, prefixes)
                 unflushed = tuple(each for each in prefixes if any(spares(number, each) for number in numbers))
                 _warn_of_prefixes(unflushed, last.region, target.regions, at_ms, reporter)
-            scope = Scope(numbers, scope.prefix, scope.region, spares)
+            scope = Scope(numbers, scope.prefix, scope.region, spares, last.client_region if in_place else "")
         elif at_ms is None and backup_id is None:
             at_ms = _latest_time(catalog, flushes, existing, reporter)
         entry, at_ms = choose(catalog, backup_id, at_ms)
@@ -425,7 +425,7 @@ def restore(
         except (KeyboardInterrupt, EverwriteError):
             if job.started:
                 mode = "keep" if existing == "refuse" else existing
-                options = "--before-flush" if scope.spares else f"--at {at_ms}"
+                options = "--before-flush" if scope.spares or scope.flushed_in else f"--at {at_ms}"
                 options += f"{_database_options(databases)} --existing {mode}"
                 options += f" --from-region {from_region}" if from_region else ""
                 reporter.warning(f"the restore is incomplete; to finish, repeat it with {options}")

@@ -82,6 +82,20 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
     assert first.get(KEY) == MARKER
 
 
+@pytest.mark.parametrize("existing", ["overwrite", "replace"])
+def test_undoing_a_flush_leaves_the_keys_that_it_could_not_reach(lab, existing):
+    outside, first, _ = lab.clients()
+    configure(lab, f"buckets.eu:.regions={FIRST}")
+    first.mset({"eu:changed": "old", "eu:deleted": "old", "global": 1})
+    eventually(lambda: outside.exists("global"))
+    tool(lab, FIRST, "backup", "backups")
+    outside.flushall()
+    eventually(lambda: not first.exists("global"))
+    first.pipeline().mset({"eu:changed": "new", "eu:created": "new"}).delete("eu:deleted").execute()
+    tool(lab, FIRST, "restore", "backups", "--before-flush", f"--existing={existing}")
+    assert first.mget("global", "eu:changed", "eu:created", "eu:deleted") == [b"1", b"new", b"new", None]
+
+
 def test_tokens_and_quorums_need_no_excluded_region(lab):
     def connect(region, *words):
         client = redis.Redis(HOST, lab.port(region), single_connection_client=True)
@@ -108,6 +122,9 @@ def test_only_a_standby_takes_an_instance_over(lab):
     with redis.Redis(HOST, lab.port(FIRST), db=1) as owner:
         owner.rpush("jobs", MARKER)
     eventually(lambda: marked_files(lab, SECOND))
+    tool(lab, SECOND, "backup", "backups")
+    restore = "restore", "backups", "--database=1", f"--from-region={FIRST}"
+    assert "would store such keys elsewhere" in tool(lab, OUTSIDE, *restore, check=False)
     lab.control("kill", FIRST)
     words = "database", "take-over", "1", FIRST, "--as=9"
     assert "is no standby" in tool(lab, OUTSIDE, *words, check=False)
