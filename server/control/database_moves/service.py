@@ -162,6 +162,11 @@ class Standby:
                 # Release 0.3 would copy its late writes.
                 await self._homes.await_repair(self._instance(order.number, order.region).move_prefix, order.to)
             return await self._relay(order, order.to, self._regions()[order.to])
+        if isinstance(order, Transfer) and order.to in self._expelled() and order not in self._tasks:
+            # Residency rules can keep the instance out of this region.
+            holder = self._instance(order.number, order.region).holder
+            if nodes := self._regions().get(holder):
+                return await self._relay(order, holder, nodes)
         if (task := self._tasks.get(order)) is None:
             task = self._tasks[order] = _Task()
             self._send.send_nowait((order, task))

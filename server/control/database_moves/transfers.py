@@ -78,6 +78,10 @@ class Transfers:
         await self._change(Wish())
         before = self._instance(order.number, order.region)
         after = before._replace(holder="" if order.to == order.region else order.to, alias=order.alias, moving=False)
+        # First, because the other refusals recommend --force.
+        deletes = order.to in self.expelled() and before.holder and not (before.moving or order.force)
+        if deletes and (await self._databases.survey(before.id)).stored:
+            raise ConfigError(f"{before.region} was expelled, so this deletes {before}: flush it, or add --force")
         is_known = before.moving or await self._homes.await_table(
             lambda: self._table.newest(before.move_prefix).epoch >= before.epoch, CATCH_UP_SECONDS
         )
@@ -187,14 +191,12 @@ class Transfers:
     async def _clear_unused(self, instance: Instance) -> None:
         try:
             await self._clear(Clear(instance.id))
-            for kept in self._stored_prefixes(instance)[1:]:
-                await self._clear(Clear(_NO_DATABASE, records=kept))
         except EverwriteError as error:
             logger.warning("unused keys of %s stay stored: %s [event=keys_kept]", instance, error)
 
-    async def count_keys(self, instance: Instance, keys_max: int = 1 << 62) -> int:
-        """The number of an instance's keys in this region, up to about `keys_max`."""
-        shares = await self._jobs.run_everywhere(Measure([(*self._stored_prefixes(instance),)], keys_max))
+    async def count_keys(self, instance: Instance) -> int:
+        """The number of an instance's keys in this region."""
+        shares = await self._jobs.run_everywhere(Measure([(*self._stored_prefixes(instance),)], 1 << 62))
         return sum(each.sizes[0][0] for each in shares)
 
     def _stored_prefixes(self, instance: Instance) -> list[bytes]:
@@ -273,9 +275,6 @@ class Transfers:
             raise ConfigError(f"database {order.alias} is not empty in {order.to}: choose another number")
         if order.force:
             return
-        # First, because the other refusals recommend --force.
-        if not takes_over and order.region in self.expelled() and await self.count_keys(before, 1):
-            raise ConfigError(f"{before.region} was expelled, so this deletes {before}: flush it, or add --force")
         if before.holder and (users := nodes(findings.selected, before.id, before.holder)):
             raise ConfigError(
                 f"clients of {users[0]} still use {before} as database {before.alias}: stop them, or add --force"

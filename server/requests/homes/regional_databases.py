@@ -39,6 +39,7 @@ from everwrite.errors import ConfigError, PeerError, Unavailable, WriteTimeout
 from everwrite.server.common.settings.global_settings import Settings, changed, regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import PrefixChange, instance_rows, key_map_of, prefix_changes
+from everwrite.server.replication.protocol.expulsions import expelled_stores
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE, answers
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes, stable_positions
@@ -367,7 +368,8 @@ class RegionalDatabases:
                 yield f"the bucket {client_key(prefix).decode(errors='replace')} has a home region: remove it first"
 
     def _abandoned_by(self, change: PrefixChange) -> Iterator[bytes]:
-        return change.abandoned(self._settings, {self._region, *self._regions(None)})
+        expelled = (each.region for each in expelled_stores(self._store).values())
+        return change.abandoned(self._settings, {self._region, *self._regions(None), *expelled})
 
     def _abandoned_prefixes(self, survey: _Survey) -> list[bytes]:
         """The stored prefixes that the change puts out of reach: first one for each database, then those of buckets."""

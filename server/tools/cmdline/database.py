@@ -74,7 +74,7 @@ def hand_back(number: int, region: str, address: str, output: str, force: bool) 
     """Return database NUMBER to its REGION.
 
     REGION continues with the keys as the holder has left them. If it was expelled, this frees the holder's number:
-    the database must be empty, or --force deletes its keys.
+    the database must be empty, or --force deletes its keys. The keys of a prefix that REGION keeps stay stored.
     """
     _tell_served(_post(address, "hand-back", database=number, region=region, force=force), output)
 

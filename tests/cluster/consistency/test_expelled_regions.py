@@ -2,13 +2,14 @@
 
 import json
 import re
+from contextlib import ExitStack
 
 import pytest
 
 from tests.cluster.consistency import test_regional_prefixes as prefixes
 from tests.cluster.consistency.test_regional_databases import make_regional, stored_keys
 from tests.cluster.consistency.test_takeover import done, refusal, run
-from tests.cluster.processes import HOST, client, everwrite, http_get, running_lab, running_node
+from tests.cluster.processes import HOST, Region, client, everwrite, http_get, running_lab, running_node
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow
@@ -22,11 +23,14 @@ def attempt(folder, http_port, *words):
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    """Apac has a job in each of the regional databases 1 to 3, and one under a prefix that it keeps."""
+    """Apac has a job in each of the regional databases 1 to 3, under a regional prefix, and under one that it keeps."""
     with running_lab(tmp_path_factory.mktemp("expelled")) as lab:
         for number in (1, 2, 3):
             make_regional(lab.port("apac", "http"), number)
         prefixes.make_regional(lab.port("apac", "http"), "bull:", keeper="apac")
+        prefixes.make_regional(lab.port("apac", "http"), "rq:")
+        with client(lab.port("apac"), db=4) as apac:
+            apac.set("rq:job", 4)
         for number in range(4):
             with client(lab.port("apac"), db=number) as apac:
                 apac.set("bull:job", number)
@@ -59,14 +63,25 @@ def test_a_later_backup_restores_its_keys(lab, tmp_path):
         assert restored.get("bull:job") == b"2"
 
 
-@pytest.mark.parametrize("number", [0, 1], ids=["kept prefix", "database"])
-def test_a_hand_back_warns_before_it_deletes_its_keys(lab, number):
-    done(lab, "us-east", "take-over", database=number, alias=9)
+def test_a_hand_back_warns_before_it_deletes_its_keys(lab):
+    done(lab, "us-east", "take-over", database=1, alias=9)
     with client(lab.port("us-east"), db=9) as holder:
-        assert holder.get("bull:job") == b"%d" % number
-        assert "so this deletes" in refusal(lab, "us-east", "hand-back", database=number)
-        said = run(lab, "us-east", "database", "hand-back", str(number), "apac", "--force")
-    assert said == f"apac was expelled, so no region serves its database {number}, which is empty\n"
+        assert holder.get("bull:job") == b"1"
+        assert "so this deletes" in refusal(lab, "us-east", "hand-back", database=1)
+        said = run(lab, "us-east", "database", "hand-back", "1", "apac", "--force")
+    assert said == "apac was expelled, so no region serves its database 1, which is empty\n"
+
+
+def test_the_keys_that_it_kept_outlast_a_hand_back_and_can_become_global(lab):
+    done(lab, "us-east", "take-over", database=0, alias=8)
+    eventually(lambda: "us-east as 8" in run(lab, "eu-west", "database", "list"))
+    assert "may still have keys" in run(lab, "eu-west", "database", "hand-back", "0", "apac")
+    eventually(lambda: not prefixes.set_scope(lab.port("us-east", "http"), "bull:", scope=None))
+    eventually(lambda: lab.client("us-east").get("bull:job") == b"0")
+
+
+def test_a_change_of_scope_does_not_hide_its_keys(lab):
+    assert "has keys with this prefix" in prefixes.set_scope(lab.port("us-east", "http"), "rq:", scope=None)
 
 
 def test_an_erasure_of_its_keys_names_what_it_needs(lab):
@@ -83,3 +98,19 @@ def test_an_erasure_of_its_keys_names_what_it_needs(lab):
     assert "nothing was erased: name database 3" in said
     with client(lab.port("us-east")) as connection:
         eventually(lambda: stored_keys(connection, 3) == 0, seconds=60)
+
+
+def test_it_counts_toward_no_majority_after_a_restart_with_an_unnamed_peer(tmp_path):
+    with ExitStack() as stack:
+        stack.callback((staying := Region(tmp_path, 1, name="us")).end)
+        stack.callback((lost := Region(tmp_path, 1, name="apac", beside=[staying])).end)
+        [node] = staying.nodes
+        node.options = [each.replace("--peer=apac/apac-0=", "--peer=apac=") for each in node.options]
+        node.launch()
+        with lost.nodes[0].start().client() as there:
+            eventually(lambda: there.set("linked", 1) and there.wait(1, 100))
+        lost.end()
+        eventually(lambda: attempt(tmp_path, node.http_port, "region", "expel", "apac")[0] == 0)
+        with node.start().client() as connection:
+            connection.execute_command("EW.CONSISTENCY", "GLOBAL_QUORUM")
+            eventually(lambda: connection.pipeline(transaction=False).set("k", 1).execute(False) == [True])
