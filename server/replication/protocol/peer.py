@@ -309,7 +309,11 @@ class PeerTable:
                 cause="too_many",
             )
         # One that was forgotten, as its region was expelled, is reached on the way that was configured for it.
-        peer = Peer(identity.region, identity.node, self._given.get((identity.region, identity.node)))
+        is_first = all(peer.region != identity.region for peer in self._peers)
+        name = None if is_first and (identity.region, identity.node) not in self._given else identity.node
+        address = self._given.get((identity.region, name))
+        peer = Peer(identity.region, name if address else identity.node, address)
+        peer.node = identity.node
         self._peers.append(peer)
         return peer
 

@@ -359,6 +359,8 @@ class RegionalDatabases:
         for prefix in filter(self._has_keys, self._abandoned_by(change)):
             if change.regional:
                 remedy = f"name the region that keeps them, by adding {change.bucket}.keeper=REGION"
+            elif gone := [each for each in self._expelled() if prefix in change.abandoned(self._settings, [each])]:
+                remedy = f"they are the expelled region {gone[0]}'s, so take its database over and delete them"
             else:
                 remedy = f"delete them in every region{change.keeper and f' but {change.keeper}'}, and try again"
             number = database_number(database_of(prefix))
@@ -368,8 +370,10 @@ class RegionalDatabases:
                 yield f"the bucket {client_key(prefix).decode(errors='replace')} has a home region: remove it first"
 
     def _abandoned_by(self, change: PrefixChange) -> Iterator[bytes]:
-        expelled = (each.region for each in expelled_stores(self._store).values())
-        return change.abandoned(self._settings, {self._region, *self._regions(None), *expelled})
+        return change.abandoned(self._settings, {self._region, *self._regions(None), *self._expelled()})
+
+    def _expelled(self) -> set[str]:
+        return {each.region for each in expelled_stores(self._store).values()} - {self._region, *self._regions(None)}
 
     def _abandoned_prefixes(self, survey: _Survey) -> list[bytes]:
         """The stored prefixes that the change puts out of reach: first one for each database, then those of buckets."""

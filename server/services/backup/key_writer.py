@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from everwrite.bindings import access, contents
 from everwrite.crdt.database_keys import client_key
-from everwrite.crdt.key_filter import NO_KEYS
+from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import (
     AuthenticationError,
     BackupError,
@@ -28,7 +28,6 @@ from everwrite.errors import (
 )
 from everwrite.replica.withholding import unheld_keys
 from everwrite.server.commands.handlers.loading import commands_for
-from everwrite.server.common.placement.residency import excluded
 from everwrite.server.common.util.batches import batches_of
 from everwrite.server.services.backup.erased import erased_keys
 
@@ -67,8 +66,8 @@ class Scope:
     region: str = ""
     # Whether a key of a database is left out.
     spares: Callable[[int, bytes], bool] | None = None
-    # The region of a flush that is being undone. The keys that it could not store are left out.
-    flushed_in: str = ""
+    # The `Flush.client_region` of each flush that is being undone.
+    flushed_in: frozenset[str] = frozenset()
 
 
 @dataclass
@@ -98,9 +97,9 @@ class KeyWriter:
         self._erased: set[bytes] = set()
         self._unflushed = NO_KEYS
 
-    def leave_out(self, image: Image, orders: Sequence[Order]) -> None:
-        """Neither write nor delete the image's keys that these erasures cover, or that the undone flush spared."""
-        self._unflushed = excluded(image.rules, self._scope.flushed_in) if self._scope.flushed_in else NO_KEYS
+    def leave_out(self, image: Image, orders: Sequence[Order], unflushed: KeyFilter = NO_KEYS) -> None:
+        """Neither write nor delete the image's keys that these erasures cover, or the `unflushed` keys."""
+        self._unflushed = unflushed
         self._erased |= erased_keys(orders, image.stores, self.keys(image))
         self.counts.erased = len(self._erased)
 

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from functools import reduce
+from operator import and_
 from typing import TYPE_CHECKING
 
 from everwrite.crdt.database_keys import client_key, database_prefix
+from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import BackupError
 from everwrite.server.common.placement.residency import excluded
 from everwrite.server.common.settings.residency_settings import rules_in
@@ -37,6 +40,12 @@ class RestoreResidency:
             scope, databases=tuple(n for n in scope.databases if database_prefix(ids[n]) not in self._barred)
         )
 
+    def unflushed(self, image: Image, scope: Scope) -> KeyFilter:
+        """The keys that the rules kept from every undone flush, both at the time of the image and now."""
+        if not scope.flushed_in or "" in scope.flushed_in:
+            return NO_KEYS
+        return reduce(and_, (excluded(rules, at) for rules in (image.rules, self._rules) for at in scope.flushed_in))
+
     def check(self, image: Image, scope: Scope, *, keeps_rules: bool) -> None:
         """Raise `BackupError` if keys of the backup would reach a region that may not store them.
 
@@ -49,14 +58,18 @@ class RestoreResidency:
         status = json.loads(self._nodes.fetch("GET", "/v1/cluster", None))["residency"] if self._rules else None
         if status and not status["hold"]:
             raise BackupError("the residency rules do not hold yet, so nothing was restored: see `everwrite status`")
+        unflushed = self.unflushed(image, scope)
         for number in scope.databases if self._barred or released else ():
             selected = self._key_map.ids[number]
             for _, key, _ in image.keys_of(number, scope.region, scope.prefix):
+                if key in unflushed:
+                    continue
                 stored = self._key_map.stored(selected, client_key(key))
                 if any(key in then and stored not in now for then, now in released):
+                    remedy = "choose another region" if image.rules == self._rules else "set these rules"
                     raise BackupError(
                         f"the backup keeps {'; '.join(map(str, image.rules))}, and this cluster would store such keys "
-                        "elsewhere, so nothing was restored: set these rules, or add --no-config to ignore them"
+                        f"elsewhere, so nothing was restored: {remedy}, or add --no-config to ignore the rules"
                     )
                 if stored in self._barred:
                     raise BackupError(

@@ -200,6 +200,7 @@ class Result:
     other_regions: dict[int, list[str]] = field(default_factory=dict)
     lagging: list[str] = field(default_factory=list)
     left_out: str = ""  # a warning about the keys that the backup's region did not store
+    unflushed: bool = False  # keys were left out, because residency rules kept them from the undone flush
     unrepaired: list[bytes] = field(default_factory=list)
 
 
@@ -260,7 +261,9 @@ class Restore:
             if self.needs_region and self.scope.region not in image.regions:
                 known = ", ".join(image.regions)
                 raise BackupError(f"the backup has the regions {known}, so nothing was restored: check --from-region")
-            writer.leave_out(image, orders := erasures_of(nodes))
+            unflushed = residency.unflushed(image, self.scope)
+            result.unflushed = bool(unflushed) and any(key in unflushed for _, key, _ in writer.keys(image))
+            writer.leave_out(image, orders := erasures_of(nodes), unflushed)
             if found and self.existing == "replace" and not self.allow_empty and not writer.has_live_keys(image):
                 raise BackupError(
                     f"the backup has no keys to restore as of {iso_time(self.at_ms)}, so --existing replace would only "

@@ -407,7 +407,8 @@ def restore(
                 spares = spared_by(last, scope.region, regional, prefixes)
                 unflushed = tuple(each for each in prefixes if any(spares(number, each) for number in numbers))
                 _warn_of_prefixes(unflushed, last.region, target.regions, at_ms, reporter)
-            scope = Scope(numbers, scope.prefix, scope.region, spares, last.client_region if in_place else "")
+            undone = frozenset(each.client_region for each in flushes if in_place and each.at_ms > at_ms)
+            scope = Scope(numbers, scope.prefix, scope.region, spares, undone)
         elif at_ms is None and backup_id is None:
             at_ms = _latest_time(catalog, flushes, existing, reporter)
         entry, at_ms = choose(catalog, backup_id, at_ms)
@@ -442,6 +443,8 @@ def restore(
         )
     if result.left_out:
         reporter.warning(result.left_out)
+    if result.unflushed:
+        reporter.warning(f"residency rules kept keys from the flush, so they are unchanged; --at {at_ms} restores them")
     if result.lagging:
         regions_text = ", ".join(result.lagging)
         reporter.warning(f"writes of {regions_text} that have not arrived yet will merge with the restored keys")

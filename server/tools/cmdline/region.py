@@ -176,7 +176,11 @@ def missed(name: str | None, address: str, output: str) -> None:
 @click.argument("name", metavar="REGION")
 @node_option
 @output_option
-@click.option("--force", is_flag=True, help="Even if it is connected, or another region is not.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Even if it is connected, another region is not, or it has the last copy of restricted keys.",
+)
 @dry_run_option
 def expel(name: str, address: str, output: str, force: bool, dry_run: bool) -> None:
     """Remove a permanently lost region.

@@ -81,7 +81,7 @@ def test_the_keys_that_it_kept_outlast_a_hand_back_and_can_become_global(lab):
 
 
 def test_a_change_of_scope_does_not_hide_its_keys(lab):
-    assert "has keys with this prefix" in prefixes.set_scope(lab.port("us-east", "http"), "rq:", scope=None)
+    assert "the expelled region apac's" in prefixes.set_scope(lab.port("us-east", "http"), "rq:", scope=None)
 
 
 def test_an_erasure_of_its_keys_names_what_it_needs(lab):

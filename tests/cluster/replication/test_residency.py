@@ -82,8 +82,8 @@ def test_tools_say_what_an_excluded_region_lacks(lab):
     assert first.get(KEY) == MARKER
 
 
-@pytest.mark.parametrize("existing", ["overwrite", "replace"])
-def test_undoing_a_flush_leaves_the_keys_that_it_could_not_reach(lab, existing):
+@pytest.mark.parametrize(("at", "existing"), [(OUTSIDE, "overwrite"), (FIRST, "replace")])
+def test_undoing_a_flush_leaves_the_keys_that_it_could_not_reach(lab, at, existing):
     outside, first, _ = lab.clients()
     configure(lab, f"buckets.eu:.regions={FIRST}")
     first.mset({"eu:changed": "old", "eu:deleted": "old", "global": 1})
@@ -92,8 +92,19 @@ def test_undoing_a_flush_leaves_the_keys_that_it_could_not_reach(lab, existing):
     outside.flushall()
     eventually(lambda: not first.exists("global"))
     first.pipeline().mset({"eu:changed": "new", "eu:created": "new"}).delete("eu:deleted").execute()
-    tool(lab, FIRST, "restore", "backups", "--before-flush", f"--existing={existing}")
-    assert first.mget("global", "eu:changed", "eu:created", "eu:deleted") == [b"1", b"new", b"new", None]
+    restore = "restore", "backups", "--before-flush", f"--existing={existing}"
+    assert "so they are unchanged" in tool(lab, at, *restore)
+    eventually(lambda: first.exists("global"))
+    assert first.mget("eu:changed", "eu:created", "eu:deleted") == [b"new", b"new", None]
+
+    # The restore undoes both flushes, and one of them has reached the keys.
+    first.flushall()
+    first.set("global", 2)
+    eventually(lambda: outside.get("global") == b"2")
+    outside.flushall()
+    eventually(lambda: not first.exists("global"))
+    assert "so they are unchanged" not in tool(lab, FIRST, *restore)
+    assert first.mget("global", "eu:changed", "eu:deleted") == [b"1", b"old", b"old"]
 
 
 def test_tokens_and_quorums_need_no_excluded_region(lab):

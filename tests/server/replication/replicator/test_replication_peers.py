@@ -43,6 +43,7 @@ def test_an_expelled_region_is_forgotten_also_if_its_peer_names_no_node():
     peers.leave_out("eu")
     peers.forget_former()
     assert [peer.region for peer in peers] == ["apac"]
+    assert peers.settle(Identity("test", "eu", "eu-0")).address == "eu:7381", "it has rejoined"
 
 
 # -- who may connect ----------------------------------------------------------------------------------
