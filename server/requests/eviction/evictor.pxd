@@ -35,7 +35,7 @@ cdef class Evictor(MemoryLimits):
     cdef readonly bint active           # a pool is in use
     cdef bint due                       # the next round has to call `prepare` and `evict`
     cdef bint expiry_due                # set once per poll, since a seek in the expiry index can be slow
-    cdef bint trims
+    cdef bint trims, restricted
     cdef bint leads                     # the partitions in scope; else this node only holds them
     cdef int scope_size
     cdef int64_t settled_ms             # until then the scope may be a passing one, and does not divide the limit

@@ -147,15 +147,18 @@ cdef class Evictor(MemoryLimits):
             self.usage.restart(self.levels.key_map)
             self.store.unlock()
 
-    def poll(self, *, bint trims):
-        """Say whether this region trims. Returns whether there is work, which the frontend's next tick does."""
+    def poll(self, *, bint trims, bint restricted=False):
+        """Say whether this region trims, and whether there are residency rules.
+
+        Returns whether there is work, which the frontend's next tick does.
+        """
         cdef Usage usage = self.usage
         cdef int i
         if not self.active:
             return False
         if _is_outdated(usage, self.levels):
             self._recount()
-        self.trims = trims
+        self.trims, self.restricted = trims, restricted
         usage.apply_uses()
         self._update_shares()
         self.expiry_due = usage.keys.first_deadline <= self.store.clock.now_ms()
@@ -383,7 +386,7 @@ cdef class Evictor(MemoryLimits):
         for i in range(DATABASES):
             if self.usage.by_number[i] == pool and self.levels.databases.ids[i] & REGION_TAG_MASK:
                 return True
-        return self.levels.home_count != 0 or self.levels.databases.count != 0
+        return self.restricted or self.levels.home_count != 0 or self.levels.databases.count != 0
 
     # -- evicting
 

@@ -34,6 +34,7 @@ class Eviction:
 
     `wake` asks the frontend for a tick. `trims` tells whether the region trims. `read` reads stored keys from a quorum,
     and returns those for which that has succeeded. Without a `carrier`, only this node knows its uses of keys.
+    `restricted` tells whether there are residency rules.
 
     Attributes:
         shared: The cluster's limit.
@@ -48,12 +49,13 @@ class Eviction:
         trims: Callable[[], bool],
         read: Callable[[Sequence[bytes]], Awaitable[Sequence[bytes]]],
         carrier: UseCarrier | None = None,
+        restricted: Callable[[], bool] = bool,
     ) -> None:
         self.evictor = evictor
         self.shared = MemoryLimit()
         self.own: dict[int, MemoryLimit] = {}
         self.applied: dict[int, MemoryLimit] = {}
-        self._wake, self._trims, self._read = wake, trims, read
+        self._wake, self._trims, self._read, self._restricted = wake, trims, read, restricted
         self._carrier = carrier
         if carrier is not None:
             carrier.on_uses = evictor.merge_uses
@@ -98,7 +100,7 @@ class Eviction:
             self.evictor.configure(self.shared, self.applied)
         if self._carrier is not None and (uses := self.evictor.take_uses(wanted=self._carrier.reaches_other_regions())):
             self._carrier.share_uses(uses)
-        if self.evictor.poll(trims=self._trims()):
+        if self.evictor.poll(trims=self._trims(), restricted=self._restricted()):
             self._wake()
 
     async def _confirm_victims(self) -> bool:

@@ -36,6 +36,7 @@ def assemble_eviction(
         lambda: trimming.is_ours(trio.current_time(), core.store.applied_dict()),
         partial(_read_from_quorum, remote, core.config.request_timeout_ms / 1000),
         carrier,
+        lambda: core.membership.residency.active,
     )
     add_eviction(redis.control, eviction)
     redis.control.parameters.change_settings = lambda changes: configuration.change(Wish(dict(changes)))

@@ -1,7 +1,8 @@
-"""A limit on live data in real regions, through the loss of a leader or a drain."""
+"""A limit on live data in real regions, through the loss of a leader, a drain or a residency rule."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import redis
 
 from tests.cluster.consistency.test_takeover import run
 from tests.cluster.leader_faults import leader_of
-from tests.cluster.processes import Node, running_lab, running_region
+from tests.cluster.processes import Node, http_get, running_lab, running_region
 from tests.support import eventually
 
 KEYS_HELD = 2000
@@ -71,9 +72,12 @@ def test_the_limit_holds_through_a_leader_kill(tmp_path: Path, size: int) -> Non
 
 
 @pytest.mark.slow
-def test_a_lowered_limit_holds_while_the_first_region_is_drained(tmp_path):
+@pytest.mark.parametrize("command", ["region drain eu-west --to=us-east", "config set buckets.k.regions=us-east"])
+def test_a_lowered_limit_holds_if_the_first_region_cannot_evict_the_keys(tmp_path, command):
     with running_lab(tmp_path, regions=2) as lab:
-        run(lab, "us-east", "region", "drain", "eu-west", "--to=us-east")
+        run(lab, "us-east", *command.split())
+        if "config" in command:
+            eventually(lambda: json.loads(http_get(lab.port("us-east", "http"), "/v1/cluster")[1])["residency"]["hold"])
         east = lab.client("us-east")
         east.mset({f"k{number:07}": VALUE for number in range(500)})
         east.config_set("maxmemory-policy", "allkeys-lru", "maxmemory", 100 * KEY_BYTES)
