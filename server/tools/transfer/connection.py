@@ -245,6 +245,11 @@ class Connection:
         return parse_info(self.pipeline([(b"INFO", section)])[0])
 
     @cached_property
+    def residency_warning(self) -> str:
+        """Which keys residency rules keep out of the server's region, and so out of its listings; empty if none."""
+        return self.info(b"replication").get("residency_warning", "")
+
+    @cached_property
     def databases(self) -> list[int]:
         """The databases that can be selected: of the first 16, and of those that may have keys.
 

@@ -52,7 +52,7 @@ def _write(source: Scanner, file: BinaryIO, version: int | None, report: Report)
     check_readable(source)
     writer = FileWriter(file, version)
     report.begin("exporting")
-    if left_out := source.connection.info(b"replication").get("residency_warning"):
+    if left_out := source.connection.residency_warning:
         report.warn(left_out)
     for name, code in source.libraries().items():
         try:

@@ -93,6 +93,8 @@ def _checked_target(connection: Connection, options: Options, report: Report) ->
         check_writable(connection, report, all_keys=options.flush)
     if options.verify or options.verify_only:
         check_readable(target)
+    if left_out := connection.residency_warning:
+        report.warn(f"{left_out}; this import cannot list such keys, so it deletes none that the source lacks")
     return target
 
 
@@ -143,7 +145,8 @@ def _is_unused(target: Scanner, report: Report, own_checkpoint: bytes = b"") -> 
 
 def _load_file(file: BinaryIO, target: Scanner, empty: bool, report: Report) -> FileReader:
     reader, loader = open_reader(file, "loading", report), Loader(target.connection, report)
-    loader.load(reader.entries(), absent=empty)
+    # A region can forward the writes of keys that it does not list.
+    loader.load(reader.entries(), absent=empty and not target.connection.residency_warning)
     loader.load_code(reader.libraries, reader.scripts)
     return reader
 
