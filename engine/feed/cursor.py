@@ -91,7 +91,8 @@ class Shard(msgspec.Struct, array_like=True, frozen=True):
         previewed: By the CRC-32 of a key, the timestamp up to which a whole state has shown its changes ahead of
             `position`. The entry -1 applies to all keys.
         database: The id of the database that a server has read, which includes its generation; None if unknown.
-        regional: Whether the feed covers regional keys; None if unknown.
+        regional: Whether the feed covers keys that only some regions have; None if unknown.
+        excluded: A digest of the selected keys that residency rules kept out of the region that was read; 0 for none.
     """
 
     partitions: Bitmap = b""
@@ -105,6 +106,7 @@ class Shard(msgspec.Struct, array_like=True, frozen=True):
     previewed: Annotated[dict[int, Unsigned], msgspec.Meta(max_length=PREVIEWED_MAX)] = {}
     database: Annotated[int, msgspec.Meta(ge=0, le=DATABASE_ID_MAX)] | None = None
     regional: bool | None = None
+    excluded: Unsigned = 0
 
 
 _decoder: Final = msgspec.msgpack.Decoder(Annotated[list[Shard], msgspec.Meta(min_length=1, max_length=4096)])

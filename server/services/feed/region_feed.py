@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -16,6 +18,7 @@ from everwrite.errors import CursorExpiredError, EverwriteError, Unavailable
 from everwrite.feed.cursor import Selection, Shard, SnapshotMode
 from everwrite.feed.events import Change
 from everwrite.feed.progress import in_snapshot, starting_shard, with_markers
+from everwrite.server.common.placement.residency import Rules, excluded
 from everwrite.server.replication.protocol.request_kinds import FEED
 from everwrite.server.requests.quorum.rpc import Call, Outcome, Request
 from everwrite.server.services.feed.messages import Expired, Read, ShardPage
@@ -47,6 +50,18 @@ def _has_read_other_keys(shard: Shard, selected: int) -> bool:
     """Whether a cursor comes from another generation of its database, or from another region's instance."""
     read = shard.database
     return read is not None and read != selected and database_number(read) == database_number(selected)
+
+
+@lru_cache(maxsize=256)
+def _digest_of_excluded(rules: Rules, region: str, selection: Selection) -> int:
+    """See `Shard.excluded`. The database's id already tells regional instances apart."""
+    prefixes = [
+        prefix
+        for number, tag, prefix in excluded(rules, region).classes()
+        if (number, tag) == (database_number(selection.database), 0)
+        and (prefix.startswith(selection.prefix) or selection.prefix.startswith(prefix))
+    ]
+    return zlib.crc32(msgspec.msgpack.encode(prefixes)) + 1 if prefixes else 0
 
 
 def _may_have_missed_a_move(shards: Sequence[Shard], selected: int) -> bool:
@@ -86,11 +101,18 @@ class RegionFeed:
         """
         database = self._id_of(selection)
         needs_snapshot = snapshot == "when_needed" and _may_have_missed_a_move(shards, database)
-        if any(_has_read_other_keys(shard, database) for shard in shards):
+        lacked = self._excluded(selection, region := self._membership.identity.region)
+        if any(
+            _has_read_other_keys(shard, database)
+            or (shard.excluded != lacked and not shard.node.startswith(f"{region}/"))
+            for shard in shards
+        ):
             # The cursor has passed over these keys' changes, and may have delivered writes that they lack.
             if snapshot != "when_needed":
                 scan = b"" if snapshot == "initial" or in_snapshot(shards) else None
-                after = [replace(shard, scan=scan, remainders=(), database=database) for shard in shards]
+                after = [
+                    replace(shard, scan=scan, remainders=(), database=database, excluded=lacked) for shard in shards
+                ]
                 return Page([Change("rewind")], after, False)
         elif shards and (not needs_snapshot or self._is_mixed()):
             try:
@@ -110,8 +132,14 @@ class RegionFeed:
         """The id that a cursor records: that of the region's instance, if the selection has keys in it."""
         return max(self._key_map().listed_ids(selection.database, selection.prefix), key=is_regional_id)
 
+    def _excluded(self, selection: Selection, region: str) -> int:
+        rules = self._membership.residency.plan.serving
+        return _digest_of_excluded(rules, region, selection) if rules else 0
+
     def _is_regional(self, selection: Selection) -> bool:
-        """Whether the selection covers regional keys. The id does not tell: a prefix's keeper has the global one."""
+        """Whether regions differ in the selected keys. The id does not tell: a prefix's keeper has the global one."""
+        if self._membership.residency.active and any(self._excluded(selection, at) for at in self._membership.rings()):
+            return True
         key_map, prefix = self._key_map(), selection.prefix
         encloses = any(each.startswith(prefix) for each in key_map.prefixes)
         return encloses or key_map.is_regional(selection.database, prefix)
@@ -125,8 +153,8 @@ class RegionFeed:
             pages = await self._read_all({node: Read(shard, selection, wait) for node, shard in plan.items()}, failures)
             if len(pages) == len(plan):
                 break
-        regional = self._is_regional(selection)
-        after = [replace(page.shard, database=database, regional=regional) for page in pages]
+        regional, lacked = self._is_regional(selection), self._excluded(selection, self._membership.identity.region)
+        after = [replace(page.shard, database=database, regional=regional, excluded=lacked) for page in pages]
         rewind = any(page.rewind for page in pages)
         events = with_markers(shards, after, [event for page in pages for event in page.events], rewind=rewind)
         caught_up = not any(page.has_more for page in pages)

@@ -6,6 +6,8 @@ from random import Random
 import pytest
 import redis
 
+from everwrite.feed.cursor import decode_cursor
+from everwrite.feed.events import unpack
 from tests.cluster.processes import HOST, REGIONS, Region, everwrite, running_lab, running_node
 from tests.support import eventually
 from tests.support.markers import files_with
@@ -105,6 +107,52 @@ def test_undoing_a_flush_leaves_the_keys_that_it_could_not_reach(lab, at, existi
     eventually(lambda: not first.exists("global"))
     assert "so they are unchanged" not in tool(lab, FIRST, *restore)
     assert first.mget("global", "eu:changed", "eu:deleted") == [b"1", b"old", b"old"]
+
+
+def test_an_import_through_an_excluded_region_replaces_collections(lab):
+    first = lab.client(FIRST)
+    first.rpush("eu:list", "a", "b")
+    everwrite("export", "dump.rdb", f"--from=redis://{HOST}:{lab.port(FIRST)}", cwd=lab.folder)
+    configure(lab, f"buckets.eu:.regions={FIRST}", "buckets.eu:.elsewhere=forward")
+    imported = everwrite("import", "dump.rdb", f"--to=redis://{HOST}:{lab.port(OUTSIDE)}", cwd=lab.folder)
+    assert "cannot list such keys" in imported.stdout + imported.stderr
+    assert first.lrange("eu:list", 0, -1) == [b"a", b"b"]
+
+
+def test_a_feed_cursor_that_has_visited_an_excluded_region_skips_nothing_silently(lab):
+    outside, first, second = lab.clients()
+    configure(lab, f"buckets.eu:.regions={FIRST},{SECOND}")
+
+    def read(client, cursor, *options):
+        start = ("CURSOR", cursor) if cursor else ()
+        cursor, events, _ = client.execute_command("EW.CHANGES", *start, *options, "FORMAT", "MSGPACK")
+        return cursor, [(event.op, event.key) for event in unpack(events) if event.op in ("set", "rewind")]
+
+    start, unaffected = read(first, None)[0], read(first, None, "PREFIX", "us:")[0]
+    assert [decode_cursor(each)[0].regional for each in (start, unaffected)] == [True, False], "a sink stays home"
+    second.mset({"eu:new": 1, "us:new": 1})
+    eventually(lambda: outside.exists("us:new") and first.exists("eu:new"))
+    eventually(lambda: ("set", b"eu:new") in read(second, start)[1])
+    eventually(lambda: read(outside, unaffected, "PREFIX", "us:")[1] == [("set", b"us:new")])
+
+    cursor, events = read(outside, start)
+    assert [op for op, _ in events] == ["rewind"]
+    cursor, events = eventually(lambda: (page := read(outside, cursor))[1] and page)
+    assert events == [("set", b"us:new")]
+    assert [op for op, _ in read(first, cursor)[1]] == ["rewind"]
+
+    def follow_until_copied(client):
+        cursors = [cursor]
+
+        def has_copied():
+            cursors[0], events = read(client, cursors[0], "SNAPSHOT", "WHEN_NEEDED")
+            return ("set", b"eu:new") in events
+
+        eventually(has_copied)
+
+    follow_until_copied(first)
+    tool(lab, FIRST, "config", "set", "buckets.eu:.regions=")
+    follow_until_copied(outside)
 
 
 def test_tokens_and_quorums_need_no_excluded_region(lab):

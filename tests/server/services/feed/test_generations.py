@@ -12,6 +12,7 @@ from everwrite.feed.cursor import Selection, decode_cursor, encode_cursor
 from everwrite.feed.events import CONTROL
 from everwrite.feed.reader import FeedReader
 from everwrite.server.common.placement.ring import RingNode, initial_ring
+from everwrite.server.replication.protocol.residency import Residency
 from everwrite.server.services.feed.messages import ShardPage
 from everwrite.server.services.feed.region_feed import RegionFeed
 from tests.support.mirror import Mirror
@@ -27,7 +28,8 @@ class Consumer:
         self.db, self.mirror, self.shards = db, mirror, []
         self._reader = FeedReader(db)
         ring = initial_ring("eu", [RingNode("a")], 64, 1)
-        membership, self.mixed = SimpleNamespace(ring=ring, identity=SimpleNamespace(node="a")), False
+        identity, self.mixed = SimpleNamespace(region="eu", node="a"), False
+        membership = SimpleNamespace(ring=ring, identity=identity, residency=Residency.without_rules("eu"))
         self._feed = RegionFeed(self, membership, list, None, 1, is_mixed=lambda: self.mixed)
 
     async def read(self, request):
