@@ -7,9 +7,9 @@ them, and a counter that is written as a value cannot be counted twice. Every co
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -66,8 +66,8 @@ class Scope:
     region: str = ""
     # Whether a key of a database is left out.
     spares: Callable[[int, bytes], bool] | None = None
-    # The `Flush.client_region` of each flush that is being undone.
-    flushed_in: frozenset[str] = frozenset()
+    # By database, the `Flush.client_region` of each flush that is being undone.
+    flushed_in: Mapping[int, Collection[str]] = field(default_factory=dict)
 
 
 @dataclass

@@ -42,9 +42,14 @@ class RestoreResidency:
 
     def unflushed(self, image: Image, scope: Scope) -> KeyFilter:
         """The keys that the rules kept from every undone flush, both at the time of the image and now."""
-        if not scope.flushed_in or "" in scope.flushed_in:
-            return NO_KEYS
-        return reduce(and_, (excluded(rules, at) for rules in (image.rules, self._rules) for at in scope.flushed_in))
+        found = NO_KEYS
+        for number, regions in scope.flushed_in.items():
+            if regions and "" not in regions:
+                keys = KeyFilter((), (), lambda each, *_, number=number: each == number)
+                found |= reduce(
+                    and_, (excluded(rules, at) for rules in (image.rules, self._rules) for at in regions), keys
+                )
+        return found
 
     def check(self, image: Image, scope: Scope, *, keeps_rules: bool) -> None:
         """Raise `BackupError` if keys of the backup would reach a region that may not store them.

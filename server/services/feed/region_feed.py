@@ -12,7 +12,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from everwrite.crdt.database_keys import database_number, is_regional_id, without_generation
+from everwrite.crdt.database_keys import database_number, database_prefix, is_regional_id, without_generation
 from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import CursorExpiredError, EverwriteError, Unavailable
 from everwrite.feed.cursor import Selection, Shard, SnapshotMode
@@ -55,11 +55,10 @@ def _has_read_other_keys(shard: Shard, selected: int) -> bool:
 @lru_cache(maxsize=256)
 def _digest_of_excluded(rules: Rules, region: str, selection: Selection) -> int:
     """See `Shard.excluded`. The database's id already tells regional instances apart."""
-    prefixes = [
-        prefix
-        for number, tag, prefix in excluded(rules, region).classes()
-        if (number, tag) == (database_number(selection.database), 0)
-        and (prefix.startswith(selection.prefix) or selection.prefix.startswith(prefix))
+    keys, selected, start = excluded(rules, region), database_number(selection.database), selection.prefix
+    prefixes = [start] if database_prefix(selected) + start in keys else []
+    prefixes += [
+        each for number, tag, each in keys.classes() if (number, tag) == (selected, 0) and each.startswith(start)
     ]
     return zlib.crc32(msgspec.msgpack.encode(prefixes)) + 1 if prefixes else 0
 

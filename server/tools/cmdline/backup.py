@@ -371,6 +371,7 @@ def restore(
         flushes_of,
         flushes_within,
         is_source,
+        iso_time,
         spared_by,
     )
 
@@ -407,7 +408,10 @@ def restore(
                 spares = spared_by(last, scope.region, regional, prefixes)
                 unflushed = tuple(each for each in prefixes if any(spares(number, each) for number in numbers))
                 _warn_of_prefixes(unflushed, last.region, target.regions, at_ms, reporter)
-            undone = frozenset(each.client_region for each in flushes if in_place and each.at_ms > at_ms)
+            undone = {
+                number: {each.client_region for each in flushes if each.at_ms > at_ms and number in flushes[each]}
+                for number in (numbers if in_place else ())
+            }
             scope = Scope(numbers, scope.prefix, scope.region, spares, undone)
         elif at_ms is None and backup_id is None:
             at_ms = _latest_time(catalog, flushes, existing, reporter)
@@ -444,7 +448,10 @@ def restore(
     if result.left_out:
         reporter.warning(result.left_out)
     if result.unflushed:
-        reporter.warning(f"residency rules kept keys from the flush, so they are unchanged; --at {at_ms} restores them")
+        reporter.warning(
+            f"residency rules kept keys from the flush, so they are unchanged; to restore them too, use --at "
+            f"{iso_time(at_ms)} instead of --before-flush, in a region that stores them"
+        )
     if result.lagging:
         regions_text = ", ".join(result.lagging)
         reporter.warning(f"writes of {regions_text} that have not arrived yet will merge with the restored keys")

@@ -223,7 +223,7 @@ class Sink:
     def _announce(self, producer: Any, change: Change, now_ms: int, *, resumed: bool) -> None:
         topic = self._topics.events
         if change.op == "rewind":
-            logger.warning("some published changes were lost with their region, or are cut off with it [event=rewind]")
+            logger.warning("the region that is read now may lack published changes, or has other keys [event=rewind]")
         else:
             logger.info("%s [event=%s]", change.op.replace("_", " "), change.op)
         if change.op == "snapshot_begin" and resumed:

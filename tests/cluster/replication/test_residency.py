@@ -91,6 +91,8 @@ def test_undoing_a_flush_leaves_the_keys_that_it_could_not_reach(lab, at, existi
     first.mset({"eu:changed": "old", "eu:deleted": "old", "global": 1})
     eventually(lambda: outside.exists("global"))
     tool(lab, FIRST, "backup", "backups")
+    with redis.Redis(HOST, lab.port(FIRST), db=5) as other:
+        other.pipeline(transaction=False).set("other", 1).flushdb().execute()
     outside.flushall()
     eventually(lambda: not first.exists("global"))
     first.pipeline().mset({"eu:changed": "new", "eu:created": "new"}).delete("eu:deleted").execute()
