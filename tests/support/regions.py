@@ -28,7 +28,7 @@ class Region:
         """Run commands that must not fail, and return their replies."""
         self.peer.send(b"".join(request(*words) for words in commands))
         replies = [decode(self.peer.reply()) for _ in commands]
-        assert not [reply for reply in replies if isinstance(reply, Error)]
+        assert not [reply for reply in replies if isinstance(reply, Error)], replies
         return replies
 
     def run(self, script: str) -> list[Any]:

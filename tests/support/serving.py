@@ -54,6 +54,9 @@ from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS
 from tests.support.fake_ring import FakeRing
 
+# A garbage collection of the test process can pause a request for tenths of a second.
+TIMEOUT_SECONDS = 2.0
+
 
 class Peer:
     """A client that sends bytes and reads whole replies, as bytes."""
@@ -245,7 +248,7 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
         nobody,
         consistency=Level.LOCAL_QUORUM,
         buckets={},
-        timeout_seconds=0.2,
+        timeout_seconds=TIMEOUT_SECONDS,
         on_write=lambda *_: None,
     )
     remote = Remote(
@@ -257,7 +260,7 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     )
     coordination.serial = Serial(
         host.store,
-        LocalReplicas(coordination, remote, 0.2),
+        LocalReplicas(coordination, remote, TIMEOUT_SECONDS),
         Reach("local", dict, nobody, nobody, NodeChoice(dict)),
         joined=lambda: None,
         patience=0.2,
@@ -271,13 +274,15 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
         store, arrivals, coordination, remote,
         region="local", configured={}, regions=dict, neighbours=list, changed=frontend.set_homes, joined=lambda: None,
     )  # fmt: skip
-    fetches = Fetches(store, coordination, remote, arrivals, regions=dict, holders=lambda _: (), timeout_seconds=0.2)
+    fetches = Fetches(
+        store, coordination, remote, arrivals, regions=dict, holders=lambda _: (), timeout_seconds=TIMEOUT_SECONDS
+    )
     sessions = Sessions(store, arrivals, fetches)
     marks = Watermarks(store, arrivals, own_region="local", regions=dict, required=lambda region: 0, call=nobody)
     runs = HomeRuns(store, frontend, homes, sessions)
     writes = HomeWrites(runs, coordination, remote, dict)
     stages = Stages(store, frontend, coordination, remote, homes, sessions, marks, writes, runs)
-    return Intake(stages, 0.2), coordination.serial
+    return Intake(stages, TIMEOUT_SECONDS), coordination.serial
 
 
 @contextmanager
