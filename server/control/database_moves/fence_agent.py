@@ -87,7 +87,9 @@ class FenceAgent:
         async with trio.open_nursery() as nursery:
             while True:
                 due = [m for m in self._table.known() if self._table.open_fences(m) or self._table.lacks_copy(m)]
-                steps: dict[tuple[bytes, int], Callable[[], Awaitable[None]]] = {}
+                steps: dict[tuple[bytes, int], Callable[[], Awaitable[None]]] = {
+                    (move.prefix, 0): partial(self._clear_owner, move) for move in self._table.retired()
+                }
                 for move in due if self._coordination.node in self._homes.data_nodes(self._region) else ():
                     if move in self._table.served():
                         steps[move.prefix, 0] = partial(self._advance, move)
@@ -99,7 +101,7 @@ class FenceAgent:
                     nursery.start_soon(self._run_step, name, steps[name])
                 # The table shows neither a new coordinator nor, before the adoption, a lease or a cut.
                 pause = POLL_SECONDS if any(map(self._table.lacks_seal, due)) else CLOSE_SECONDS
-                with trio.move_on_at(beat_after(pause) if due else math.inf):
+                with trio.move_on_at(beat_after(pause) if due or steps else math.inf):
                     await self._homes.table_changed()
                 self._homes.refresh()
 
@@ -156,6 +158,11 @@ class FenceAgent:
         if self._table.guards != self._guards:
             self._guards = self._table.guards
             self._fences.configure(self._table.guards)
+
+    async def _clear_owner(self, retired: Move) -> None:
+        """Let any region delete a sealed generation. Release 0.3 would forward the deletes one by one, and time out."""
+        # Every node makes the same move.
+        await self._homes.spread(Move(retired.prefix, retired.epoch + 1, retired.by, None, {}))
 
     def _is_beyond_owner(self, key: bytes) -> bool:
         """Whether a residency rule keeps a key from its owner, which then cannot override its late writes."""

@@ -223,6 +223,15 @@ class HomeTable:
         """The newest moves whose keys this node may write, unless they lack their seal."""
         return [m for m in self._moves.values() if self.writer_of(m) == self._region and self._has_taken_over(m)]
 
+    def retired(self) -> list[Move]:
+        """The moves without open fences that still give an owner to a generation which release 0.3 has replaced."""
+        moves = (
+            self.newest(each._replace(generation=each.previous).move_prefix)
+            for each in self.layout.instances
+            if not each.is_global and each.previous != each.generation
+        )
+        return [move for move in moves if move.region and not self.open_fences(move)]
+
     def awaits_confirmation(self) -> bool:
         """Whether writes of some prefix wait for the table to be confirmed."""
         return not self.confirmed and any(map(self._is_unconfirmed, self._rows().values()))

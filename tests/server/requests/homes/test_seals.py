@@ -17,6 +17,7 @@ from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.settings.global_settings import changed, check
 from everwrite.server.common.settings.instance_settings import Instance, database_ids, instances_in
 from everwrite.server.control.database_moves.early_states import EarlyStates
+from everwrite.server.control.database_moves.fence_agent import FenceAgent
 from everwrite.server.control.database_moves.messages import Clear, States
 from everwrite.server.control.database_moves.transfers import Transfers
 from everwrite.server.requests.homes.home_table import HomeTable, Layout
@@ -66,6 +67,33 @@ def test_a_later_generation_is_written_only_under_the_lease() -> None:
     now = 4.5
     assert table.home_of(key_in(1)) == "b"
     assert "has no lease" in table.obstacle([key_in(1)])
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_a_generation_that_release_0_3_has_replaced_loses_its_owner(is_fenced):
+    """Only `c` runs this release, and `a` has copied the instance back from `b`."""
+    taken = Instance(2, "a", holder="b", alias=9, sealed_ms=9)
+    returned = taken._replace(generation=1, holder="", alias=0)
+    move = Move(taken.move_prefix, taken.epoch, 1, "b", {}, fences=(Fence("a", taken.epoch, {}),) * is_fenced)
+
+    async def main(world):
+        homes = world.nodes["c0"].homes
+        for node in world.nodes.values():
+            node.adopts = False
+            lay_out(node.homes.table, taken)
+            node.homes.accept(move)
+        agent = FenceAgent(world.stores["c0"], SimpleNamespace(node="api"), homes, *[None] * 5)
+        world.nursery.start_soon(agent.run)
+        await trio.sleep(5)
+        assert homes.table.newest(move.prefix) == move
+        for node in world.nodes.values():
+            node.homes.table.lay_out(Layout({returned: [returned.move_prefix]}))
+            node.homes.refresh()
+        await trio.sleep(0.5)
+        assert ("a0" in world.writers(move.prefix + b"q")) is not is_fenced
+        assert not homes.table.retired()
+
+    play("a0 b0 c0", main)
 
 
 def test_an_instance_moves_with_all_its_stored_prefixes() -> None:
