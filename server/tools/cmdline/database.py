@@ -9,11 +9,11 @@ from urllib.parse import urlencode
 
 import click
 
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.node_api import await_order, node_option
 from everwrite.server.tools.cmdline.options import echo_line, output_option, shown_time
 from everwrite.util.quantities import plural
 
-__all__ = ["await_order", "database"]
+__all__ = ["database"]
 
 NUMBER = click.IntRange(0, 15)
 
@@ -116,13 +116,6 @@ def discard(number: int, region: str | None, address: str, output: str, force: b
     """
     found = _post(address, "discard", database=number, region=region, force=force)
     click.echo(json.dumps(found, indent=2) if output == "json" else f"deleted {plural(found['keys'], 'sealed key')}")
-
-
-def await_order(address: str, method: str, path: str, body: bytes | None = None) -> Any:
-    """The response to a request, which is repeated while its order is running."""
-    while (found := call_node(address, method, path, body)) == {"running": True}:
-        echo_line("still running", err=True)
-    return found
 
 
 def _post(address: str, action: str, **body: object) -> Any:

@@ -13,6 +13,7 @@ import click
 from everwrite.errors import AuthenticationError, ConfigError, EverwriteError, ServerError, UnreachableError
 from everwrite.server.common.util.addresses import normalize_address, split_address
 from everwrite.server.tools.cmdline.login import LOGIN_HINT, current_login, login_options
+from everwrite.server.tools.cmdline.options import echo_line
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "NodeAddress",
+    "await_order",
     "call_node",
     "endpoint_of",
     "node_option",
@@ -93,6 +95,13 @@ def call_node(address: str, method: str, path: str, body: bytes | None = None) -
         return None if content is None else json.loads(content)
     except ValueError:
         raise _foreign_answer(address, 200, content or b"") from None
+
+
+def await_order(address: str, method: str, path: str, body: bytes | None = None) -> Any:
+    """The response to a request, which is repeated while its order is running."""
+    while (found := call_node(address, method, path, body)) == {"running": True}:
+        echo_line("still running", err=True)
+    return found
 
 
 @contextmanager

@@ -7,8 +7,7 @@ from typing import Any
 
 import click
 
-from everwrite.server.tools.cmdline.database import await_order
-from everwrite.server.tools.cmdline.node_api import node_option
+from everwrite.server.tools.cmdline.node_api import await_order, node_option
 from everwrite.server.tools.cmdline.options import output_option
 
 __all__ = ["ownership"]

@@ -13,8 +13,7 @@ from typing import Any
 import click
 
 from everwrite.errors import ServerError, UnreachableError
-from everwrite.server.tools.cmdline.database import await_order
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.node_api import await_order, call_node, node_option
 from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
 from everwrite.util.quantities import plural
 
@@ -200,7 +199,11 @@ def expel(name: str, address: str, output: str, force: bool, dry_run: bool) -> N
                 echo_line(f"would refuse writes in {each['region']}, which is drained to {name}")
             if each["region"] == name and each["homes"]:
                 echo_line(f"would refuse writes to the buckets whose home it is: {', '.join(each['homes'])}")
-    for line in _unserved_instances(address, name):
+    rights = (
+        f"unless {name} was drained, an expulsion loses its rights in bounded counters: delete a counter that keeps "
+        "answering NORIGHTS, and create it again with its remaining stock"
+    )
+    for line in [rights, *_unserved_instances(address, name)]:
         echo_line(line, err=output == "json")
     if dry_run and output != "json":
         click.echo(DRY_RUN_NOTE)

@@ -21,8 +21,7 @@ from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.quorum import counter_rights as rights_module
 from everwrite.server.requests.quorum.counter_rights import Rights
 from everwrite.server.requests.quorum.rpc import Outcome, Server
-from everwrite.server.tools.cmdline import cli
-from everwrite.server.tools.cmdline import database as database_command
+from everwrite.server.tools.cmdline import cli, node_api
 from everwrite.server.tools.cmdline import region as region_command
 from tests.server.services.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode
@@ -423,7 +422,7 @@ def test_the_command_says_how_far_it_is_and_what_fails(
 
 
 def answer_with(monkeypatch, answer):
-    for module in (region_command, database_command):
+    for module in (region_command, node_api):
         monkeypatch.setattr(module, "call_node", answer)
 
 
@@ -492,6 +491,7 @@ def test_the_command_says_what_an_expelled_region_leaves_unwritten(
             "eu is drained to apac, which is gone: `everwrite region restore eu`",
         ]
         assert [hint in lines for hint in hints] == [said, said]
+        assert any("loses its rights in bounded counters" in line for line in lines) == said
 
 
 def run_drain(answer: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> Any:
