@@ -169,6 +169,9 @@ class Cluster:
             for node in [node for node in self.nodes if node.name in older]:
                 self.upgrade(node)
                 self.wait_ready()
+        for node in self.nodes if "its conflict journal began anew" in status else ():
+            for path in node.folder.glob("data/conflicts.damaged-*"):
+                shutil.rmtree(path)
         for region in set(re.findall(r"upgrade (\w+), whose release keeps the voters", status)):
             for home in self.homes():
                 if (home["region"], home["failover"]) == (region, "automatic"):

@@ -63,7 +63,13 @@ class Scrubber:
         """The damage that is not repaired yet, each with the next step."""
         tables = [self._healer.stalled or "a table file is being repaired"] if self._healer.damaged else []
         advice = "check the disk, and replace the node with `everwrite ring apply --replace`"
-        return tables + [f"{each}; {advice}" for each in self._unrepaired] + Quarantine(self._config.data).problems()
+        journals = [
+            f"its conflict journal began anew, and the old one is in {path}. `everwrite conflicts` no longer lists its "
+            "entries, which may include lost writes; check the disk, and delete that directory"
+            for path in sorted(self._config.data.glob("conflicts.damaged-*"))
+        ]
+        unrepaired = [f"{each}; {advice}" for each in self._unrepaired]
+        return tables + unrepaired + journals + Quarantine(self._config.data).problems()
 
     async def run(self) -> None:
         """Make a pass after every `scrub_interval_seconds`, until cancelled."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 import subprocess
 import sys
@@ -390,6 +391,23 @@ def test_a_node_keeps_its_clients_while_its_whole_table_is_unreadable(tmp_path, 
                 may_install.set()
                 await eventually_async(lambda: not healer.damaged and node.store[b"key"] == b"values")
                 assert await trio.to_thread.run_sync(connection.client_id) == number
+
+    run(test)
+
+
+def test_the_status_names_a_damaged_conflict_journal_until_it_is_deleted(tmp_path):
+    async def test():
+        async with serving(config(tmp_path)) as (node,):
+            assert not node.web.monitor.vitals().damage
+        identity = tmp_path / "data" / "conflicts" / "IDENTITY"
+        identity.write_bytes(b"x" + identity.read_bytes()[1:])
+        for _ in range(2):
+            async with serving(config(tmp_path)) as (node,):
+                [old], [problem] = tmp_path.glob("data/conflicts.*"), node.web.monitor.vitals().damage
+                assert f"the old one is in {old}" in problem
+        shutil.rmtree(old)
+        async with serving(config(tmp_path)) as (node,):
+            assert not node.web.monitor.vitals().damage
 
     run(test)
 
