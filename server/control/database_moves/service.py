@@ -159,8 +159,7 @@ class Standby:
             return await self._relay(order, self.region, self._neighbours())
         if isinstance(order, Transfer) and order.to in self._regions():
             if self._homes.older_nodes(order.to):
-                # Release 0.3 would copy its late writes.
-                await self._homes.await_repair(self._instance(order.number, order.region).move_prefix, order.to)
+                await self._transfers.await_older_owner(order)
             return await self._relay(order, order.to, self._regions()[order.to])
         if isinstance(order, Transfer) and order.to in self._expelled() and order not in self._tasks:
             # Residency rules can keep the instance out of this region.

@@ -18,6 +18,7 @@ from everwrite.crdt.database_keys import (
     ALL_REGIONS,
     DATABASE_ID_MAX,
     DATABASES,
+    GENERATIONS,
     database_number,
     database_of,
     is_regional_id,
@@ -96,7 +97,9 @@ class Transfers:
             await self._clear_unused(before)
         # A higher epoch makes the compare and set of an earlier coordinator fail, and voids its move.
         began_ms = max(self._now_ms(), max(before.epoch, self._table.newest(before.move_prefix).epoch) // 65536 + 1)
-        moving = before._replace(moving=True, sealed_ms=began_ms, previous=before.generation)
+        moving = before._replace(
+            moving=True, sealed_ms=began_ms, previous=before.generation, latest=self._spare_generation(before)
+        )
         await self._replace(before, moving)
         try:
             move = await self._catch_up(moving, order)
@@ -115,6 +118,26 @@ class Transfers:
         logger.warning("%s is served by %s now [event=instance_moved]", after, after.writer)
         await self._clear_copy(before)
         return merged
+
+    def _spare_generation(self, instance: Instance) -> int:
+        """The `latest` generation of a paused instance, which release 0.3 deletes as a partial copy."""
+        taken = {instance.generation, *(seal.generation for seal in self._seals.of(instance) if not seal.epoch)}
+        for step in range(GENERATIONS):
+            if (generation := (instance.latest + step) % GENERATIONS) not in taken:
+                return generation
+        raise ConfigError(f"{instance} has too many sealed generations: run `everwrite database discard`")
+
+    async def await_older_owner(self, order: Transfer) -> None:
+        """Wait until release 0.3 may carry out an order."""
+        instance = self._instance(order.number, order.region)
+        move = self._table.newest(instance.move_prefix)
+        if instance.moving and instance.epoch and (move.epoch, move.region) != (instance.epoch, instance.writer):
+            # It would end the pause, and leave an epoch under which an upgraded node never writes.
+            raise refused(
+                f"{order.to} runs an older release, so it cannot end the move of {instance}: repeat that move"
+            )
+        # It would copy its late writes.
+        await self._homes.await_repair(instance.move_prefix, order.to)
 
     async def _finish(self, move: Move, paused: Instance, after: Instance) -> EverwriteError | None:
         if not await self._homes.await_table(lambda: not self._table.lacks_seal(move), CATCH_UP_SECONDS):

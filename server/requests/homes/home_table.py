@@ -230,7 +230,8 @@ class HomeTable:
             for each in self.layout.instances
             if not each.is_global and each.previous != each.generation
         )
-        return [move for move in moves if move.region and not self.open_fences(move)]
+        # Without `last_writer`, a move has come by way of release 0.3 and lost its fences.
+        return [move for move in moves if move.region and move.last_writer and not self.open_fences(move)]
 
     def awaits_confirmation(self) -> bool:
         """Whether writes of some prefix wait for the table to be confirmed."""
@@ -449,6 +450,6 @@ def _mark_name(move: Move, fence: Fence, stage: Stage, store_id: int) -> bytes:
     return b"fence/%s/%016x/%012x/" % (stage.encode(), fence.epoch, store_id) + move.prefix
 
 
-def _rank(move: Move) -> tuple[Order, int]:
-    # Release 0.3 passes a move on without its fences.
-    return move.order, len(move.fences)
+def _rank(move: Move) -> tuple[Order, int, bool]:
+    # Release 0.3 passes a move on without its fences and last writer.
+    return move.order, len(move.fences), bool(move.last_writer)

@@ -18,7 +18,8 @@ from everwrite.server.common.settings.global_settings import changed, check
 from everwrite.server.common.settings.instance_settings import Instance, database_ids, instances_in
 from everwrite.server.control.database_moves.early_states import EarlyStates
 from everwrite.server.control.database_moves.fence_agent import FenceAgent
-from everwrite.server.control.database_moves.messages import Clear, States
+from everwrite.server.control.database_moves.messages import Clear, States, Transfer
+from everwrite.server.control.database_moves.seals import Seal
 from everwrite.server.control.database_moves.transfers import Transfers
 from everwrite.server.requests.homes.home_table import HomeTable, Layout
 from everwrite.server.requests.homes.moves import Fence, Move, begin, complete
@@ -69,12 +70,14 @@ def test_a_later_generation_is_written_only_under_the_lease() -> None:
     assert "has no lease" in table.obstacle([key_in(1)])
 
 
-@pytest.mark.parametrize("is_fenced", [False, True])
-def test_a_generation_that_release_0_3_has_replaced_loses_its_owner(is_fenced):
+@pytest.mark.parametrize(("is_fenced", "is_relayed"), [(False, False), (True, False), (False, True)])
+def test_a_generation_that_release_0_3_has_replaced_loses_its_owner(is_fenced, is_relayed):
     """Only `c` runs this release, and `a` has copied the instance back from `b`."""
     taken = Instance(2, "a", holder="b", alias=9, sealed_ms=9)
     returned = taken._replace(generation=1, holder="", alias=0)
-    move = Move(taken.move_prefix, taken.epoch, 1, "b", {}, fences=(Fence("a", taken.epoch, {}),) * is_fenced)
+    relayed = Move(taken.move_prefix, taken.epoch, 1, "b", {})  # as 0.3 passes it on
+    original = replace(relayed, fences=(Fence("a", taken.epoch, {}),) * is_fenced, last_writer="a")
+    move = relayed if is_relayed else original
 
     async def main(world):
         homes = world.nodes["c0"].homes
@@ -90,8 +93,10 @@ def test_a_generation_that_release_0_3_has_replaced_loses_its_owner(is_fenced):
             node.homes.table.lay_out(Layout({returned: [returned.move_prefix]}))
             node.homes.refresh()
         await trio.sleep(0.5)
-        assert ("a0" in world.writers(move.prefix + b"q")) is not is_fenced
+        assert ("a0" in world.writers(move.prefix + b"q")) is not (is_fenced or is_relayed)
         assert not homes.table.retired()
+        homes.table.learn([original])
+        assert homes.table.retired() == [original] * is_relayed
 
     play("a0 b0 c0", main)
 
@@ -204,6 +209,20 @@ def test_late_writes_take_effect_only_in_the_last_reachable_copy() -> None:
         assert await homes.move(b"jobs:", "a", force=True)
 
     play("a0 b0 c0", main)
+
+
+@pytest.mark.parametrize(("latest", "sealed", "spare"), [(0, [], 1), (0, [1, 2], 3), (5, [], 5)])
+def test_a_paused_instance_names_an_unused_generation_for_release_0_3_to_delete(latest, sealed, spare):
+    node, before = AsyncMock(), Instance(2, "a", latest=latest)
+    node.table, node.drained = HomeTable(open_store(1), "b", {}), dict
+    node.document = SimpleNamespace(settings=changed({}, before.changes()), leader="b", version=1)
+    node.of = lambda _instance: [Seal(2, "a", generation, "c", 9, {}) for generation in sealed]
+    transfers = Transfers(node, node, node, node, node, region="b", regions=dict, expelled=list, now_ms=int)
+    transfers._check, transfers._catch_up = AsyncMock(), AsyncMock(side_effect=SystemExit)
+    with pytest.raises(SystemExit):
+        trio.run(transfers.transfer, Transfer(2, "a", "b", 9))
+    [paused] = instances_in(changed({}, node.change.call_args.args[0].changes))
+    assert (paused.moving, paused.generation, paused.latest) == (True, 0, spare)
 
 
 def test_an_interrupted_copy_of_release_0_3_becomes_a_fence_and_is_deleted() -> None:
