@@ -158,8 +158,6 @@ class Standby:
         if not self._stores():
             return await self._relay(order, self.region, self._neighbours())
         if isinstance(order, Transfer) and order.to in self._regions():
-            if self._homes.older_nodes(order.to):
-                await self._transfers.await_older_owner(order)
             return await self._relay(order, order.to, self._regions()[order.to])
         if isinstance(order, Transfer) and order.to in self._expelled() and order not in self._tasks:
             # Residency rules can keep the instance out of this region.
@@ -175,6 +173,13 @@ class Standby:
         return task.outcome
 
     async def _relay(self, order: Order, region: str, nodes: Sequence[str]) -> Outcome:
+        if older := self._homes.older_nodes(region):
+            # Release 0.3 knows neither fences nor late records.
+            upgraded = {*self._homes.data_nodes(region)}.difference(older)
+            if able := [each for each in nodes if each.rpartition("/")[2] in upgraded]:
+                nodes = able
+            elif isinstance(order, Transfer) and order.to == region:
+                await self._transfers.await_older_owner(order)
         request = Request(self._remote.ask, INSTANCES, msgspec.msgpack.encode(order), _OUTCOME.decode, RELAY_SECONDS)
         # In a fixed order, so that an order that is given again finds its task.
         first = (await call_peers(request, InTurn(lambda: sorted(nodes), idempotent=False))).first

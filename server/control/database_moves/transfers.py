@@ -88,12 +88,13 @@ class Transfers:
         )
         if not (is_known or order.force):
             raise refused(f"the last move of {before} has not replicated here yet: try again, or add --force")
-        if before == after and is_known:
+        # Release 0.3 can end a pause whose move has already named another owner.
+        if before == after and is_known and self._table.newest(before.move_prefix).region in (None, before.writer):
             return False
         if before._replace(moving=False) != after:
             await self._check(before, order)
         merged = await self._homes.await_repair(before.move_prefix, order.to, force=order.force)
-        if order.to in self.expelled() and not before.moving:
+        if order.to in self.expelled() and before.holder and not before.moving:
             await self._clear_unused(before)
         # A higher epoch makes the compare and set of an earlier coordinator fail, and voids its move.
         began_ms = max(self._now_ms(), max(before.epoch, self._table.newest(before.move_prefix).epoch) // 65536 + 1)
@@ -136,7 +137,12 @@ class Transfers:
             raise refused(
                 f"{order.to} runs an older release, so it cannot end the move of {instance}: repeat that move"
             )
-        # It would copy its late writes.
+        # It would copy the late writes that it has made or received.
+        if not order.force and (others := {each.region for each in self._table.open_fences(move)} - {order.to}):
+            raise refused(
+                f"{order.to} runs an older release, so late writes of {min(others)} to {instance} would take effect: "
+                "choose an upgraded region, or add --force"
+            )
         await self._homes.await_repair(instance.move_prefix, order.to)
 
     async def _finish(self, move: Move, paused: Instance, after: Instance) -> EverwriteError | None:

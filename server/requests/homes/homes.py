@@ -616,6 +616,9 @@ class Homes:
                 raise _refused(f"a drain needs a direct link, but {region} reaches {to} through Kafka")
             if any(each.holder == region for each in self.table.layout.instances):
                 raise _refused(f"{region} serves a database of another region: see `everwrite database list`")
+            # Release 0.3 would take such a move for a home, and refuse the writes.
+            if self.older_nodes(to) and any(m.region == region and m.is_at_own_region for m in self.table.known()):
+                raise _refused(f"{to} runs an older release, which cannot write the regional databases of {region}")
             if here:
                 raise _refused(f"{region} is the home of {', '.join(here)}: move that first with `everwrite home move`")
 
