@@ -178,7 +178,9 @@ class Standby:
             upgraded = {*self._homes.data_nodes(region)}.difference(older)
             if able := [each for each in nodes if each.rpartition("/")[2] in upgraded]:
                 nodes = able
-            elif isinstance(order, Transfer) and order.to == region:
+            elif isinstance(order, Transfer) and upgraded:
+                return Outcome(error=f"no upgraded data node of {region} answers: see `everwrite status`")
+            elif isinstance(order, Transfer) and order.to == region != self.region:
                 await self._transfers.await_older_owner(order)
         request = Request(self._remote.ask, INSTANCES, msgspec.msgpack.encode(order), _OUTCOME.decode, RELAY_SECONDS)
         # In a fixed order, so that an order that is given again finds its task.

@@ -88,9 +88,12 @@ class Transfers:
         )
         if not (is_known or order.force):
             raise refused(f"the last move of {before} has not replicated here yet: try again, or add --force")
-        # Release 0.3 can end a pause whose move has already named another owner.
-        if before == after and is_known and self._table.newest(before.move_prefix).region in (None, before.writer):
-            return False
+        if before == after and is_known:
+            # Release 0.3 can end a pause whose move has already named another owner.
+            if (owner := self._table.newest(before.move_prefix).region) in (None, before.writer):
+                return False
+            if not order.force:
+                raise ConfigError(f"{owner} writes {before} since an interrupted move: once it is up, add --force")
         if before._replace(moving=False) != after:
             await self._check(before, order)
         merged = await self._homes.await_repair(before.move_prefix, order.to, force=order.force)
@@ -141,7 +144,7 @@ class Transfers:
         if not order.force and (others := {each.region for each in self._table.open_fences(move)} - {order.to}):
             raise refused(
                 f"{order.to} runs an older release, so late writes of {min(others)} to {instance} would take effect: "
-                "choose an upgraded region, or add --force"
+                "upgrade it, wait for their repair, or add --force"
             )
         await self._homes.await_repair(instance.move_prefix, order.to)
 

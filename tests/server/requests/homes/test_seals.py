@@ -239,8 +239,9 @@ def test_a_paused_instance_names_an_unused_generation_for_release_0_3_to_delete(
 def test_a_hand_back_corrects_a_move_whose_pause_release_0_3_has_ended(owner):
     instance = Instance(2, "b", sealed_ms=9)
     _, transfers = coordinator(instance, Move(instance.move_prefix, instance.epoch, 1, owner, {}))
-    with pytest.raises(SystemExit) if owner == "c" else nullcontext():
-        assert trio.run(transfers.transfer, Transfer(2, "b", "b", 0)) is False
+    for force, outcome in ((False, ConfigError), (True, SystemExit)):
+        with pytest.raises(outcome) if owner == "c" else nullcontext():
+            assert trio.run(transfers.transfer, Transfer(2, "b", "b", 0, force=force)) is False
 
 
 def test_release_0_3_takes_over_behind_an_open_fence_only_by_force():
@@ -262,6 +263,10 @@ def test_an_order_goes_to_an_upgraded_data_node_if_there_is_one(older, asked):
     standby = Standby(*[node] * 8, neighbours=list, stores=lambda: True, is_settled=bool)
     assert trio.run(standby.order, Transfer(2, "a", "a", 0)) == b"done"
     assert (node.ask.call_args.args[0], node.await_older_owner.called) == (asked, len(older) == 2)
+    if older == ["a0"]:
+        standby._regions = lambda: {"a": ["a/a0"]}
+        with pytest.raises(Unavailable, match="no upgraded data node of a answers"):
+            trio.run(standby.order, Transfer(2, "a", "a", 0))
 
 
 def test_release_0_3_is_no_stand_in_for_a_database_that_was_handed_back():
