@@ -201,7 +201,8 @@ def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
         if node.python != cluster.python and _asks_for_restore(node, logged):
             cluster.kill(victims)
             _start_empty(cluster, node)
-    shutil.rmtree(data / "damaged", ignore_errors=True)  # as the status asks
+    for old in (data / "damaged", *data.glob("conflicts.damaged-*")):
+        shutil.rmtree(old, ignore_errors=True)  # as the status asks
 
 
 @fault("damaged log", is_one_replica, loses_votes=True)
