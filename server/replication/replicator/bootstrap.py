@@ -290,6 +290,14 @@ class Filling:
         """The partitions that the survey has yet to compare, summed over the peers; None if none is due."""
         return self._survey.left if self._survey.patched else None
 
+    def problems(self) -> list[str]:
+        """The writes that this node lacks and the logs may not bring. A home that moves here has to wait for them."""
+        return [
+            f"node {self._own.region}/{self._own.node} lacks the last writes of {author} from before its failure "
+            "or removal: it fetches them once every data node is reachable and no region is rebalancing"
+            for author in self._survey.missing_tails()
+        ]
+
     def prove(self, after: Mapping[int, int]) -> bool:
         """Begin the comparisons of a proof, `proofs`; see `convergence`."""
         self._wake = True
@@ -322,7 +330,7 @@ class Filling:
         self._trust.verify()
         if self._survey.claims:
             self._store.claim(self._survey.claims)
-        self._survey.patched = False
+        self._survey.finish()
         if self._membership.anywhere_sharded:
             return
         self._region.completeness.declare()

@@ -11,13 +11,17 @@ A partition of which a fence has refused a state is compared again until that st
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 
 from everwrite.api.reconciled import Reconciled
+from everwrite.crdt.clock import merge
+from everwrite.errors import StorageError
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.replicator.scheduler import (
     REPEAT_SECONDS,
     SYSTEM,
@@ -60,6 +64,20 @@ class Survey:
         """The partitions that are yet to be compared, summed over the peers."""
         return sum(self.queue.pending().values()) + sum(map(len, self._repeats.values()))
 
+    @property
+    def _fetches_tails(self) -> bool:
+        """Whether the logs may not bring the last writes of a retired origin."""
+        return self._membership.anywhere_sharded or self._membership.residency.active
+
+    def missing_tails(self) -> list[str]:
+        """The nodes, as REGION/NODE, whose retired origins have writes that this node lacks and has to survey for."""
+        if not (self._fetches_tails and self._membership.stores and (behind := self.left_behind())):
+            return []
+        names: dict[int, tuple[str, str]] = {}
+        with suppress(StorageError):  # a failed store must still report
+            names = origin_names(self._store)
+        return sorted({"/".join(names[origin]) if origin in names else "an unknown node" for origin in behind})
+
     def look(self, now: float, *, restricted: bool, filled: bool) -> bool:
         """Begin, go on or give up, as the rings say; whether everybody was asked.
 
@@ -68,8 +86,8 @@ class Survey:
         """
         membership, rings = self._membership, self._membership.rings()
         # Where each holds everything, neighbours relay what others have more.
-        needed = self.patched or (self._lags(now) if membership.anywhere_sharded else restricted)
-        needed = needed or (membership.residency.active and self._lags(now))
+        needed = self.patched or (restricted and not membership.anywhere_sharded)
+        needed = needed or (self._fetches_tails and self._lags(now))
         if not (needed and filled and membership.stores and membership.quiet()):
             self._rings = None
             self._begin_round({})
@@ -82,7 +100,7 @@ class Survey:
             self._rings, self.claims = rings, self.left_behind()
             since = {origin: self._store.applied.get(origin, 0) + 1 for origin in self.claims}
             for name, peer in connected_peers(membership).items():
-                if name in due and any(peer.acked.get(origin, 0) >= at for origin, at in since.items()):
+                if name in due and any(_held_by(peer).get(origin, 0) >= at for origin, at in since.items()):
                     due[name] |= {SYSTEM}
             self.queue.template = Job(thorough=True, entries_since=since)
             self._begin_round(due)
@@ -94,6 +112,10 @@ class Survey:
     def restart(self) -> None:
         """Ask everybody again, also if a survey is under way."""
         self.patched, self._rings = True, None
+
+    def finish(self) -> None:
+        """End a survey whose claims are stored. Tails that have appeared meanwhile need another one."""
+        self.patched, self._rings, self._behind_since = False, None, None
 
     def _begin_round(self, due: Mapping[str, Iterable[int]]) -> None:
         self.queue.reset(due)
@@ -148,7 +170,12 @@ class Survey:
         writing = {self._store.origin, *(peer.origin for peer in peers if not self._is_gone(peer))}
         more: dict[int, int] = {}
         for peer in peers:
-            for origin, timestamp in peer.acked.items():
+            for origin, timestamp in _held_by(peer).items():
                 if origin not in writing and timestamp > max(applied.get(origin, 0), more.get(origin, 0)):
                     more[origin] = timestamp
         return more
+
+
+def _held_by(peer: Peer) -> Mapping[int, int]:
+    # `peer.acked` stays that of the hello until the peer acknowledges a write of this node.
+    return peer.acked if peer.sender is None else merge(peer.acked, peer.sender.acked)

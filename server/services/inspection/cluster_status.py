@@ -89,6 +89,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     takeovers: list[str] = []
     failover_problems: list[str] = []
     lost_writes: list[str] = []
+    missing_writes: list[str] = []
 
 
 def links_of(own_region: str, peers: Iterable[Mapping[str, Any]]) -> dict[str, Link]:

@@ -362,6 +362,7 @@ class Inspector:
             takeovers=node.standby.problems(),
             failover_problems=node.standby.home_problems(),
             lost_writes=node.lost_writes.problems(),
+            missing_writes=node.replicator.filling.problems(),
             **self._placement(),
         )
 

@@ -73,6 +73,7 @@ def _availability(status: Any) -> Iterator[str]:
     for link in status["links"]:
         if not link["connected"] and {link["from"], link["to"]} <= reporting:
             yield f"replication from {link['from']} to {link['to']} is interrupted"
+    yield from _reported("missing_writes")(status)
 
 
 def _configuration(status: Any) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""A survey brings the system entries of the retired stores whose positions it claims."""
+"""A survey brings the last writes of retired stores, with their system entries."""
 
 from __future__ import annotations
 
@@ -43,3 +43,54 @@ def test_a_node_that_was_down_gets_the_system_entries_of_a_replaced_disk(factor,
         network.run_until(lambda node=node: covers(node.store.applied, written))
         assert dict(node.store.system_items(b"example/")) == (entries if is_upgraded else {})
     assert (entries in told) == is_upgraded
+
+
+def replace_disk_after_a_write(network, author, witness):
+    """Returns the position of the write, which `witness` has."""
+    author.store.system_set(b"example", b"")
+    author.call("local_write")
+    written = {author.store.origin: author.store.last_timestamp}
+    network.run_until(lambda: covers(witness.store.applied, written))
+    author.halt()
+    author.store = author.make_store(9)
+    author.boot()
+    return written
+
+
+def test_a_node_reports_the_last_writes_of_a_replaced_disk_until_it_has_them() -> None:
+    network = NetworkWithFeatures(4, 3, settings=ReplicationSettings(leaving_patience=1.0))
+    author, witness, other, absent = network.alive()
+    network.run(1.0)
+    other.halt()  # keeps the survey pending
+    network.run(1.0)
+    absent.halt()
+    written = replace_disk_after_a_write(network, author, witness)
+    absent.restart(crash=False)
+    network.run(10.0)
+    assert not covers(absent.store.applied, written)
+    (problem,) = absent.replicator.filling.problems()
+    assert problem.startswith("node us/us-d-0 lacks the last writes of us/us-a-0 ")
+    assert witness.replicator.filling.problems() == []
+
+    other.restart(crash=False)
+    network.run_until(lambda: covers(absent.store.applied, written) and covers(other.store.applied, written))
+    network.run_until(lambda: not any(node.replicator.filling.problems() for node in network.alive()))
+
+
+def test_a_tail_that_appears_during_a_survey_gets_another_one() -> None:
+    network = NetworkWithFeatures(4, 3, settings=ReplicationSettings(leaving_patience=1.0))
+    author, witness, _, absent = network.alive()
+    network.run(1.0)
+    absent.halt()
+    replace_disk_after_a_write(network, author, witness)
+    network.run(1.0)
+    absent.restart(crash=False)
+    survey = absent.replicator.filling._survey
+    network.run_until(lambda: survey.claims)
+    written = {origin: at + 1 for origin, at in survey.claims.items()}
+    witness.store.claim(written)
+    witness.store.commit()
+    witness.call("local_write")
+    network.run_until(lambda: survey.left_behind() == written)
+    assert survey.left
+    network.run_until(lambda: covers(absent.store.applied, written))

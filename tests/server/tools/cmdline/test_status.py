@@ -125,6 +125,12 @@ def test_a_plain_wait_fails_for_a_home_that_cannot_fail_over(run):
     assert [run([found], "--wait=0", *more)[0] for more in ([], ["--ignore=failover"])] == [1, 0]
 
 
+def test_a_plain_wait_fails_for_a_node_that_lacks_writes(run):
+    code, out, _ = run([cluster(replace(WELL, missing_writes=["node eu/eu-0 lacks the last writes"]))], "--wait=0")
+    assert code == 1
+    assert "node eu/eu-0 lacks the last writes" in out
+
+
 def test_an_older_node_gets_a_warning_that_checks_are_missing(run):
     found = cluster()
     for node in found["nodes"]:
