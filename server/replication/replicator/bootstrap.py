@@ -35,7 +35,7 @@ from everwrite.server.replication.replicator.horizon_trust import HorizonTrust
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
 from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.repairs import Repairs
-from everwrite.server.replication.replicator.scheduler import Scheduler, holdings_by_node
+from everwrite.server.replication.replicator.scheduler import Scheduler, connected_peers, holdings_by_node
 from everwrite.server.replication.replicator.survey import Survey
 
 __all__ = ["Filling", "filled_partitions"]
@@ -291,12 +291,25 @@ class Filling:
         return self._survey.left if self._survey.patched else None
 
     def problems(self) -> list[str]:
-        """The writes that this node lacks and the logs may not bring. A home that moves here has to wait for them."""
-        return [
-            f"node {self._own.region}/{self._own.node} lacks the last writes of {author} from before its failure "
-            "or removal: it fetches them once every data node is reachable and no region is rebalancing"
+        """The writes that this node lacks and the logs may not bring. A home that moves here needs them."""
+        missing = [
+            f"lacks the last writes of {author} from before its failure or removal"
             for author in self._survey.missing_tails()
         ]
+        missing += ["may lack writes from before a rebalance or a resync"] * self._survey.is_overdue
+        return [
+            f"node {self._own.region}/{self._own.node} {what}: it fetches them once every data node is reachable and "
+            "no region is rebalancing"
+            for what in missing
+        ]
+
+    def unfollowed(self) -> list[str]:
+        """The nodes of other regions, as REGION/NODE, whose logs only a direct link can bring, and that have none."""
+        sharded = {region: ring for region, ring in self._membership.rings().items() if ring.sharded}
+        if sharded.pop(self._own.region, None) is None or not self._membership.stores:
+            return []
+        authors = {f"{region}/{node}" for region, ring in sharded.items() for node in ring.data_nodes()}
+        return sorted(authors - connected_peers(self._membership).keys())
 
     def prove(self, after: Mapping[int, int]) -> bool:
         """Begin the comparisons of a proof, `proofs`; see `convergence`."""

@@ -10,6 +10,7 @@ A partition of which a fence has refused a state is compared again until that st
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
@@ -41,17 +42,20 @@ class Survey:
     for applied. `patience`: seconds for which logs may yet bring what others have more. `entries_fetched` is called
     when system entries have arrived, without the others of their atomic groups.
 
+    `is_overdue`: `patched` has lasted for `patience`, and no region is rebalancing.
+
     Invariant: `queue` and `_repeats` have what a node has yet to be asked about since the rings are as they are.
     """
 
     def __init__(self, store: ReplicatedStore, membership: Membership, patience: float) -> None:
-        self.patched = False
+        self.patched = self.is_overdue = False
         self.claims: Mapping[int, int] = {}
         self.entries_fetched: Callable[[], object] = lambda: None
         self._store = store
         self._membership = membership
         self._patience = patience
         self._behind_since: float | None = None
+        self._overdue_at = math.inf
         self._rings: Mapping[str, Ring] | None = None
         self.queue = Queue(self._eligible, self._compared)
         # By node, the partitions with refused states. They return to the queue once that has been empty for a while.
@@ -88,6 +92,9 @@ class Survey:
         # Where each holds everything, neighbours relay what others have more.
         needed = self.patched or (restricted and not membership.anywhere_sharded)
         needed = needed or (self._fetches_tails and self._lags(now))
+        is_pending = self.patched and membership.stores
+        self._overdue_at = min(self._overdue_at, now + self._patience) if is_pending else math.inf
+        self.is_overdue = self._overdue_at <= now and all(ring.target is None for ring in rings.values())
         if not (needed and filled and membership.stores and membership.quiet()):
             self._rings = None
             self._begin_round({})
@@ -115,7 +122,8 @@ class Survey:
 
     def finish(self) -> None:
         """End a survey whose claims are stored. Tails that have appeared meanwhile need another one."""
-        self.patched, self._rings, self._behind_since = False, None, None
+        self.patched = self.is_overdue = False
+        self._rings, self._behind_since, self._overdue_at = None, None, math.inf
 
     def _begin_round(self, due: Mapping[str, Iterable[int]]) -> None:
         self.queue.reset(due)

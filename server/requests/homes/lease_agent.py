@@ -125,13 +125,13 @@ class LeaseAgent:
         return tuple(sorted([*allowed, *witnesses][: max(len(allowed), VOTERS_MIN)]))
 
     def problems(self) -> list[str]:
-        """The automatic homes that the loss of one region would leave without a majority of their voters."""
+        """The automatic homes that the loss of one region would leave without a majority of voters or a successor."""
         regions, found = self._regions(), []
         for move in self._homes.table.automatic():
             left = [voter for voter in move.voters if voter in regions]
             if 2 * (len(left) - 1) > len(move.voters):
-                if len(self._allowed(move.prefix)) < 2:
-                    found.append(f"the home of {name_of(move.prefix)} cannot fail over: no other region may store it")
+                if cause := self._without_successor(move):
+                    found.append(f"the home of {name_of(move.prefix)} cannot fail over: {cause}")
                 continue
             if 2 * len(left) <= len(move.voters):
                 remedy = "run `everwrite home move` for it"
@@ -146,6 +146,17 @@ class LeaseAgent:
                 f"left: {remedy}"
             )
         return found
+
+    def _without_successor(self, move: Move) -> str:
+        """Why no other region would stand for election; empty if one would."""
+        others = [region for region in self._allowed(move.prefix) if region != move.region]
+        if not others:
+            return "no other region may store it"
+        if not (serving := [region for region in others if region not in self._homes.table.drained()]):
+            return f"every other region that may store it is drained: run `everwrite region restore {others[0]}`"
+        if not any(region in move.voters for region in serving):
+            return f"{serving[0]} may store it, but votes only once all nodes are reachable over direct links"
+        return ""
 
     async def _follow_regions(self) -> None:
         """Keep the voters of this region's homes in step with the regions and the residency rules."""

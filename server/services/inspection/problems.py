@@ -73,6 +73,10 @@ def _availability(status: Any) -> Iterator[str]:
     for link in status["links"]:
         if not link["connected"] and {link["from"], link["to"]} <= reporting:
             yield f"replication from {link['from']} to {link['to']} is interrupted"
+    running = {f"{node['region']}/{node['node']}" for node in status["nodes"] if node["reachable"]}
+    for node in status["nodes"]:
+        if authors := [each for each in node.get("unfollowed", ()) if each in running]:
+            yield f"replication from {', '.join(authors)} to {node['region']}/{node['node']} is interrupted"
     yield from _reported("missing_writes")(status)
 
 

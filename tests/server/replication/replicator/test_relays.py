@@ -124,6 +124,22 @@ def test_a_gateway_that_does_not_reach_the_author_is_got_round() -> None:
     assert crossings(network, author, "us") == before + 10
 
 
+def test_a_broken_link_between_sharded_regions_is_reported() -> None:
+    network = cluster({"us": 4, "eu": 4, "ap": 1})
+    network.run(10.0)
+
+    def unfollowed():
+        return {name: found for name, node in network.nodes.items() if (found := node.replicator.filling.unfollowed())}
+
+    assert unfollowed() == {}
+    network.cut("us-a", "eu-b")
+    network.cut("us-a", "ap-a")  # its neighbours can pass that log on
+    network.run(15.0)
+    assert unfollowed() == {"us-a": ["eu/eu-b-0"], "eu-b": ["us/us-a-0"]}
+    network.heal("us-a", "eu-b")
+    network.run_until(lambda: not unfollowed())
+
+
 def test_what_waited_for_a_whole_region_crosses_once() -> None:
     network, author, written = ready()
     before = crossings(network, author, "us")

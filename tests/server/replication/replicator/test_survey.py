@@ -94,3 +94,19 @@ def test_a_tail_that_appears_during_a_survey_gets_another_one() -> None:
     network.run_until(lambda: survey.left_behind() == written)
     assert survey.left
     network.run_until(lambda: covers(absent.store.applied, written))
+
+
+def test_a_survey_that_cannot_end_is_reported() -> None:
+    network = NetworkWithFeatures(4, 3, settings=ReplicationSettings(leaving_patience=5.0))
+    node, other, *_ = network.alive()
+    network.run(10.0)
+    other.halt()
+    node.replicator.filling.request_survey()
+    network.run(4.0)
+    assert node.replicator.filling.problems() == []
+    network.run(3.0)
+    (problem,) = node.replicator.filling.problems()
+    assert problem.startswith("node us/us-a-0 may lack writes from before a rebalance")
+    other.restart(crash=False)
+    network.run_until(lambda: not node.replicator.filling.problems())
+    assert node.replicator.filling.survey_left() is None

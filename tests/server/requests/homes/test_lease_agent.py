@@ -110,6 +110,20 @@ def test_the_voters_follow_expelled_and_added_regions_one_at_a_time() -> None:
     play("a0 b0 c0 d0", main)
 
 
+def test_the_status_reports_a_home_whose_successors_are_all_drained():
+    async def main(world):
+        home = world.nodes["a0"]
+        await home.homes.move(b"jobs:", "a", automatic=True)
+        await settle(world, 6)
+        await home.homes.drain("b", "a")
+        assert home.leases.problems() == []
+        await home.homes.drain("c", "a")
+        (problem,) = home.leases.problems()
+        assert problem.endswith("every other region that may store it is drained: run `everwrite region restore b`")
+
+    play("a0 b0 c0", main)
+
+
 def test_the_status_names_a_remedy_for_a_home_whose_release_keeps_its_voters():
     async def main(world):
         world.kill("d0")

@@ -131,6 +131,12 @@ def test_a_plain_wait_fails_for_a_node_that_lacks_writes(run):
     assert "node eu/eu-0 lacks the last writes" in out
 
 
+def test_a_missing_link_between_nodes_is_a_problem_unless_its_author_is_down(run):
+    code, out, _ = run([cluster(replace(WELL, unfollowed=["eu/eu-0", "eu/eu-1"]))], "--wait=0")
+    assert (code, out.splitlines()[-1]) == (1, "replication from eu/eu-0 to us/us-0 is interrupted")
+    assert run([cluster(replace(WELL, unfollowed=["eu/eu-1"]))], "--wait=0")[0] == 0
+
+
 def test_an_older_node_gets_a_warning_that_checks_are_missing(run):
     found = cluster()
     for node in found["nodes"]:
