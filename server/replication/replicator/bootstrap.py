@@ -37,6 +37,7 @@ from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.repairs import Repairs
 from everwrite.server.replication.replicator.scheduler import Scheduler, connected_peers, holdings_by_node
 from everwrite.server.replication.replicator.survey import Survey
+from everwrite.util.quantities import plural
 
 __all__ = ["Filling", "filled_partitions"]
 
@@ -292,19 +293,16 @@ class Filling:
 
     def problems(self) -> list[str]:
         """The writes that this node lacks and the logs may not bring. A home that moves here needs them."""
-        missing = [
-            f"lacks the last writes of {author} from before its failure or removal"
-            for author in self._survey.missing_tails()
-        ]
-        missing += ["may lack writes from before a rebalance or a resync"] * self._survey.is_overdue
-        return [
-            f"node {self._own.region}/{self._own.node} {what}: it fetches them once every data node is reachable and "
-            "no region is rebalancing"
-            for what in missing
-        ]
+        found = [f"lacks earlier writes of {author}" for author in self._survey.missing_tails()]
+        found += ["may lack older keys"] * self._survey.is_overdue
+        if self._survey.left:
+            progress = f"it has {plural(self._survey.left, 'partition')} left to compare with other replicas"
+        else:
+            progress = "it fetches them once every data node is reachable and no region is rebalancing"
+        return [f"node {self._own.region}/{self._own.node} {text}: {progress}" for text in found]
 
     def unfollowed(self) -> list[str]:
-        """The nodes of other regions, as REGION/NODE, whose logs only a direct link can bring, and that have none."""
+        """The unconnected nodes of other sharded regions, as REGION/NODE. No neighbour has their logs in full."""
         sharded = {region: ring for region, ring in self._membership.rings().items() if ring.sharded}
         if sharded.pop(self._own.region, None) is None or not self._membership.stores:
             return []

@@ -153,9 +153,9 @@ class LeaseAgent:
         if not others:
             return "no other region may store it"
         if not (serving := [region for region in others if region not in self._homes.table.drained()]):
-            return f"every other region that may store it is drained: run `everwrite region restore {others[0]}`"
+            return "every other region that may store it is drained (during maintenance, add `--ignore failover`)"
         if not any(region in move.voters for region in serving):
-            return f"{serving[0]} may store it, but votes only once all nodes are reachable over direct links"
+            return f"{serving[0]} may store it, but is no voter yet: make all nodes reachable, or move the home again"
         return ""
 
     async def _follow_regions(self) -> None:

@@ -76,7 +76,7 @@ def _availability(status: Any) -> Iterator[str]:
     running = {f"{node['region']}/{node['node']}" for node in status["nodes"] if node["reachable"]}
     for node in status["nodes"]:
         if authors := [each for each in node.get("unfollowed", ()) if each in running]:
-            yield f"replication from {', '.join(authors)} to {node['region']}/{node['node']} is interrupted"
+            yield f"node {node['region']}/{node['node']} has no link to {', '.join(authors)}"
     yield from _reported("missing_writes")(status)
 
 

@@ -69,7 +69,7 @@ def test_a_node_reports_the_last_writes_of_a_replaced_disk_until_it_has_them() -
     network.run(10.0)
     assert not covers(absent.store.applied, written)
     (problem,) = absent.replicator.filling.problems()
-    assert problem.startswith("node us/us-d-0 lacks the last writes of us/us-a-0 ")
+    assert problem.startswith("node us/us-d-0 lacks earlier writes of us/us-a-0: it fetches them once")
     assert witness.replicator.filling.problems() == []
 
     other.restart(crash=False)
@@ -106,7 +106,7 @@ def test_a_survey_that_cannot_end_is_reported() -> None:
     assert node.replicator.filling.problems() == []
     network.run(3.0)
     (problem,) = node.replicator.filling.problems()
-    assert problem.startswith("node us/us-a-0 may lack writes from before a rebalance")
+    assert problem.startswith("node us/us-a-0 may lack older keys: it fetches them once")
     other.restart(crash=False)
     network.run_until(lambda: not node.replicator.filling.problems())
     assert node.replicator.filling.survey_left() is None

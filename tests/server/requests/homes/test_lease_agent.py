@@ -119,7 +119,7 @@ def test_the_status_reports_a_home_whose_successors_are_all_drained():
         assert home.leases.problems() == []
         await home.homes.drain("c", "a")
         (problem,) = home.leases.problems()
-        assert problem.endswith("every other region that may store it is drained: run `everwrite region restore b`")
+        assert "jobs: cannot fail over: every other region that may store it is drained" in problem
 
     play("a0 b0 c0", main)
 

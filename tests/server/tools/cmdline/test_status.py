@@ -126,14 +126,14 @@ def test_a_plain_wait_fails_for_a_home_that_cannot_fail_over(run):
 
 
 def test_a_plain_wait_fails_for_a_node_that_lacks_writes(run):
-    code, out, _ = run([cluster(replace(WELL, missing_writes=["node eu/eu-0 lacks the last writes"]))], "--wait=0")
+    code, out, _ = run([cluster(replace(WELL, missing_writes=["node eu/eu-0 lacks earlier writes"]))], "--wait=0")
     assert code == 1
-    assert "node eu/eu-0 lacks the last writes" in out
+    assert "node eu/eu-0 lacks earlier writes" in out
 
 
 def test_a_missing_link_between_nodes_is_a_problem_unless_its_author_is_down(run):
     code, out, _ = run([cluster(replace(WELL, unfollowed=["eu/eu-0", "eu/eu-1"]))], "--wait=0")
-    assert (code, out.splitlines()[-1]) == (1, "replication from eu/eu-0 to us/us-0 is interrupted")
+    assert (code, out.splitlines()[-1]) == (1, "node us/us-0 has no link to eu/eu-0")
     assert run([cluster(replace(WELL, unfollowed=["eu/eu-1"]))], "--wait=0")[0] == 0
 
 
