@@ -174,8 +174,11 @@ def _wait(address: str, found: Any) -> Any:
             shown = line
         time.sleep(LOOK_SECONDS)
         try:
-            found = call_node(address, "GET", "/v1/ring")
-            heard = time.monotonic()
+            current = call_node(address, "GET", "/v1/ring")
+            # A node that has lost its data shows the founding ring until it hears of a newer one.
+            if current["epoch"] < found["epoch"]:
+                raise UnreachableError(f"{address} has gone back to ring {current['epoch']}: ask another node")
+            found, heard = current, time.monotonic()
         except UnreachableError:
             # It may be restarted while it waits for this.
             if time.monotonic() - heard > SILENCE_SECONDS_MAX:
