@@ -250,8 +250,9 @@ class Writer(Client):
     def publish(self):
         """Create a key and publish its name in one transaction."""
         connection, key = self.connection, self.lane.key(self._new_name() + "published")
-        # Release 0.3 publishes before the global quorum.
-        if not (self.lane.level == "GLOBAL_QUORUM" and self.run.cluster.is_mixed):
+        # Release 0.3 publishes before the global quorum, so a failover or takeover can still seal the write.
+        can_be_sealed = self.lane.failover == "automatic" or self.lane.is_regional
+        if not (can_be_sealed and self.lane.level == "GLOBAL_QUORUM" and self.run.cluster.is_mixed):
             self.run.load.published[key] = self.lane, self.place
         commands = [["MULTI"], ["SET", key, "x"], ["PUBLISH", CHANNEL, key], ["EXEC"]]
         self._write({(self.place, key): (None, string(b"x"))}, lambda: connection.pipeline(commands))
