@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from everwrite.errors import UnreachableError
+from everwrite.errors import ServerError, UnreachableError
 from everwrite.server.tools.cmdline.migrate import migrate
 from everwrite.server.tools.cmdline.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, output_option
@@ -167,23 +167,30 @@ def _member(text: str) -> RingNode:
 
 def _wait(address: str, found: Any) -> Any:
     """The ring once its change is done; says on standard error how far it is."""
-    heard, shown = time.monotonic(), None
+    shown = None
     while found["change"] is not None:
         if (line := _progress(found)) != shown:
             click.echo(line, err=True)
             shown = line
+        found = _next_ring(address, found["epoch"])
+    return found
+
+
+def _next_ring(address: str, epoch: int) -> Any:
+    """The node's ring, at `epoch` or later. A node that restarts may be down, have no ring, or have an older one."""
+    deadline = time.monotonic() + SILENCE_SECONDS_MAX
+    while True:
         time.sleep(LOOK_SECONDS)
         try:
-            current = call_node(address, "GET", "/v1/ring")
-            # A node that has lost its data shows the founding ring until it hears of a newer one.
-            if current["epoch"] < found["epoch"]:
-                raise UnreachableError(f"{address} has gone back to ring {current['epoch']}: ask another node")
-            found, heard = current, time.monotonic()
-        except UnreachableError:
-            # It may be restarted while it waits for this.
-            if time.monotonic() - heard > SILENCE_SECONDS_MAX:
+            found = call_node(address, "GET", "/v1/ring")
+        except (UnreachableError, ServerError):
+            if time.monotonic() > deadline:
                 raise
-    return found
+            continue
+        if found["epoch"] >= epoch:
+            return found
+        if time.monotonic() > deadline:
+            raise ServerError(f"{address} has gone back to ring {found['epoch']}: ask another node")
 
 
 # ---- what is asked ----

@@ -1,25 +1,30 @@
 """`ring apply --wait` at a node that restarts without its data."""
 
+from unittest.mock import Mock
+
 import pytest
 
-from everwrite.errors import UnreachableError
+from everwrite.errors import ServerError
 from everwrite.server.tools.cmdline import ring
 
 MOVING = {"epoch": 3, "change": {"target": ["a"], "partitions_left": 1, "replicas_left": 1, "moving": []}}
 FOUNDING, DONE = {"epoch": 1, "change": None}, {"epoch": 5, "change": None}
+NO_RING = ServerError("no ring yet", code="no_ring")
 
 
 def wait(monkeypatch, answers):
-    monkeypatch.setattr(ring, "call_node", lambda *_: answers.pop(0))
+    monkeypatch.setattr(ring, "call_node", Mock(side_effect=answers))
     monkeypatch.setattr(ring, "LOOK_SECONDS", 0)
     return ring._wait("a:7380", MOVING)
 
 
-def test_an_older_ring_does_not_end_the_wait(monkeypatch):
-    assert wait(monkeypatch, [FOUNDING, MOVING, FOUNDING, DONE]) == DONE
+def test_an_older_or_missing_ring_does_not_end_the_wait(monkeypatch):
+    assert wait(monkeypatch, [FOUNDING, MOVING, NO_RING, FOUNDING, DONE]) == DONE
 
 
 def test_a_node_that_keeps_an_older_ring_fails_the_wait(monkeypatch):
     monkeypatch.setattr(ring, "SILENCE_SECONDS_MAX", -1)
-    with pytest.raises(UnreachableError, match="a:7380 has gone back to ring 1"):
+    with pytest.raises(ServerError, match="a:7380 has gone back to ring 1"):
         wait(monkeypatch, [FOUNDING])
+    with pytest.raises(ServerError, match="no ring yet"):
+        wait(monkeypatch, [NO_RING])
