@@ -296,7 +296,7 @@ class Filling:
         found = [f"lacks earlier writes of {author}" for author in self._survey.missing_tails()]
         found += ["may lack older keys"] * self._survey.is_overdue
         if self._survey.left:
-            progress = f"it has {plural(self._survey.left, 'partition')} left to compare with other replicas"
+            progress = f"it has {plural(self._survey.left, 'partition comparison')} left"
         else:
             progress = "it fetches them once every data node is reachable and no region is rebalancing"
         return [f"node {self._own.region}/{self._own.node} {text}: {progress}" for text in found]
