@@ -130,7 +130,8 @@ class FakeRepairs:
         figures = ("partitions", "keys_differed", "only_here", "only_there", "taken", "given", "bytes")
         node = dict.fromkeys(figures, 1) | {"partitions_left": self.steps_left, "examples": ["k"]}
         state = "running" if self.steps_left else "done" if self.begun else "none"
-        return {"state": state, **self.wanted, "equal": False, "nodes": {"b": node}, "regions_left_out": []}
+        found = {"equal": False, "nodes": {"b": node}, "regions_left_out": []}
+        return {"number": int(self.begun), "state": state, **self.wanted, **found}
 
 
 def fake_peer(**changes: Any) -> dict[str, Any]:

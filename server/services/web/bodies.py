@@ -11,10 +11,19 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
+from everwrite.server.services.admin.info import RUN_ID
 from everwrite.server.services.web.specs import decode_json
 from everwrite.server.services.web.text import Reply, error_json
 
-__all__ = ["BODY_BYTES_MAX", "error_response", "json_body", "json_response", "response_of", "small_body"]
+__all__ = [
+    "BODY_BYTES_MAX",
+    "error_response",
+    "json_body",
+    "json_response",
+    "response_of",
+    "small_body",
+    "task_response",
+]
 
 BODY_BYTES_MAX: Final = 64 << 10
 
@@ -24,6 +33,11 @@ T = TypeVar("T")
 def json_response(content: object, status: int = 200) -> Response:
     """An answer in JSON."""
     return Response(json.dumps(content).encode() + b"\n", status, media_type="application/json")
+
+
+def task_response(status: Mapping[str, object]) -> Response:
+    """The status of a background task. `run_id` tells it from another node's, or from one after a restart."""
+    return json_response({**status, "run_id": RUN_ID})
 
 
 def error_response(

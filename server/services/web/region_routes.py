@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from everwrite.server.services.web.bodies import error_response, json_body, json_response
+from everwrite.server.services.web.bodies import error_response, json_body, json_response, task_response
 from everwrite.server.services.web.failover_routes import FailingHost, failing_routes
 from everwrite.server.services.web.specs import describe
 
@@ -111,11 +111,11 @@ def region_routes(host: RegionsHost, health: HealthHost) -> list[Route]:
         """Start draining a region to another one."""
         body = await json_body(request, Drain, '{"region": "apac", "to": "eu-west"}')
         host.drain(body.region, body.to, force=body.force)
-        return json_response(host.draining())
+        return task_response(host.draining())
 
     async def draining(_request: Request) -> Response:
         """Get the progress of the latest drain."""
-        return json_response(host.draining())
+        return task_response(host.draining())
 
     async def show_health(_request: Request) -> Response:
         """Get the health of all regions, as this node sees it."""
@@ -142,12 +142,12 @@ def region_routes(host: RegionsHost, health: HealthHost) -> list[Route]:
 
     async def proof(_request: Request) -> Response:
         """Get the result of the latest convergence check."""
-        return json_response(host.proof())
+        return task_response(host.proof())
 
     async def prove(_request: Request) -> Response:
         """Start checking that all regions hold the same data."""
         host.prove()
-        return json_response(host.proof())
+        return task_response(host.proof())
 
     return [
         Route("/v1/health", show_health),

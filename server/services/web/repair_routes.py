@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from everwrite.server.services.web.bodies import error_response, json_body, json_response
+from everwrite.server.services.web.bodies import error_response, json_body, task_response
 from everwrite.server.services.web.specs import describe
 
 __all__ = ["RepairHost", "repair_routes"]
@@ -39,7 +39,7 @@ def repair_routes(host: RepairHost) -> list[Route]:
 
     async def show(_request: Request) -> Response:
         """Get the progress of the latest repair."""
-        return json_response(host.status())
+        return task_response(host.status())
 
     @describe(body=RepairOptions)
     async def start(request: Request) -> Response:
@@ -48,6 +48,6 @@ def repair_routes(host: RepairHost) -> list[Route]:
         if not host.start(dry_run=body.dry_run, thorough=body.thorough):
             message = "a repair is already running: GET /v1/repair shows its progress"
             return error_response(409, "repair_running", message)
-        return json_response(host.status())
+        return task_response(host.status())
 
     return [Route("/v1/repair", show), Route("/v1/repair", start, methods=["POST"])]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
@@ -30,6 +31,7 @@ __all__ = [
     "endpoint_of",
     "node_option",
     "node_session",
+    "poll_task",
     "redis_client",
     "stream_lines",
     "tls_prefix",
@@ -39,6 +41,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 TIMEOUT_SECONDS = 30.0
 REDIS_SECONDS = 15.0
+POLL_SECONDS = 0.1
 
 
 class NodeAddress(click.types.StringParamType):
@@ -102,6 +105,22 @@ def await_order(address: str, method: str, path: str, body: bytes | None = None)
     while (found := call_node(address, method, path, body)) == {"running": True}:
         echo_line("still running", err=True)
     return found
+
+
+def poll_task(address: str, path: str, previous: Any) -> Any:
+    """The next status of a background task, from the process that gave the `previous` one.
+
+    Behind a load balancer, other nodes answer with their own tasks, and are skipped. Raises as `call_node`, and
+    `UnreachableError` if only others answer for `TIMEOUT_SECONDS`.
+    """
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while True:
+        time.sleep(POLL_SECONDS)
+        found = call_node(address, "GET", path)
+        if found.get("run_id") == previous.get("run_id"):
+            return found
+        if time.monotonic() > deadline:
+            raise UnreachableError(f"{address} was restarted, or now leads to another node: repeat the command")
 
 
 @contextmanager

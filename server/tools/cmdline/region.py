@@ -13,14 +13,13 @@ from typing import Any
 import click
 
 from everwrite.errors import ServerError, UnreachableError
-from everwrite.server.tools.cmdline.node_api import await_order, call_node, node_option
+from everwrite.server.tools.cmdline.node_api import await_order, call_node, node_option, poll_task
 from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
 from everwrite.util.quantities import plural
 
 __all__ = ["region"]
 
 QUIET_SECONDS = 10.0  # before a verification shows its progress
-LOOK_SECONDS = 0.1
 KEYS_SHOWN = 20
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Only show the plan and what prevents it.")
@@ -60,7 +59,7 @@ def drain(name: str, to: str, address: str, output: str, force: bool, dry_run: b
     with _when_cut_short(f"the node continues the operation: `everwrite region list` shows if {name} is drained"):
         found = call_node(address, "POST", "/v1/regions/drain", body)
         while found["state"] == "running" and not found["drained"]:
-            found = _look_again(address, "/v1/regions/drain")
+            found = poll_task(address, "/v1/regions/drain", found)
     if found["drained"] and output != "json":
         echo_line(f"writes in {name} are now forwarded to {to}")
     with _when_cut_short(f"{name} is drained, and its nodes continue to transfer their rights: {again}"):
@@ -89,7 +88,7 @@ def _follow_drain(address: str, found: Any, name: str, to: str, again: str) -> N
         if found["nodes_left"] and line != shown:
             echo_line(line, err=True)
             shown = line
-        found = _look_again(address, "/v1/regions/drain")
+        found = poll_task(address, "/v1/regions/drain", found)
     if (found["region"], found["to"]) != (name, to):
         raise ServerError(f"{address} was restarted, or drains another region: {again}")
     if found["state"] != "done" and found["drained"]:
@@ -259,13 +258,8 @@ def _prove(address: str) -> Any:
             progress = f"comparing the regions, round {found['round']}: waiting for {', '.join(nodes)}"
             if progress != shown:
                 echo_line(shown := progress, err=True)
-        found = _look_again(address, "/v1/regions/converged")
+        found = poll_task(address, "/v1/regions/converged", found)
     return found
-
-
-def _look_again(address: str, path: str) -> Any:
-    time.sleep(LOOK_SECONDS)
-    return call_node(address, "GET", path)
 
 
 def _tell(regions: Any, output: str) -> None:

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import json
-import time
 from typing import Any
 
 import click
 
-from everwrite.errors import CorruptionError
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
+from everwrite.errors import CorruptionError, ServerError
+from everwrite.server.tools.cmdline.node_api import call_node, node_option, poll_task
 from everwrite.server.tools.cmdline.options import output_option
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 
 __all__ = ["check_undamaged", "repair", "run_repair"]
-
-LOOK_SECONDS = 0.2
 
 
 @click.command()
@@ -47,14 +44,15 @@ def check_undamaged(found: Any) -> None:
 def run_repair(address: str, *, dry_run: bool, thorough: bool) -> Any:
     """Start a repair at the node with this HTTP address, show its progress, and return its result."""
     found = call_node(address, "POST", "/v1/repair", json.dumps({"dry_run": dry_run, "thorough": thorough}).encode())
-    shown = None
+    number, shown = found["number"], None
     while found["state"] == "running":
         left = sum(node["partitions_left"] for node in found["nodes"].values())
         if left and left != shown:
             click.echo(f"{plural(left, 'partition comparison')} left", err=True)
             shown = left
-        time.sleep(LOOK_SECONDS)
-        found = call_node(address, "GET", "/v1/repair")
+        found = poll_task(address, "/v1/repair", found)
+        if found["number"] != number:
+            raise ServerError(f"{address} was restarted, or has started another repair: repeat the command")
     return found
 
 

@@ -21,10 +21,11 @@ from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.quorum import counter_rights as rights_module
 from everwrite.server.requests.quorum.counter_rights import Rights
 from everwrite.server.requests.quorum.rpc import Outcome, Server
-from everwrite.server.tools.cmdline import cli, node_api
+from everwrite.server.tools.cmdline import cli
 from everwrite.server.tools.cmdline import region as region_command
 from tests.server.services.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode
+from tests.support.node_calls import answer_with
 from tests.support.stores import exchange, open_store
 
 PLACES = [("ap", "ap-0"), ("ap", "ap-1"), ("ap", "ap-2"), ("eu", "eu-0"), ("us", "us-0")]
@@ -421,11 +422,6 @@ def test_the_command_says_how_far_it_is_and_what_fails(
     assert said in capsys.readouterr().err
 
 
-def answer_with(monkeypatch, answer):
-    for module in (region_command, node_api):
-        monkeypatch.setattr(module, "call_node", answer)
-
-
 @pytest.mark.parametrize("options", [[], ["--dry-run"], ["--output=json"]])
 def test_expel_names_the_instances_that_the_region_served(monkeypatch, capsys, options) -> None:
     served = [(1, "apac", "apac"), (1, "eu", "eu"), (2, "eu", "apac"), (3, "apac", "eu"), (4, None, "apac")]
@@ -497,7 +493,6 @@ def test_the_command_says_what_an_expelled_region_leaves_unwritten(
 def run_drain(answer: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> Any:
     """The exit status of `everwrite region drain` when nodes answer so."""
     answer_with(monkeypatch, answer)
-    monkeypatch.setattr(region_command, "LOOK_SECONDS", 0.0)
     monkeypatch.setattr(sys, "argv", ["everwrite", "region", "drain", "apac", "--to", "eu"])
     with pytest.raises(SystemExit) as caught:
         cli.main()

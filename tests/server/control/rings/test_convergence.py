@@ -17,11 +17,11 @@ from everwrite.server.control.rings.convergence import Convergence
 from everwrite.server.replication.protocol.request_kinds import PROVE
 from everwrite.server.requests.quorum.rpc import Outcome
 from everwrite.server.tools.cmdline import cli
-from everwrite.server.tools.cmdline import region as region_command
 from tests.server.replication.replicator.test_reconciliations import add_states, equal, pair
 from tests.server.replication.replicator.test_repairs import RARELY
 from tests.server.services.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode
+from tests.support.node_calls import answer_with
 from tests.support.stores import open_store
 
 PARTITIONS = 16
@@ -209,8 +209,7 @@ def test_the_command_waits_for_the_proof(
 ) -> None:
     node = FakeNode()
     node.regions.reason = reason
-    monkeypatch.setattr(region_command, "call_node", lambda _, method, path: call(node, method, path)[1])
-    monkeypatch.setattr(region_command, "LOOK_SECONDS", 0.0)
+    answer_with(monkeypatch, lambda _, method, path: call(node, method, path)[1])
     monkeypatch.setattr(sys, "argv", ["everwrite", "region", "converged"])
     with pytest.raises(SystemExit) as caught:
         cli.main()
@@ -248,8 +247,7 @@ def test_a_region_is_drained_and_restored(
             raise ServerError(answer["error"]["message"])
         return answer
 
-    monkeypatch.setattr(region_command, "call_node", call_node)
-    monkeypatch.setattr(region_command, "LOOK_SECONDS", 0.0)
+    answer_with(monkeypatch, call_node)
     monkeypatch.setattr(sys, "argv", ["everwrite", "region", *words.split()])
     with pytest.raises(SystemExit) as caught:
         cli.main()

@@ -13,11 +13,11 @@ from everwrite.server.common.placement.ring import RingNode
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.services.web.bodies import BODY_BYTES_MAX
 from everwrite.server.tools.cmdline import cli
-from everwrite.server.tools.cmdline import repair as repair_command
 from tests.server.replication.replicator.test_reconciliations import add_states, equal, pair
 from tests.server.services.web.test_ring_routes import call
 from tests.support.bootstrap import FillingNetwork, StoreNode
 from tests.support.fake_node import FakeNode
+from tests.support.node_calls import answer_with
 
 RARELY = ReplicationSettings(anti_entropy_interval=1e6)
 
@@ -132,8 +132,7 @@ def test_the_command_waits_for_the_end(
         node.repairs.steps_left -= method == "GET"
         return call(node, method, path, body)[1]
 
-    monkeypatch.setattr(repair_command, "call_node", answer)
-    monkeypatch.setattr(repair_command, "LOOK_SECONDS", 0.0)
+    answer_with(monkeypatch, answer)
     monkeypatch.setattr(sys, "argv", ["everwrite", "repair", "--dry-run", "--output", output])
     with pytest.raises(SystemExit) as caught:
         cli.main()
