@@ -206,6 +206,15 @@ class Membership:
         names = self.ring.data_nodes() if self.ring is not None else ()
         return [peer for peer in self.peers if peer.region == self.identity.region and peer.node in names]
 
+    def missing_links(self) -> list[str]:
+        """The unconnected nodes of other sharded regions, as REGION/NODE. No neighbour has their logs in full."""
+        sharded = {region: ring for region, ring in self.rings().items() if ring.sharded}
+        if sharded.pop(self.identity.region, None) is None or not self.stores:
+            return []
+        authors = {f"{region}/{node}" for region, ring in sharded.items() for node in ring.data_nodes()}
+        linked = {str(peer) for peer in self.peers if peer.receiver and peer.receiver.session.hello is not None}
+        return sorted(authors - linked)
+
     def cache_nodes(self) -> tuple[str, ...]:
         """The nodes of the region that store nothing, sorted."""
         return self.ring.cache_nodes if self.ring is not None else ()

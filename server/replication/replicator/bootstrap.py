@@ -35,7 +35,7 @@ from everwrite.server.replication.replicator.horizon_trust import HorizonTrust
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
 from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.repairs import Repairs
-from everwrite.server.replication.replicator.scheduler import Scheduler, connected_peers, holdings_by_node
+from everwrite.server.replication.replicator.scheduler import Scheduler, holdings_by_node
 from everwrite.server.replication.replicator.survey import Survey
 from everwrite.util.quantities import plural
 
@@ -300,14 +300,6 @@ class Filling:
         else:
             progress = "it fetches them once every data node is reachable and no region is rebalancing"
         return [f"node {self._own.region}/{self._own.node} {text}: {progress}" for text in found]
-
-    def unfollowed(self) -> list[str]:
-        """The unconnected nodes of other sharded regions, as REGION/NODE. No neighbour has their logs in full."""
-        sharded = {region: ring for region, ring in self._membership.rings().items() if ring.sharded}
-        if sharded.pop(self._own.region, None) is None or not self._membership.stores:
-            return []
-        authors = {f"{region}/{node}" for region, ring in sharded.items() for node in ring.data_nodes()}
-        return sorted(authors - connected_peers(self._membership).keys())
 
     def prove(self, after: Mapping[int, int]) -> bool:
         """Begin the comparisons of a proof, `proofs`; see `convergence`."""

@@ -90,7 +90,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     failover_problems: list[str] = []
     lost_writes: list[str] = []
     missing_writes: list[str] = []
-    unfollowed: list[str] = []  # as REGION/NODE
+    missing_links: list[str] = []  # as REGION/NODE
 
 
 def links_of(own_region: str, peers: Iterable[Mapping[str, Any]]) -> dict[str, Link]:

@@ -363,7 +363,7 @@ class Inspector:
             failover_problems=node.standby.home_problems(),
             lost_writes=node.lost_writes.problems(),
             missing_writes=node.replicator.filling.problems(),
-            unfollowed=node.replicator.filling.unfollowed(),
+            missing_links=node.replicator.membership.missing_links(),
             **self._placement(),
         )
 

@@ -75,7 +75,7 @@ def _availability(status: Any) -> Iterator[str]:
             yield f"replication from {link['from']} to {link['to']} is interrupted"
     running = {f"{node['region']}/{node['node']}" for node in status["nodes"] if node["reachable"]}
     for node in status["nodes"]:
-        if authors := [each for each in node.get("unfollowed", ()) if each in running]:
+        if authors := [each for each in node.get("missing_links", ()) if each in running]:
             yield f"node {node['region']}/{node['node']} has no link to {', '.join(authors)}"
     yield from _reported("missing_writes")(status)
 

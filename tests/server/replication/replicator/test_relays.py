@@ -128,16 +128,18 @@ def test_a_broken_link_between_sharded_regions_is_reported() -> None:
     network = cluster({"us": 4, "eu": 4, "ap": 1})
     network.run(10.0)
 
-    def unfollowed():
-        return {name: found for name, node in network.nodes.items() if (found := node.replicator.filling.unfollowed())}
+    def missing_links():
+        return {
+            name: found for name, node in network.nodes.items() if (found := node.replicator.membership.missing_links())
+        }
 
-    assert unfollowed() == {}
+    assert missing_links() == {}
     network.cut("us-a", "eu-b")
     network.cut("us-a", "ap-a")  # its neighbours can pass that log on
     network.run(15.0)
-    assert unfollowed() == {"us-a": ["eu/eu-b-0"], "eu-b": ["us/us-a-0"]}
+    assert missing_links() == {"us-a": ["eu/eu-b-0"], "eu-b": ["us/us-a-0"]}
     network.heal("us-a", "eu-b")
-    network.run_until(lambda: not unfollowed())
+    network.run_until(lambda: not missing_links())
 
 
 def test_what_waited_for_a_whole_region_crosses_once() -> None:

@@ -132,9 +132,9 @@ def test_a_plain_wait_fails_for_a_node_that_lacks_writes(run):
 
 
 def test_a_missing_link_between_nodes_is_a_problem_unless_its_author_is_down(run):
-    code, out, _ = run([cluster(replace(WELL, unfollowed=["eu/eu-0", "eu/eu-1"]))], "--wait=0")
+    code, out, _ = run([cluster(replace(WELL, missing_links=["eu/eu-0", "eu/eu-1"]))], "--wait=0")
     assert (code, out.splitlines()[-1]) == (1, "node us/us-0 has no link to eu/eu-0")
-    assert run([cluster(replace(WELL, unfollowed=["eu/eu-1"]))], "--wait=0")[0] == 0
+    assert run([cluster(replace(WELL, missing_links=["eu/eu-1"]))], "--wait=0")[0] == 0
 
 
 def test_an_older_node_gets_a_warning_that_checks_are_missing(run):
