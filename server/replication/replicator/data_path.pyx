@@ -217,8 +217,8 @@ cdef class DataPath:
     cdef _acknowledge(self, double now, Sender link, ack):
         before = link.acked.get(self._origin, 0)
         self.send(link, link.acknowledge(now, ack))
+        self._peer_of[link.session.connection].acked = link.acked
         if (acked := link.acked.get(self._origin, 0)) != before:
-            self._peer_of[link.session.connection].acked = link.acked
             if link.near_node is not None and (tenures := self._machine.tenures) is not None:
                 tenures.acks.note(link.near_node, acked)
             if self._waits:

@@ -298,7 +298,7 @@ class Collection:
         """How far the nodes have come that don't hold everything: of those that aren't in a ring, who is connected."""
         rings = self._membership.rings()
         return [
-            {**peer.acked, **(peer.sender.acked if peer.sender is not None else {}), peer.origin or 0: (1 << 64) - 1}
+            {**peer.acked, peer.origin or 0: (1 << 64) - 1}
             for peer in self._peers
             if peer.region in regions
             and (ring := rings.get(peer.region)) is not None

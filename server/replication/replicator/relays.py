@@ -304,8 +304,7 @@ class Relays:
         origin = peer.origin
         if other is None or origin is None:
             return 0, 0
-        acked = other.sender.acked if other.sender is not None else other.acked
-        return self._store.applied.get(origin, 0), acked.get(origin, 0)
+        return self._store.applied.get(origin, 0), other.acked.get(origin, 0)
 
     @property
     def _own(self) -> str:

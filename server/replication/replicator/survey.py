@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 from everwrite.api.reconciled import Reconciled
-from everwrite.crdt.clock import merge
 from everwrite.errors import StorageError
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.features import Feature
@@ -107,7 +106,7 @@ class Survey:
             self._rings, self.claims = rings, self.left_behind()
             since = {origin: self._store.applied.get(origin, 0) + 1 for origin in self.claims}
             for name, peer in connected_peers(membership).items():
-                if name in due and any(_held_by(peer).get(origin, 0) >= at for origin, at in since.items()):
+                if name in due and any(peer.acked.get(origin, 0) >= at for origin, at in since.items()):
                     due[name] |= {SYSTEM}
             self.queue.template = Job(thorough=True, entries_since=since)
             self._begin_round(due)
@@ -178,12 +177,7 @@ class Survey:
         writing = {self._store.origin, *(peer.origin for peer in peers if not self._is_gone(peer))}
         more: dict[int, int] = {}
         for peer in peers:
-            for origin, timestamp in _held_by(peer).items():
+            for origin, timestamp in peer.acked.items():
                 if origin not in writing and timestamp > max(applied.get(origin, 0), more.get(origin, 0)):
                     more[origin] = timestamp
         return more
-
-
-def _held_by(peer: Peer) -> Mapping[int, int]:
-    # `peer.acked` stays that of the hello until the peer acknowledges a write of this node.
-    return peer.acked if peer.sender is None else merge(peer.acked, peer.sender.acked)

@@ -10,6 +10,7 @@ import pytest
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from tests.support.replication import (
     converged,
+    three_regions,
     two_regions,
 )
 
@@ -81,3 +82,17 @@ def test_lag_on_a_slow_link_is_that_of_what_is_missing() -> None:
         lag = float(str(eu.status("us")["receive_lag_seconds"]))
         assert lag == pytest.approx(network.now - missing[0] if missing else 0.0, abs=2.5)
     assert lag > 10.0
+
+
+def test_a_node_that_writes_nothing_learns_what_a_peer_holds_of_a_third() -> None:
+    network = three_regions()
+    us, eu, ap = network.nodes.values()
+    network.run(30.0)
+    network.break_connections("us", "eu")  # us sends nothing over the new one
+    network.run(30.0)
+    network.cut("us", "ap")
+    (peer,) = (each for each in us.replicator.peers if each.region == eu.identity.region)
+    ap.set(b"key", b"value")
+    written = ap.store.applied[ap.store.origin]
+    network.run(4.0)
+    assert us.store.applied.get(ap.store.origin, 0) < written <= peer.acked.get(ap.store.origin, 0)
