@@ -122,6 +122,10 @@ class Handshake:
         else:
             peer = self.links.peer_of[session.connection]
             peer.connections += 1
+            # A late acknowledgement of the previous process would vouch for writes that this one may lack.
+            old = peer.sender
+            if old is not None and old.session.identity == session.identity and peer.origin != hello.origin:
+                self.links.refuse(now, old, "replaced", f"{session.who} has restarted", quiet=True)
             self.on_positions(now, peer, hello)
             self._introduce(now, link, peer, hello)
             told = {"peer": str(peer), "protocol": hello.protocol, "software": hello.software}

@@ -181,6 +181,26 @@ def test_a_newer_connection_replaces_the_older() -> None:
     assert connected(us)
 
 
+def test_a_late_acknowledgement_does_not_count_for_a_peer_that_has_lost_its_disk() -> None:
+    network, us, eu = two_regions()
+    written = us.set(b"key", b"value")
+    network.run(0.5)
+    (peer,) = us.replicator.peers
+    old = peer.sender.session.connection
+    late = us.ends[old].other
+    (link,) = (each.receiver for each in eu.replicator.peers)
+    frame = link.session.encode(Ack(link.acked_sequence, {us.store.origin: written}))
+    network.cut("us", "eu")  # us does not see the connections end
+    eu.halt()
+    eu.store, eu.peers = eu.make_store(99), []
+    eu.boot()
+    network.heal("us", "eu")
+    us.ends[peer.receiver.session.connection].lost()
+    network.run_until(lambda: peer.origin == eu.store.origin)
+    late.other.deliver(frame)
+    assert peer.acked.get(us.store.origin, 0) < written
+
+
 def test_a_peer_that_nobody_configured_may_join() -> None:
     network = Network()
     us = network.add("us", [])
