@@ -22,6 +22,7 @@ MOVES_AT_ONCE: Final = 16
 # A node that is silent for a moment isn't turned back. One that leaves is given time to come back and hand off.
 PATIENCE_SECONDS: Final = 5.0
 LEAVING_PATIENCE_SECONDS: Final = 30.0
+VOTERS_POLL_SECONDS: Final = 0.25
 
 
 class Request:
@@ -76,6 +77,7 @@ class Driver:
         self._moves_max = moves_max
         self._requests: list[Request] = []
         self._silent: dict[str, float] = {}  # since when
+        self._voting: dict[str, float] = {}  # since when each vacated node has been seen with a configuration vote
         self._look_again: float | None = None
         self._proposed = 0  # the epoch of the last proposal
         self._step: Ring | None = None  # the last that this driver has proposed, until a later ring is seen
@@ -105,13 +107,16 @@ class Driver:
         alive: Collection[str],
         *,
         held: bool = False,
+        config_voters: Collection[str] = (),
     ) -> None:
         """Look at what has changed and propose what comes next, if that is this node's to do.
 
         `filled` and `adopted`: what each node has said last, this one among them; `alive`: the names of the nodes of
         the region that are heard, this one among them. `held`: changes are accepted, but no partition moves yet.
+        `config_voters`: the nodes of the region that vote on the cluster configuration.
         """
         there = self._there(now, ring, adopted, alive)
+        may_end = not self._awaits_voters(now, ring.vacated().intersection(there, config_voters))
         if self._step is not None and ring.epoch > self._step.epoch:
             if _is_overruled(self._step, ring, alive):
                 # Another driver does not hear the joining node. Without a pause the two would undo each other's steps.
@@ -133,6 +138,7 @@ class Driver:
             {name: filled.get(name, ()) for name in there},
             {name: adopted[name] for name in there},
             self._moves_max,
+            may_end=may_end,
         )
         if following is not None:
             self._proposed, self._step = following.epoch, following
@@ -148,6 +154,16 @@ class Driver:
         }
         self._look_again = min((at for at in until.values() if at > now), default=None)
         return [name for name in ring.nodes if name in adopted and until.get(name, now + 1) > now]
+
+    def _awaits_voters(self, now: float, leaving: Collection[str]) -> bool:
+        """Whether these nodes must stay: the configuration may need their votes to choose voters without them.
+
+        The wait is bounded, because a ring must be able to change while other regions are unreachable.
+        """
+        self._voting = {name: self._voting.get(name, now) for name in leaving}
+        if waits := any(now < since + LEAVING_PATIENCE_SECONDS for since in self._voting.values()):
+            self._look_again = min(self._look_again or math.inf, now + VOTERS_POLL_SECONDS)
+        return waits
 
     def _acting(self, ring: Ring, alive: Collection[str]) -> str | None:
         """Who acts, of those that are alive: the same wherever the same are."""

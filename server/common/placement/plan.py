@@ -250,12 +250,15 @@ def retarget(ring: Ring, nodes: Iterable[RingNode]) -> Ring | None:
     return replace(ring, epoch=ring.epoch + 1, nodes=listed, target=target)
 
 
-def advance(ring: Ring, filled: Mapping[str, Iterable[int]], adopted: Mapping[str, int], moves_max: int) -> Ring | None:
+def advance(
+    ring: Ring, filled: Mapping[str, Iterable[int]], adopted: Mapping[str, int], moves_max: int, *, may_end: bool = True
+) -> Ring | None:
     """The next ring of the change under way; None when there is none or nothing can be done now.
 
     `adopted`: of each node that is alive, the epoch that it has said to have adopted; `filled`: of these, the
     partitions that they hold in full, and of those that they have lost the ones not yet handed off; both of the same
-    moment. At most `moves_max` partitions are on the move, unless all move in lockstep.
+    moment. At most `moves_max` partitions are on the move, unless all move in lockstep. Without `may_end`, the leaving
+    nodes stay in the ring.
     """
     if ring.target is None:
         return None
@@ -283,7 +286,7 @@ def advance(ring: Ring, filled: Mapping[str, Iterable[int]], adopted: Mapping[st
         set(each.current) == set(goal) for each, goal in zip(assignments, goals, strict=True)
     )
     after = replace(ring, epoch=epoch, assignments=tuple(assignments))
-    if there and all(_has_left(after, name, ring.epoch, full, adopted) for name in ring.leaving()):
+    if may_end and there and all(_has_left(after, name, ring.epoch, full, adopted) for name in ring.leaving()):
         nodes = {name: ring.nodes[name] for name in ring.target}
         return replace(after, nodes=nodes, target=None)
     return after if after.assignments != ring.assignments else None

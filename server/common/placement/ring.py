@@ -272,6 +272,10 @@ class Ring:
         """The names of the nodes that shall be gone when the change under way is done, sorted."""
         return () if self.target is None else tuple(sorted(self.nodes.keys() - set(self.target)))
 
+    def vacated(self) -> set[str]:
+        """The leaving nodes that hold no partition any more."""
+        return {name for name in self.leaving() if not self.holdings(name)}
+
     def moving(self) -> tuple[int, ...]:
         """The partitions that are between two placements."""
         return self._moving

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -209,6 +209,7 @@ class ConfigAgent:
         self.resolvers = lambda: policies.resolvers
         self._check_policies = policies.check_supported
         self.rings = lambda: (membership.rings(), membership.left_out)
+        membership.config_voters = self._local_voters
         health.shedding = coordination.shedding
         health.unwell = lambda unwell: coordination.keep_answers(unwell=unwell)
         self.followers.append(follow)
@@ -456,9 +457,19 @@ class ConfigAgent:
         return ""
 
     def _wanted_voters(self) -> set[str]:
-        """The data nodes, and the voters of which it is unknown whether they still are."""
+        """The data nodes that stay, and the voters of which it is unknown whether they still are."""
         roll, kept = self._roll(), {*self.document.voters} - {*self._former_voters()}
-        return {*roll.everybody, *(name for name in kept if name.rpartition("/")[2] not in roll.expelled)}
+        wanted = {*roll.everybody, *(name for name in kept if name.rpartition("/")[2] not in roll.expelled)}
+        # While a successor's store is unknown, it cannot vote in place of a leaving node.
+        return wanted - {name for name in self._vacated(wanted) if region_of(name) not in map(region_of, roll.unknown)}
+
+    def _vacated(self, voters: Iterable[str]) -> set[str]:
+        """Those of `voters` that are about to leave their rings. Until then they vote, since a successor may die."""
+        nodes = {f"{region}/{node}" for region, ring in self.rings()[0].items() for node in ring.vacated()}
+        return {name for name in voters if name.rpartition("/")[0] in nodes}
+
+    def _local_voters(self) -> list[str]:
+        return [name.split("/")[1] for name in self.document.voters if region_of(name) == self._region]
 
     async def _prepare(self, deadline: float) -> None:
         """See that there is a document that another one can follow."""
@@ -558,7 +569,10 @@ class ConfigAgent:
         """Make a first document once everybody is there, and while this region leads, have those vote who stay."""
         seen: set[str] = set()
         while True:
-            await trio.sleep(VOTERS_SECONDS)
+            with trio.move_on_after(VOTERS_SECONDS):
+                await next_poll(LOOK_SECONDS)
+                while not self._vacated(self.document.voters):  # their ring change waits for this
+                    await next_poll(LOOK_SECONDS)
             document, everybody, self._looks = self.document, sorted(self._roll().everybody), self._looks + 1
             # The first by name, unless it can't for a while: it may have no links with all regions.
             in_turn = self._me in everybody and self._looks > LOOKS_A_TURN * everybody.index(self._me)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -150,6 +150,8 @@ class Membership:
         self._driver = Driver(identity.node, self._register.propose, setup.moves_at_once)
         # Whether, at this time, a ring change must not move partitions. Call `link_changed` when that ends.
         self.holds_moves: Callable[[float], bool] = lambda _now: False
+        # The nodes of this region that vote on the cluster configuration.
+        self.config_voters: Callable[[], Collection[str]] = tuple
         # Whether the nodes of a ring run a release that has replica groups.
         self.knows_groups: Callable[[Ring], bool] = lambda _ring: True
         self._wake = True
@@ -388,7 +390,8 @@ class Membership:
             states = self.states
             filled = {name: state.filled for name, state in states.items()}
             adopted = {name: state.epoch for name, state in states.items()}
-            self._driver.step(now, self.ring, filled, adopted, self.heard(), held=self.holds_moves(now))
+            held, voters = self.holds_moves(now), self.config_voters()
+            self._driver.step(now, self.ring, filled, adopted, self.heard(), held=held, config_voters=voters)
         seen, self._seen = self._seen, self.ring
         return seen is not self.ring
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -134,3 +135,18 @@ def test_the_configuration_adds_a_node_and_takes_that_back(region: Region) -> No
     assert config("rollback", "1", "--with-nodes")
     eventually(lambda: has(3), seconds=CHANGE_SECONDS)
     eventually(lambda: counts(region) == [KEYS] * 3)
+
+
+@pytest.mark.soak
+def test_the_configuration_survives_a_failure_right_after_removed_nodes_are_stopped(tmp_path):
+    region = Region(tmp_path, 5)
+    try:
+        first, _, failing, *removed = region.start().nodes
+        configure = partial(everwrite, "config", "set", f"--node={HOST}:{first.http_port}", cwd=first.folder)
+        configure("regions.local.weight=0.5")
+        change(first, *(f"--remove={node.name}" for node in removed))
+        for node in (*removed, failing):
+            node.end()
+        assert configure("regions.local.weight=1").stdout.startswith("version 2")
+    finally:
+        region.end()

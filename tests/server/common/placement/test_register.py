@@ -542,6 +542,25 @@ def test_it_has_more_patience_with_one_that_leaves() -> None:
     assert sorted(proposed[0].nodes) == ["a", "b", "c"]
 
 
+@pytest.mark.parametrize(("ends_at", "voters"), [(1.0, "abc"), (LEAVING_PATIENCE_SECONDS, "abcd")])
+def test_a_leaving_node_stays_for_a_while_if_it_votes_on_the_configuration(ends_at, voters):
+    moving = retarget(first_ring("abcd"), map(RingNode, "abc"))
+    ring = replace(moving, assignments=first_ring("abc").assignments)
+    filled, states, proposed = {name: ring.holdings(name) for name in "abc"}, dict.fromkeys("abcd", ring.epoch), []
+    drivers = [Driver(name, lambda _now, ring: proposed.append(ring)) for name in "abc"]
+    for driver in drivers:  # the time of the rebalance does not count
+        driver.step(-100.0, moving, filled, states, set("abcd"), held=True, config_voters=set("abcd"))
+    for at in (0.0, ends_at - 0.1):
+        for driver in drivers:
+            driver.step(at, ring, filled, states, set("abcd"), config_voters=set("abcd"))
+            assert driver.next_time() < at + 1
+    assert not proposed
+    for driver in drivers:
+        driver.step(ends_at, ring, filled, states, set("abcd"), config_voters=set(voters))
+        assert driver.next_time() is None
+    assert [sorted(each.nodes) for each in proposed] == [["a", "b", "c"]]
+
+
 def test_a_request_knows_its_change_in_a_later_ring() -> None:
     request = Request(Change(weights=(("a", 2.0),)))
     ring = first_ring()

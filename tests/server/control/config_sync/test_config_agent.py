@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Self
 
 import msgspec
@@ -15,6 +16,8 @@ from everwrite.api.database import Database
 from everwrite.errors import ConfigError, EverwriteError, StaleStoreError, Unavailable, VersionError, WriteTimeout
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.plan import retarget
+from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.common.settings.global_config import Document, Letter, Roll, voter
 from everwrite.server.control.config_sync import config_agent
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish, newest_in
@@ -317,6 +320,28 @@ def test_who_is_there_to_stay_votes() -> None:
         world.roll = Roll((world.voters["us/d"],), world.roll.expelled, ("us/e",))
         await trio.sleep(30)
         assert world.agents["us/d"].document == held
+
+    World().run(main)
+
+
+def test_a_leaving_node_gives_up_its_vote_once_it_holds_nothing_and_its_successor_can_vote():
+    async def main(world):
+        agent = world.agents["ap/a"]
+        await agent.change(weight(1))
+        before, successor = agent.document.voters, voter("us", "f", 20)
+        ring = retarget(initial_ring("us", [RingNode("d"), RingNode("e")], 16, 2), map(RingNode, "df"))
+        agent.rings = lambda: ({"us": ring}, ())
+        world.agents["us/f"] = world.make("us/f", open_store(20), Memory())
+        world.roll = Roll((*before, successor))
+        await trio.sleep(30)
+        assert {*agent.document.voters} == {*before, successor}
+        ring = replace(ring, assignments=initial_ring("us", [RingNode("d"), RingNode("f")], 16, 2).assignments)
+        world.roll = Roll(before, unknown=("us/f",))
+        await trio.sleep(30)
+        assert {*agent.document.voters} == {*before, successor}
+        world.roll = Roll((*before, successor))
+        await trio.sleep(2)
+        assert {*agent.document.voters} == {*before, successor} - {world.voters["us/e"]}
 
     World().run(main)
 
