@@ -93,6 +93,8 @@ def test_data_of_the_first_release_keeps_its_rule_until_it_is_migrated(tmp_path:
             once = ("EW.ONCE", bytes(16), "INCR", "{tag}:once")
             assert client.execute_command(*once) == 1
         eventually(lambda: not any(each["ring"]["leaving"] + each["ring"]["purging"] for each in region.statuses()))
+        # A write needs only a quorum, and a migration does not copy the keys that stay in their partition.
+        eventually(region.quiet)
         folders = region.stop()
         groups = (b"{tag}", b"table:")
         assert all(len(sets) > 1 for sets in replica_sets(folders, groups).values())
