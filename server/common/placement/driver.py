@@ -116,7 +116,7 @@ class Driver:
         `config_voters`: the nodes of the region that vote on the cluster configuration.
         """
         there = self._there(now, ring, adopted, alive)
-        may_end = not self._awaits_voters(now, ring.vacated().intersection(there, config_voters))
+        may_end = not self._awaits_voters(now, ring, {*there}.intersection(ring.leaving(), config_voters))
         if self._step is not None and ring.epoch > self._step.epoch:
             if _is_overruled(self._step, ring, alive):
                 # Another driver does not hear the joining node. Without a pause the two would undo each other's steps.
@@ -155,15 +155,15 @@ class Driver:
         self._look_again = min((at for at in until.values() if at > now), default=None)
         return [name for name in ring.nodes if name in adopted and until.get(name, now + 1) > now]
 
-    def _awaits_voters(self, now: float, leaving: Collection[str]) -> bool:
+    def _awaits_voters(self, now: float, ring: Ring, leaving: set[str]) -> bool:
         """Whether these nodes must stay: the configuration may need their votes to choose voters without them.
 
         The wait is bounded, because a ring must be able to change while other regions are unreachable.
         """
-        self._voting = {name: self._voting.get(name, now) for name in leaving}
+        self._voting = {name: self._voting.get(name, now) for name in leaving & ring.vacated()}
         if waits := any(now < since + LEAVING_PATIENCE_SECONDS for since in self._voting.values()):
             self._look_again = min(self._look_again or math.inf, now + VOTERS_POLL_SECONDS)
-        return waits
+        return waits or leaving != self._voting.keys()  # the others' wait has yet to begin
 
     def _acting(self, ring: Ring, alive: Collection[str]) -> str | None:
         """Who acts, of those that are alive: the same wherever the same are."""

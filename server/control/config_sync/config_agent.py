@@ -461,12 +461,13 @@ class ConfigAgent:
         roll, kept = self._roll(), {*self.document.voters} - {*self._former_voters()}
         wanted = {*roll.everybody, *(name for name in kept if name.rpartition("/")[2] not in roll.expelled)}
         # While a successor's store is unknown, it cannot vote in place of a leaving node.
-        return wanted - {name for name in self._vacated(wanted) if region_of(name) not in map(region_of, roll.unknown)}
+        waiting = {region_of(name) for name in {*roll.unknown} - self._vacated(roll.unknown)}
+        return wanted - {name for name in self._vacated(wanted) if region_of(name) not in waiting}
 
-    def _vacated(self, voters: Iterable[str]) -> set[str]:
-        """Those of `voters` that are about to leave their rings. Until then they vote, since a successor may die."""
-        nodes = {f"{region}/{node}" for region, ring in self.rings()[0].items() for node in ring.vacated()}
-        return {name for name in voters if name.rpartition("/")[0] in nodes}
+    def _vacated(self, names: Iterable[str]) -> set[str]:
+        """The nodes or voters that are about to leave their rings. Until then they vote, since a successor may die."""
+        nodes = {(region, node) for region, ring in self.rings()[0].items() for node in ring.vacated()}
+        return {name for name in names if tuple(name.split("/")[:2]) in nodes}
 
     def _local_voters(self) -> list[str]:
         return [name.split("/")[1] for name in self.document.voters if region_of(name) == self._region]

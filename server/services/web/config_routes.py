@@ -58,7 +58,8 @@ def config_routes(host: ConfigurationHost, audit: Callable[[bytes, str, bytes], 
 
     async def show(_request: Request) -> Response:
         """Get the cluster-wide configuration."""
-        return json_response(_shown(host.document))
+        voters = [name.rpartition("/")[0] for name in host.document.voters]
+        return json_response(_shown(host.document) | {"voters": voters})
 
     async def weights(_request: Request) -> Response:
         """Get the weights of the regions."""

@@ -26,6 +26,7 @@ __all__ = ["ring", "traffic_lines"]
 LOOK_SECONDS = 0.5
 SILENCE_SECONDS_MAX = 30.0
 PIN_SECONDS = 60.0
+VOTERS_SECONDS = 3.0  # the asked node may learn of the new voters after the new ring
 
 NODE = "NAME=HOST:PORT[,weight=N][,rack=NAME][,roles=ROLE+ROLE]"
 
@@ -80,7 +81,14 @@ def apply(address: str, output: str, wait: bool, **changes: Any) -> None:
     """Apply a change, and rebalance online."""
     found = call_node(address, "POST", "/v1/ring/apply", _body(**changes))
     if wait:
+        leaving = [node["name"] for node in found["nodes"] if node["leaving"] and node["alive"]]
         found = _wait(address, found)
+        if voting := _still_voting(address, found["region"], leaving):
+            click.echo(
+                f"warning: {', '.join(voting)} left the ring, but not yet the voters on the cluster configuration: "
+                "stop or restart no node until `everwrite status` is clean",
+                err=True,
+            )
     click.echo(json.dumps(found, indent=2) if output == "json" else _ring_text(found))
 
 
@@ -191,6 +199,18 @@ def _next_ring(address: str, epoch: int) -> Any:
             return found
         if time.monotonic() > deadline:
             raise ServerError(f"{address} has gone back to ring {found['epoch']}: ask another node")
+
+
+def _still_voting(address: str, region: str, nodes: list[str]) -> list[str]:
+    """Those of the removed `nodes` that vote on the configuration. Release 0.3 does not list the voters."""
+    deadline = time.monotonic() + VOTERS_SECONDS
+    while nodes:
+        voters = call_node(address, "GET", "/v1/config").get("voters", ())
+        nodes = [name for name in nodes if f"{region}/{name}" in voters]
+        if not nodes or time.monotonic() > deadline:
+            break
+        time.sleep(LOOK_SECONDS)
+    return nodes
 
 
 # ---- what is asked ----

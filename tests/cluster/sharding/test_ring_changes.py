@@ -145,6 +145,8 @@ def test_the_configuration_survives_a_failure_right_after_removed_nodes_are_stop
         configure = partial(everwrite, "config", "set", f"--node={HOST}:{first.http_port}", cwd=first.folder)
         configure("regions.local.weight=0.5")
         change(first, *(f"--remove={node.name}" for node in removed))
+        voters = json.loads(http_get(first.http_port, "/v1/config")[1])["voters"]
+        assert voters == ["local/local-0", "local/local-1", "local/local-2"]
         for node in (*removed, failing):
             node.end()
         assert configure("regions.local.weight=1").stdout.startswith("version 2")

@@ -13,7 +13,7 @@ import pytest
 
 from everwrite.errors import ProtocolError
 from everwrite.server.common.placement.driver import LEAVING_PATIENCE_SECONDS, PATIENCE_SECONDS, Driver, Request
-from everwrite.server.common.placement.plan import Change, retarget
+from everwrite.server.common.placement.plan import Change, advance, retarget
 from everwrite.server.common.placement.register import RETRY_SECONDS_MAX, Register
 from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring
 
@@ -559,6 +559,17 @@ def test_a_leaving_node_stays_for_a_while_if_it_votes_on_the_configuration(ends_
         driver.step(ends_at, ring, filled, states, set("abcd"), config_voters=set(voters))
         assert driver.next_time() is None
     assert [sorted(each.nodes) for each in proposed] == [["a", "b", "c"]]
+
+
+def test_a_voter_does_not_leave_in_the_step_that_takes_its_last_partitions():
+    ring, proposed = first_ring("abc"), []
+    filled, adding = {name: ring.holdings(name) for name in "abc"}, retarget(ring, map(RingNode, "abcd"))
+    ring = retarget(advance(adding, filled, dict.fromkeys("abcd", adding.epoch), 16), map(RingNode, "abc"))
+    assert ring.holdings("d")
+    for name in "abc":
+        driver = Driver(name, lambda _now, ring: proposed.append(ring))
+        driver.step(0.0, ring, filled, dict.fromkeys("abcd", ring.epoch), set("abcd"), config_voters=set("abcd"))
+    assert [each.vacated() for each in proposed] == [{"d"}]
 
 
 def test_a_request_knows_its_change_in_a_later_ring() -> None:

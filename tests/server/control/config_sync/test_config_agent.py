@@ -339,7 +339,9 @@ def test_a_leaving_node_gives_up_its_vote_once_it_holds_nothing_and_its_successo
         world.roll = Roll(before, unknown=("us/f",))
         await trio.sleep(30)
         assert {*agent.document.voters} == {*before, successor}
-        world.roll = Roll((*before, successor))
+        # An earlier successor that never started is leaving too, and is not waited for.
+        ring = replace(ring, nodes=ring.nodes | {"g": RingNode("g")})
+        world.roll = Roll((*before, successor), unknown=("us/g",))
         await trio.sleep(2)
         assert {*agent.document.voters} == {*before, successor} - {world.voters["us/e"]}
 

@@ -113,7 +113,9 @@ def post(node: FakeNode, body: object, what: str = "") -> tuple[int, Any]:
 
 def test_over_http_it_changes_by_version_and_goes_back() -> None:
     node = FakeNode()
-    assert call(node, "GET", "/v1/config")[1] == {"version": 0, "leader": None, "term": 0, "settings": {}}
+    empty = {"version": 0, "leader": None, "term": 0, "settings": {}}
+    assert call(node, "GET", "/v1/config")[1] == empty | {"voters": []}
+    assert call(node, "GET", "/v1/weights")[1] == empty | {"settings": {"regions": {}}}
     status, found = post(node, {"changes": {"buckets.a.policy": "siblings"}, "expect": 0})
     assert (status, found["version"], found["leader"], found["term"]) == (200, 1, "us-east", 1)
     assert call(node, "GET", "/v1/buckets")[1] == [{"prefix": "a", "policy": "siblings", "resolver": None}]

@@ -1,8 +1,9 @@
-"""`ring apply --wait` at a node that restarts without its data."""
+"""`ring apply --wait` at a node that restarts without its data, and for a node that keeps its vote."""
 
 from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
 
 from everwrite.errors import ServerError
 from everwrite.server.tools.cmdline import ring
@@ -28,3 +29,25 @@ def test_a_node_that_keeps_an_older_ring_fails_the_wait(monkeypatch):
         wait(monkeypatch, [FOUNDING])
     with pytest.raises(ServerError, match="no ring yet"):
         wait(monkeypatch, [NO_RING])
+
+
+@pytest.mark.parametrize(
+    ("alive", "seconds", "configurations", "warns"),
+    [
+        (True, -1, [{"voters": ["eu/a", "eu/b"]}], True),
+        (True, 60, [{"voters": ["eu/a", "eu/b"]}, {"voters": ["eu/a", "us/b"]}], False),
+        (True, -1, [{}], False),
+        (False, -1, [], False),
+    ],
+    ids=["kept", "dropped late", "release 0.3", "dead node"],
+)
+def test_a_removed_node_that_keeps_its_vote_is_named(monkeypatch, alive, seconds, configurations, warns):
+    nodes = [{"name": "a", "leaving": False, "alive": True}, {"name": "b", "leaving": True, "alive": alive}]
+    answers = [MOVING | {"nodes": nodes}, DONE | {"region": "eu"}, *configurations]
+    monkeypatch.setattr(ring, "call_node", Mock(side_effect=answers))
+    monkeypatch.setattr(ring, "LOOK_SECONDS", 0)
+    monkeypatch.setattr(ring, "VOTERS_SECONDS", seconds)
+    result = CliRunner().invoke(ring.apply, ["--remove=b", "--wait", "--output=json"], catch_exceptions=False)
+    assert result.exit_code == 0
+    assert ("warning: b left the ring, but not yet the voters" in result.stderr) == warns
+    assert ring.call_node.call_count == len(answers)
