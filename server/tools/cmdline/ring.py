@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -85,7 +86,7 @@ def apply(address: str, output: str, wait: bool, **changes: Any) -> None:
         found = _wait(address, found)
         if voting := _still_voting(address, found["region"], leaving):
             click.echo(
-                f"warning: {', '.join(voting)} left the ring, but not yet the voters on the cluster configuration: "
+                f"warning: {', '.join(voting)} left the ring, but may still vote on the cluster configuration: "
                 "stop or restart no node until `everwrite status` is clean",
                 err=True,
             )
@@ -202,11 +203,12 @@ def _next_ring(address: str, epoch: int) -> Any:
 
 
 def _still_voting(address: str, region: str, nodes: list[str]) -> list[str]:
-    """Those of the removed `nodes` that vote on the configuration. Release 0.3 does not list the voters."""
+    """Those of the removed `nodes` that may vote on the configuration. Release 0.3 does not list the voters."""
     deadline = time.monotonic() + VOTERS_SECONDS
     while nodes:
-        voters = call_node(address, "GET", "/v1/config").get("voters", ())
-        nodes = [name for name in nodes if f"{region}/{name}" in voters]
+        with suppress(UnreachableError, ServerError):  # the ring change is done all the same
+            voters = call_node(address, "GET", "/v1/config").get("voters", ())
+            nodes = [name for name in nodes if f"{region}/{name}" in voters]
         if not nodes or time.monotonic() > deadline:
             break
         time.sleep(LOOK_SECONDS)

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
-from everwrite.errors import ServerError
+from everwrite.errors import ServerError, UnreachableError
 from everwrite.server.tools.cmdline import ring
 
 MOVING = {"epoch": 3, "change": {"target": ["a"], "partitions_left": 1, "replicas_left": 1, "moving": []}}
@@ -36,10 +36,11 @@ def test_a_node_that_keeps_an_older_ring_fails_the_wait(monkeypatch):
     [
         (True, -1, [{"voters": ["eu/a", "eu/b"]}], True),
         (True, 60, [{"voters": ["eu/a", "eu/b"]}, {"voters": ["eu/a", "us/b"]}], False),
+        (True, -1, [UnreachableError("refused")], True),
         (True, -1, [{}], False),
         (False, -1, [], False),
     ],
-    ids=["kept", "dropped late", "release 0.3", "dead node"],
+    ids=["kept", "dropped late", "no answer", "release 0.3", "dead node"],
 )
 def test_a_removed_node_that_keeps_its_vote_is_named(monkeypatch, alive, seconds, configurations, warns):
     nodes = [{"name": "a", "leaving": False, "alive": True}, {"name": "b", "leaving": True, "alive": alive}]
@@ -49,5 +50,5 @@ def test_a_removed_node_that_keeps_its_vote_is_named(monkeypatch, alive, seconds
     monkeypatch.setattr(ring, "VOTERS_SECONDS", seconds)
     result = CliRunner().invoke(ring.apply, ["--remove=b", "--wait", "--output=json"], catch_exceptions=False)
     assert result.exit_code == 0
-    assert ("warning: b left the ring, but not yet the voters" in result.stderr) == warns
+    assert ("warning: b left the ring, but may still vote" in result.stderr) == warns
     assert ring.call_node.call_count == len(answers)
