@@ -14,9 +14,8 @@ from everwrite.crdt.clock cimport (
 from everwrite.crdt.state cimport KIND_NONE, SPACE_USER, Head, put_entry_key, head_decode, head_free, head_init
 from everwrite.feed.mirror_page cimport MirrorPage
 from everwrite.feed.page cimport Page
-from everwrite.keys.change_log cimport (
-    FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_STATE,
-)
+from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_PIECE
+from everwrite.replica.frame_iterator cimport LogFrame, next_body, next_change, next_dot, open_frame
 from everwrite.replica.holdings cimport FILLED
 from everwrite.replica.log_reader cimport read_log
 from everwrite.replica.store cimport Store
@@ -280,27 +279,6 @@ cdef int _parse(Slice body, Change* change) noexcept nogil:
     return Status.OK
 
 
-cdef inline Slice _next_body(int kind, Reader* r) noexcept nogil:
-    """The next change or state of a frame."""
-    cdef Slice body
-    if kind != FRAME_STATE:
-        return get_slice(r)
-    body = slice_of(r.at, reader_left(r))
-    r.at += body.size
-    return body
-
-
-cdef inline int _open_frame(Slice payload, Reader* r) noexcept nogil:
-    """The kind of a frame, and a reader at its entries. A join is presented as the changes that follow it."""
-    cdef int kind
-    r[0] = reader_of(payload)
-    kind = get_u8(r)
-    if kind != FRAME_JOIN:
-        return kind
-    get_varint(r)
-    return FRAME_CHANGES
-
-
 cdef int _state_is_covered(const Change* state, const Vector* position, Head* head, uint64_t* floor) noexcept nogil:
     """Whether `position` covers a logged state's context; 0 for a truncated one. Raises *floor to the context."""
     cdef Reader r = reader_of(state.parts)
@@ -360,16 +338,14 @@ cdef class Search:
 
     cdef int _check_frame(self, Slice payload, uint64_t offset) noexcept nogil:
         """1, ERR_GUARD for a gap, or another error."""
-        cdef Reader r
+        cdef LogFrame frame = open_frame(payload)
+        cdef Reader r = frame.rest
         cdef Change change
         cdef Dot dot
-        cdef uint64_t _i
         cdef bint covered
-        cdef int kind = _open_frame(payload, &r)
+        cdef int kind = frame.kind, found
         if kind == FRAME_GAP or kind == FRAME_CLAIM:
-            for _i in range(get_varint(&r)):
-                dot.origin = get_u64(&r)
-                dot.timestamp = get_u64(&r)
+            while next_dot(&frame, &dot) == 1:
                 if vector_covers(&self.position, dot.origin, dot.timestamp):
                     continue
                 if kind == FRAME_GAP:
@@ -383,12 +359,12 @@ cdef class Search:
             if self.gaps.size and get_u8(&r) == FILLED and self._overlaps(slice_of(r.at + 1, reader_left(&r) - 1)):
                 return Status.ERR_GUARD
         elif kind == FRAME_PIECE:
-            if get_varint(&r) == 0:
+            if frame.number == 0:
                 self.first = min(self.first, offset)
-        elif (kind == FRAME_CHANGES or kind == FRAME_STATE) and offset < self.first:
-            while reader_left(&r):
-                if _parse(_next_body(kind, &r), &change) < 0:
-                    return Status.ERR_CORRUPT
+        elif offset < self.first:
+            while (found := next_change(&frame, &change)):
+                if found < 0:
+                    return fault_corrupt(b"log", 0, b"a change in a log frame can't be decoded")
                 if change.dot.timestamp:
                     covered = vector_covers(&self.position, change.dot.origin, change.dot.timestamp)
                 else:
@@ -447,10 +423,10 @@ cdef class Frames:
 
     cdef int _state_start(self, Slice* payload, uint64_t* state_left) noexcept nogil:
         """Replace a piece by the start of the state that begins in it, or by nothing."""
-        cdef Reader r = reader_of(payload[0])
-        get_u8(&r)
+        cdef LogFrame piece = open_frame(payload[0])
+        cdef Reader r = piece.rest
         payload.size = 0
-        if get_varint(&r) == 0 or state_left[0] == 0:
+        if piece.number == 0 or state_left[0] == 0:
             state_left[0] = get_varint(&r)
             self.start.size = 0
             if put_u8(&self.start, FRAME_CHANGES) | put_slice(
@@ -464,7 +440,7 @@ cdef class Frames:
     cdef object describe(self, Page page, bookmark):
         """Add the events of the frames until the page is full. Returns the bookmark behind them."""
         cdef Reader frames = reader_of(buffer_slice(&self.copied))
-        cdef Reader r
+        cdef LogFrame frame
         cdef Slice payload
         cdef Slice body
         cdef Dot dot
@@ -472,29 +448,24 @@ cdef class Frames:
         cdef uint64_t skip = bookmark.skip
         cdef uint64_t checked = bookmark.checked
         cdef size_t size_max = page.size_max
-        cdef int kind
+        cdef int found
         while reader_left(&frames):
             offset = get_u64(&frames)
             payload = get_slice(&frames)
             if page.is_full():
                 return replace(bookmark, offset=offset, skip=0)
-            kind = _open_frame(payload, &r)
-            if kind == FRAME_CLAIM:
-                get_varint(&r)
-                while reader_left(&r) and not r.failed:
-                    dot.origin = get_u64(&r)
-                    dot.timestamp = get_u64(&r)
-                    check(vector_raise(&page.position, dot.origin, dot.timestamp))
-            elif kind == FRAME_CHANGES or kind == FRAME_STATE:
-                entry = 0
-                while reader_left(&r):
-                    # Each page reads a whole frame, so it is worth splitting only if its events are much larger.
-                    if page.is_full() and (page.remainders or page.size > size_max + 4 * payload.size):
-                        return replace(bookmark, offset=offset, skip=entry)
-                    body = _next_body(kind, &r)
-                    entry += 1
-                    if entry > skip:
-                        self._describe_entry(page, body, offset < checked)
+            frame, entry = open_frame(payload), 0
+            while frame.kind == FRAME_CLAIM and next_dot(&frame, &dot) == 1:
+                check(vector_raise(&page.position, dot.origin, dot.timestamp))
+            while (found := next_body(&frame, &body)):
+                if found < 0:
+                    check(fault_corrupt(b"log", offset, b"a change in a log frame can't be decoded"))
+                # Each page reads a whole frame, so it is worth splitting only if its events are much larger.
+                if page.is_full() and (page.remainders or page.size > size_max + 4 * payload.size):
+                    return replace(bookmark, offset=offset, skip=entry)
+                entry += 1
+                if entry > skip:
+                    self._describe_entry(page, body, offset < checked)
             skip = 0
         return replace(bookmark, offset=self.end, skip=0) if self.end else bookmark
 

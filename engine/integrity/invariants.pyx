@@ -7,7 +7,8 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp
 
 from everwrite.bindings.frozen cimport FrozenStore
-from everwrite.crdt.change cimport Change, change_check, change_parse
+from everwrite.crdt.change cimport Change, change_check
+from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.crdt.field_expiry cimport first_indexed, ttl_deadline
 from everwrite.crdt.kind_traits cimport element_counts
@@ -20,35 +21,15 @@ from everwrite.crdt.state cimport (
     encoded_element_live, head_count, head_deadline, head_decode, head_find, head_free, head_init, head_is_cleared,
     head_kind, is_element_kind,
 )
-from everwrite.keys.change_log cimport (
-    FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE,
-    FRAME_STATE, FRAME_UNHELD,
-)
+from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_PURGE, FRAME_UNHELD
 from everwrite.keys.pending_index cimport pending_index_check
 from everwrite.keys.ranks cimport SPAN_MAX
+from everwrite.replica.frame_iterator cimport LogFrame, next_change, next_dot, open_frame
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.sorted_run cimport RunRecord, run_read
 from everwrite.util.coding cimport (
-    Buffer,
-    Reader,
-    Slice,
-    buffer_free,
-    buffer_init,
-    buffer_slice,
-    get_slice,
-    get_u8,
-    get_u64,
-    get_varint,
-    load_u32_big,
-    load_u64,
-    load_u64_big,
-    put_bytes,
-    put_u8,
-    reader_left,
-    reader_of,
-    slice_compare,
-    slice_equal,
-    slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, load_u32_big, load_u64,
+    load_u64_big, put_bytes, put_u8, reader_left, slice_compare, slice_equal, slice_of,
 )
 from everwrite.util.status cimport Status, check
 from everwrite.wal.format cimport WAL_FRAME_BYTES
@@ -605,40 +586,25 @@ def check_entries(FrozenStore store not None):
 
 cdef int _check_frame(Slice payload) noexcept nogil:
     """OK, or ERR_DECODE."""
-    cdef Reader r = reader_of(payload)
-    cdef int kind = get_u8(&r)
-    cdef uint64_t count
-    cdef uint64_t _i
+    cdef LogFrame frame = open_frame(payload)
+    cdef Reader* r = &frame.rest
     cdef Change change
-    if kind == FRAME_PIECE:
-        get_varint(&r)
-    elif kind == FRAME_CHANGES or kind == FRAME_JOIN:
-        if kind == FRAME_JOIN:
-            get_varint(&r)
-        while reader_left(&r) and not r.failed:
-            if change_parse(get_slice(&r), &change) < 0 or change_check(&change) < 0:
-                return Status.ERR_DECODE
-    elif kind == FRAME_STATE:
-        if change_parse(slice_of(r.at, reader_left(&r)), &change) < 0 or change_check(&change) < 0:
+    cdef Dot dot
+    cdef int found, bits
+    while (found := next_change(&frame, &change)):
+        if found < 0 or change_check(&change) < 0:
             return Status.ERR_DECODE
-    elif kind in (FRAME_CLAIM, FRAME_GAP, FRAME_HORIZON):
-        count = get_varint(&r)
-        for _i in range(count):
-            get_u64(&r)
-            get_u64(&r)
-            if r.failed:
-                break
-    elif kind == FRAME_HOLDINGS:
-        get_u8(&r)
-        count = get_u8(&r)
-        if count > LEAF_BITS or reader_left(&r) != (<size_t>1 << count) + 7 >> 3:
+    while next_dot(&frame, &dot) == 1:
+        pass
+    if frame.kind == FRAME_HOLDINGS:
+        get_u8(r)
+        bits = get_u8(r)
+        if bits > LEAF_BITS or reader_left(r) != (<size_t>1 << bits) + 7 >> 3:
             return Status.ERR_DECODE
-    elif kind == FRAME_PURGE:
-        while reader_left(&r) and not r.failed:
-            get_slice(&r)
-    elif kind != FRAME_UNHELD:
-        return Status.ERR_DECODE
-    return Status.ERR_DECODE if r.failed else Status.OK
+    elif frame.kind == FRAME_PURGE:
+        while reader_left(r) and not r.failed:
+            get_slice(r)
+    return Status.ERR_DECODE if r.failed or not FRAME_CHANGES <= frame.kind <= FRAME_UNHELD else Status.OK
 
 
 def check_frames(WalReader reader not None, uint64_t limit):

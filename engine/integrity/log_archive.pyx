@@ -7,21 +7,22 @@ docs/internals/formats/repository.md explains why the replay gives a consistent 
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Change, change_parse, change_validate, is_state
-from everwrite.crdt.clock cimport Vector, vector_covers, vector_free, vector_init, vector_raise
+from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_free, vector_init, vector_raise
 from everwrite.crdt.partitions cimport PartitionSet
-from everwrite.keys.change_log cimport (
-    FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_STATE, FRAME_UNHELD,
-)
+from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_UNHELD
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards, merge_change
-from everwrite.replica.frames cimport Pieces, pieces_add, pieces_free, pieces_init, pieces_joined, replay_frame
+from everwrite.replica.frame_iterator cimport (
+    LogFrame, Pieces, assemble_frame, next_body, next_change, next_dot, open_frame, pieces_free, pieces_init,
+)
+from everwrite.replica.frames cimport replay_frame
 from everwrite.replica.holdings cimport FILLED
 from everwrite.replica.log_reader cimport read_log
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, get_varint, put_bytes,
-    put_slice, put_u64, reader_left, reader_of, slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u64, put_bytes, put_slice, put_u64,
+    reader_left, reader_of, slice_of,
 )
 from everwrite.util.status cimport Status, check
 from everwrite.wal.reader cimport WalReader
@@ -85,21 +86,14 @@ cdef inline int _kind(Slice payload) noexcept nogil:
 cdef bint _covers(Slice frame, Slice other) noexcept nogil:
     """Whether the version vector of one frame covers that of another."""
     cdef Vector vector
-    cdef Reader r = reader_of(frame)
-    cdef uint64_t origin
+    cdef LogFrame first = open_frame(frame), second = open_frame(other)
+    cdef Dot dot
     cdef bint covered = True
     vector_init(&vector)
-    get_u8(&r)
-    get_varint(&r)
-    while not r.failed and reader_left(&r) >= 16:
-        origin = get_u64(&r)
-        vector_raise(&vector, origin, get_u64(&r))
-    r = reader_of(other)
-    get_u8(&r)
-    get_varint(&r)
-    while not r.failed and reader_left(&r) >= 16:
-        origin = get_u64(&r)
-        covered &= vector_covers(&vector, origin, get_u64(&r))
+    while next_dot(&first, &dot) == 1:
+        vector_raise(&vector, dot.origin, dot.timestamp)
+    while next_dot(&second, &dot) == 1:
+        covered &= vector_covers(&vector, dot.origin, dot.timestamp)
     vector_free(&vector)
     return covered
 
@@ -178,34 +172,20 @@ cdef class Replay:
         return CorruptionError(f"the archived log cannot be decoded after position {self.position}", path="")
 
     cdef int _frame(self, Slice payload) except -1:
-        cdef Reader r = reader_of(payload)
-        cdef Reader states
-        cdef int kind = get_u8(&r)
-        if kind == FRAME_PIECE:
-            return check(pieces_add(&self.pieces, &r))
-        if kind == FRAME_JOIN:
-            check(pieces_joined(&self.pieces, &r, &states))
-            self._group(states)
-        if kind == FRAME_CHANGES or kind == FRAME_JOIN:
-            self._group(r)
-        elif kind == FRAME_STATE:
-            self._change(slice_of(r.at, reader_left(&r)), False)
-        elif not FRAME_CHANGES <= kind <= FRAME_UNHELD:
-            raise self._damaged()
-        # The other frames are about other partitions, or about garbage collection, which may lag.
-        pieces_free(&self.pieces)
-        return 0
-
-    cdef int _group(self, Reader group) except -1:
-        cdef Reader r = group
+        """Frames without changes are about other partitions, or about garbage collection, which may lag."""
+        cdef LogFrame frame = open_frame(payload), ahead
         cdef Change change
+        cdef Slice body
         cdef bint within = True
-        while reader_left(&r):
-            if change_parse(get_slice(&r), &change) < 0 or r.failed:
-                raise self._damaged()
+        cdef int found
+        check(assemble_frame(&frame, &self.pieces))
+        ahead = frame
+        while (found := next_change(&ahead, &change)) == 1:
             within &= change.dot.timestamp <= self.cut
-        while reader_left(&group):
-            self._change(get_slice(&group), within)
+        if found < 0 or not FRAME_CHANGES <= frame.kind <= FRAME_UNHELD:
+            raise self._damaged()
+        while next_body(&frame, &body) == 1:
+            self._change(body, within)
         return 0
 
     cdef int _change(self, Slice body, bint within) except -1:

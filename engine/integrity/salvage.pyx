@@ -25,28 +25,19 @@ from everwrite.crdt.state cimport (
     head_row,
 )
 from everwrite.fs.files cimport Files
-from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE, FRAME_STATE
+from everwrite.keys.change_log cimport FRAME_HOLDINGS, FRAME_PIECE, FRAME_PURGE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards, lacks_base, merge_change
 from everwrite.keys.packing cimport spill_pack
-from everwrite.replica.frames cimport (
-    Pieces, join_begin, log_pieces, pieces_add, pieces_free, pieces_init, pieces_joined,
+from everwrite.replica.frame_iterator cimport (
+    LogFrame, Pieces, assemble_frame, next_body, open_frame, pieces_free, pieces_init,
 )
+from everwrite.replica.frames cimport join_begin, log_pieces
 from everwrite.replica.holdings cimport FILLED, forget_key, next_purged_key
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.table_writer cimport TableWriter
 from everwrite.util.checksum cimport crc32c
-from everwrite.util.coding cimport (
-    Reader,
-    Slice,
-    buffer_slice,
-    get_slice,
-    get_u8,
-    load_u64,
-    reader_left,
-    reader_of,
-    slice_of,
-)
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, get_u8, load_u64, reader_left, reader_of, slice_of
 from everwrite.util.status cimport Status, check
 from everwrite.wal.format cimport WAL_FRAME_BYTES, WAL_HEADER_BYTES, WAL_PAYLOAD_LIMIT, FrameHeader, wal_load_frame
 
@@ -206,36 +197,26 @@ cdef class SalvageStore(StoreMapping):
         the same: its own part is right, but the key may lack others. Returns the keys of such changes, and
         None when the frame can't be decoded.
         """
-        cdef Reader r = reader_of(_slice(payload))
-        cdef Reader states
-        cdef int kind = get_u8(&r)
+        cdef LogFrame frame = open_frame(_slice(payload))
         cdef Slice body
+        cdef int status = assemble_frame(&frame, &self.pieces)
+        cdef bint whole = status == Status.OK
         incomplete = []
-        whole = True
-        if kind == FRAME_PIECE:
+        if status == Status.ERR_MEMORY:
+            raise MemoryError("out of memory for states in the log")
+        if frame.kind == FRAME_PIECE:
             # One that doesn't follow the one before it lies behind a hole, which the offsets of the frames show.
-            if pieces_add(&self.pieces, &r) == Status.ERR_MEMORY:
-                raise MemoryError("out of memory for states in the log")
             return incomplete
         with nogil:
             self.lock()
         try:
-            if kind == FRAME_JOIN:
-                whole = pieces_joined(&self.pieces, &r, &states) == Status.OK
-                while whole and reader_left(&states):
-                    whole = self._feed_one(get_slice(&states), position, incomplete)
-            elif kind == FRAME_STATE:
-                whole = self._feed_one(slice_of(r.at, reader_left(&r)), position, incomplete)
-            if kind == FRAME_CHANGES or kind == FRAME_JOIN:
-                while not r.failed and reader_left(&r):
-                    body = get_slice(&r)
-                    whole = not r.failed and self._feed_one(body, position, incomplete) and whole
-            # Else a claim: what it says of completeness doesn't hold here.
+            # Version vectors are ignored: what they say of completeness doesn't hold here.
+            while (status := next_body(&frame, &body)) == 1:
+                whole &= self._feed_one(body, position, incomplete)
         finally:
             self.unlock()
-            pieces_free(&self.pieces)
         self.committer.checked_commit(0)
-        return incomplete if whole else None
+        return incomplete if whole and status == 0 else None
 
     cdef bint _feed_one(self, Slice body, uint64_t position, list incomplete) except -1:
         """Merge a change or state; whether it can be decoded. Needs the lock."""

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import msgpack
 
 from everwrite.crdt.change cimport Change, change_parse
-from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_init, vector_load, vector_raise
+from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_free, vector_init, vector_load, vector_raise
 from everwrite.crdt.digest cimport LEAF_BITS, LEAVES, sum_add
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport PartitionSet
@@ -17,10 +17,13 @@ from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.integrity.lost_keys cimport KeyRanges, LostKeyFilter, MergedTables
-from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_JOIN, FRAME_PIECE, FRAME_STATE
+from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_PIECE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport encode_checkpoint, restore_checkpoint
-from everwrite.replica.frames cimport Pieces, pieces_add, pieces_free, pieces_init, pieces_joined, replay_frame
+from everwrite.replica.frame_iterator cimport (
+    LogFrame, Pieces, assemble_frame, next_body, next_change, next_dot, open_frame, pieces_free, pieces_init,
+)
+from everwrite.replica.frames cimport replay_frame
 from everwrite.replica.holdings cimport forget_key
 from everwrite.replica.horizon cimport Settling
 from everwrite.replica.log_reader cimport LogReader
@@ -28,10 +31,7 @@ from everwrite.replica.recovery cimport rebuild_memory
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport Lsm
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, get_varint, put_slice,
-    put_u8, reader_left, reader_of, slice_of,
-)
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8
 from everwrite.util.status cimport Status, check, fault_corrupt
 
 from everwrite.storage import manifest as manifests
@@ -92,33 +92,22 @@ cdef class _LostFrames:
 
     cdef int _select(self, Slice* payload) noexcept nogil:
         """Reduce a frame: 1 if anything is left of it, 0, or an error."""
-        cdef Reader r = reader_of(payload[0]), states
-        cdef int kind = get_u8(&r), status
-        cdef uint64_t origin, _
+        cdef LogFrame frame = open_frame(payload[0])
+        cdef Slice body
+        cdef Dot dot
+        cdef bint has_changes = False
         self.frame.size = 0
-        status = put_u8(&self.frame, FRAME_CHANGES)
-        if kind == FRAME_PIECE:
-            return pieces_add(&self.pieces, &r)
-        if kind == FRAME_STATE:
-            status = status or self._add(slice_of(r.at, reader_left(&r)))
-        elif kind == FRAME_JOIN:
-            status = status or pieces_joined(&self.pieces, &r, &states) or self._add_all(&states) or self._add_all(&r)
-        elif kind == FRAME_CHANGES:
-            status = status or self._add_all(&r)
-        else:
-            for _ in range(get_varint(&r) if kind == FRAME_CLAIM else 0):
-                origin = get_u64(&r)
-                if vector_raise(&self.seen, origin, get_u64(&r)) < 0 or r.failed:
-                    return Status.ERR_DECODE
+        cdef int status = assemble_frame(&frame, &self.pieces) or put_u8(&self.frame, FRAME_CHANGES)
+        while status == Status.OK and frame.kind == FRAME_CLAIM and (status := next_dot(&frame, &dot)) == 1:
+            status = min(vector_raise(&self.seen, dot.origin, dot.timestamp), 0)
+        while status == Status.OK and (status := next_body(&frame, &body)) == 1:
+            status, has_changes = self._add(body), True
+        if status < 0 or frame.kind == FRAME_PIECE:
+            return status
+        if not has_changes:
             return 1
         payload[0] = buffer_slice(&self.frame)
-        return status if status < 0 else <int>(self.frame.size > 1)
-
-    cdef int _add_all(self, Reader* r) noexcept nogil:
-        cdef int status = Status.OK
-        while status == Status.OK and reader_left(r):
-            status = self._add(get_slice(r))
-        return status
+        return self.frame.size > 1
 
     cdef int _add(self, Slice body) noexcept nogil:
         cdef Change change
@@ -133,14 +122,12 @@ cdef class _LostFrames:
 
 def changed_keys(bytes frame not None):
     """The user keys that a frame of `TablePatch.frames` changes."""
-    cdef Reader r = reader_of(bytes_slice(frame))
+    cdef LogFrame entries = open_frame(bytes_slice(frame))
     cdef Change change
     found = []
-    if get_u8(&r) == FRAME_CHANGES:
-        while reader_left(&r):
-            check(change_parse(get_slice(&r), &change))
-            if change.key.data[0] == SPACE_USER:
-                found.append(change.key.data[1 : change.key.size])
+    while check(next_change(&entries, &change)):
+        if change.key.data[0] == SPACE_USER:
+            found.append(change.key.data[1 : change.key.size])
     return found
 
 

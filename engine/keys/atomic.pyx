@@ -90,7 +90,7 @@ cdef void _save_counts(Keyspace keys, Counts* counts) noexcept nogil:
     counts.conflicts_type = keys.conflicts_type
     counts.conflicts_add_remove = keys.conflicts_add_remove
     counts.timestamp = keys.last_timestamp()
-    counts.size_log_bytes = keys.sizes.records.size
+    counts.changes_end = keys.changes.end
 
 
 cdef void _restore_counts(Keyspace keys, const Counts* counts) noexcept nogil:
@@ -104,7 +104,7 @@ cdef void _restore_counts(Keyspace keys, const Counts* counts) noexcept nogil:
     keys.conflicts_lww = counts.conflicts_lww
     keys.conflicts_type = counts.conflicts_type
     keys.conflicts_add_remove = counts.conflicts_add_remove
-    keys.sizes.records.size = min(keys.sizes.records.size, counts.size_log_bytes)
+    keys.changes.withdraw(counts.changes_end)
     vector_lower(&keys.applied, keys.own_origin, counts.timestamp)
 
 

@@ -24,7 +24,7 @@ from everwrite.keys.json_view cimport json_content, put_json_written
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport before_clear, element_after, element_before
 from everwrite.keys.packing cimport choose_packing, clear_pack, store_element
-from everwrite.keys.size_log cimport awaits_measuring
+from everwrite.keys.sizes cimport awaits_measuring
 from everwrite.storage.lsm cimport UNFILTERED, Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
@@ -235,7 +235,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     cdef Slice name = keys.name
     cdef int ended
     cdef Sum item = element_item(&keys.element, kind, name) if live_before else no_sum()
-    cdef int64_t size = element_footprint(kind, &keys.element, name) if keys.sizes.databases and live_before else 0
+    cdef int64_t size = element_footprint(kind, &keys.element, name) if keys.sizes.wanted and live_before else 0
     cdef int status = element_before(keys, kind, live_before)
     if keys.coalesces_from and kind == Kind.KIND_STREAM and seen.dot_count == 1 and keys.their_element.size:
         _drop_coalesced_write(&keys.element, seen)
@@ -268,7 +268,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
         status = store_element(keys, kind, False)
     if status < 0:
         return status
-    if keys.sizes.databases and element_counts(kind, name) and not awaits_measuring(keys, kind):
+    if keys.sizes.wanted and element_counts(kind, name) and not awaits_measuring(keys, kind):
         keys.sizes.growth += (element_footprint(kind, &keys.element, name) if live else 0) - size
     sum_subtract(&keys.head.sum, item)
     sum_add(&keys.head.sum, element_item(&keys.element, kind, name))

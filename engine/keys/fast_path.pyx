@@ -17,9 +17,9 @@ from everwrite.keys.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
 from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.growth_guard cimport is_user_data
+from everwrite.keys.key_changes cimport KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.race_checks cimport check_plain_races
-from everwrite.keys.size_log cimport SizeFlag, SizeRecord, log_size
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, load_u64, reader_left, reader_of, slice_of, store_u64,
@@ -375,8 +375,8 @@ cdef int _write_plain(
     keys.live_keys += <uint64_t>live - <uint64_t>live_before
     count_reserved(keys.reserved_keys, slice_of(plain.name.data + 1, plain.name.size - 1), <int>live - <int>live_before)
     keys.user_change_count += 1
-    if keys.sizes.databases:
-        _log_plain_size(keys, plain, dot, value.size, SizeFlag.SIZE_LIVE * live | SizeFlag.SIZE_WAS_LIVE * live_before)
+    if keys.changes.consumers != NULL:
+        _record_plain(keys, plain, dot, value.size, KEY_LIVE * live | KEY_WAS_LIVE * live_before)
     if dot.origin == keys.own_origin:
         keys.local_changes += 1
     else:
@@ -388,11 +388,11 @@ cdef int _write_plain(
     return status if status < 0 else 1
 
 
-cdef void _log_plain_size(Keyspace keys, const Plain* plain, Dot dot, size_t size, uint32_t flags) noexcept nogil:
-    cdef SizeRecord record = SizeRecord(
-        dot.timestamp, 0, 0, 0, <uint32_t>size, 0, flags | SizeFlag.SIZE_OWN * (dot.origin == keys.own_origin)
+cdef void _record_plain(Keyspace keys, const Plain* plain, Dot dot, size_t size, uint32_t flags) noexcept nogil:
+    cdef KeyChange record = KeyChange(
+        keys.log.wal.end, dot.timestamp, 0, 0, 0, size, 0, flags | KEY_OWN * (dot.origin == keys.own_origin)
     )
-    log_size(keys, slice_of(plain.name.data + 1, plain.name.size - 1), &record)
+    keys.changes.append(slice_of(plain.name.data + 1, plain.name.size - 1), &record)
 
 
 cdef void _replace_item(Keyspace keys, const Plain* plain, Dot dot, Slice head) noexcept nogil:

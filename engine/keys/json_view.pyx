@@ -16,7 +16,7 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_find, rank_of
-from everwrite.keys.size_log cimport element_bytes
+from everwrite.keys.sizes cimport element_bytes
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (

@@ -24,6 +24,7 @@ from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.change_log cimport ChangeLog
 from everwrite.keys.claims cimport CLAIM_POP, Claims
 from everwrite.keys.error_state cimport ErrorState
+from everwrite.keys.key_changes cimport KeyChanges
 from everwrite.storage.lsm cimport Lsm, Pin
 from everwrite.storage.undo cimport Undo
 from everwrite.storage.walk cimport Walk
@@ -75,7 +76,7 @@ cdef struct Counts:
     uint64_t conflicts_type
     uint64_t conflicts_add_remove
     uint64_t timestamp                 # the newest of this store's own updates
-    size_t size_log_bytes
+    uint64_t changes_end
     ExpiredTotals expired
 
 
@@ -93,11 +94,9 @@ cdef struct Notes:
     Buffer json_losers     # of that change; see json_conflicts.pxd
 
 
-cdef struct SizeLog:
-    # See size_log.pxd.
-    Buffer records
-    uint32_t databases     # bit n: the keys of database n are followed
-    bint lost              # records are missing, so the consumer has to count anew; none are added until it does
+cdef struct SizeState:
+    # See sizes.pxd.
+    bint wanted
     Buffer unmeasured      # see `mark_unmeasured`; empty unless the consumer has paused inside a key
     # Of the change that is being joined:
     int64_t growth
@@ -132,6 +131,7 @@ cdef struct OrderState:
 cdef class Keyspace:
     cdef Lsm lsm
     cdef ChangeLog log
+    cdef KeyChanges changes
     cdef ErrorState errors
     cdef HybridClock clock
     cdef uint64_t own_origin
@@ -228,7 +228,7 @@ cdef class Keyspace:
     cdef Notes notes                    # of what joins have discarded
     cdef Claims claims                  # None: races are not detected
     cdef OrderState order
-    cdef SizeLog sizes
+    cdef SizeState sizes
     cdef FoldQueue unfolded
     cdef ExpiredTally tally
     cdef bint atomic                   # a group is open

@@ -21,6 +21,7 @@ from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.change_log cimport ChangeLog
 from everwrite.keys.freeing cimport reset_element
+from everwrite.keys.key_changes cimport KeyChanges
 from everwrite.storage.lsm cimport pin_init, pin_release
 from everwrite.storage.undo cimport undo_free, undo_init
 from everwrite.storage.walk cimport Walk, walk_prepare, walk_use_run
@@ -37,6 +38,7 @@ cdef class Keyspace:
     def __cinit__(self, HybridClock clock not None, ChangeLog log not None):
         self.clock = clock
         self.log = log
+        self.changes = KeyChanges()
         self.errors = log.errors
         self.horizon, self.held_by = Horizon(), {}
         self.placement = PlacementRule()
@@ -202,7 +204,6 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.bitmap)
     action(&keys.unfolded.keys)
     action(&keys.defeated)
-    action(&keys.sizes.records)
     action(&keys.sizes.unmeasured)
     action(&keys.notes.taken)
     action(&keys.notes.standing)

@@ -32,13 +32,14 @@ from everwrite.keys.expired_tally cimport tally_head
 from everwrite.keys.freeing cimport defer_resets
 from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.json_conflicts cimport note_json_losers
+from everwrite.keys.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
 from everwrite.keys.override_races cimport check_overridden_state, check_override_notice
 from everwrite.keys.packing cimport choose_packing, own_pack
 from everwrite.keys.race_checks cimport check_element_race, check_nx_race, check_races, check_state_races
 from everwrite.keys.replacements cimport discard_writes
-from everwrite.keys.size_log cimport SizeFlag, SizeRecord, describe_head, log_size
+from everwrite.keys.sizes cimport describe_head
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of, store_u64
 from everwrite.util.hashing cimport hash64
@@ -154,8 +155,8 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
         keys.user_change_count += 1
         if keys.claims is not None and not change.flags & CHANGE_FULL_STATE:
             check_races(keys, change)
-        if keys.sizes.databases:
-            _log_merged_size(keys, change, kind_before != 0)
+        if keys.changes.consumers != NULL:
+            _record_merge(keys, change, kind_before != 0, deadline_before)
         if deadline_before and kind_before and not evicted:
             _count_expired(keys, deadline_before)
     status = _find_field_deadline(keys) if keys.order.earliest_removed else Status.OK
@@ -175,15 +176,18 @@ cdef void _count_expired(Keyspace keys, int64_t deadline_before) noexcept nogil:
         keys.expired_keys += deadline_before <= keys.clock.now_ms() and reserved_range_of(keys.loaded_key()) != 0
 
 
-cdef void _log_merged_size(Keyspace keys, const Change* change, bint was_live) noexcept nogil:
-    cdef SizeRecord record
-    record.timestamp, record.growth = change.dot.timestamp, keys.sizes.growth
+cdef void _record_merge(Keyspace keys, const Change* change, bint was_live, int64_t deadline_before) noexcept nogil:
+    cdef KeyChange record
+    record.position, record.timestamp, record.growth = keys.log.wal.end, change.dot.timestamp, keys.sizes.growth
     record.flags = (
-        SizeFlag.SIZE_WAS_LIVE * was_live | SizeFlag.SIZE_CLEARED * keys.sizes.cleared
-        | SizeFlag.SIZE_OWN * (change.dot.origin == keys.own_origin) | SizeFlag.SIZE_EVICTED * is_eviction(change)
+        KEY_WAS_LIVE * was_live | KEY_CLEARED * keys.sizes.cleared
+        | KEY_OWN * (change.dot.origin == keys.own_origin) | KEY_EVICTED * is_eviction(change)
     )
     describe_head(&keys.head, &record)
-    log_size(keys, keys.loaded_key(), &record)
+    if was_live and record.deadline and not 0 < deadline_before <= record.deadline:
+        if record.deadline <= keys.clock.now_ms() and not 0 < deadline_before <= keys.clock.now_ms():
+            record.flags |= KEY_EXPIRED
+    keys.changes.append(keys.loaded_key(), &record)
 
 
 cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:

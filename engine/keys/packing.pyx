@@ -16,7 +16,7 @@ from everwrite.crdt.state cimport (
 from everwrite.keys.freeing cimport clear_covers_context
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
-from everwrite.keys.size_log cimport element_bytes
+from everwrite.keys.sizes cimport element_bytes
 from everwrite.storage.sorted_run cimport RunRecord, run_remove, run_replace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, put_bytes

@@ -11,13 +11,8 @@ from libc.stdint cimport uint64_t
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.util.coding cimport Buffer, Reader, Slice
-
-
-cdef struct Pieces:
-    # Those that were read last, one behind the other.
-    Buffer bytes
-    uint64_t count
+from everwrite.replica.frame_iterator cimport Pieces
+from everwrite.util.coding cimport Slice
 
 
 # `pieces` carries those that were read from one frame to the next.
@@ -30,10 +25,3 @@ cdef int log_vector(Keyspace keys, int kind, Vector* held, dict dots) except -1
 # Raise the horizon, and log that. Needs the lock.
 cdef int log_horizon(Keyspace keys, Horizon horizon) except -1
 cdef object note_gap(Keyspace keys, vector)                # as `Store.note_gap`
-
-cdef void pieces_init(Pieces* pieces) noexcept nogil
-cdef void pieces_free(Pieces* pieces) noexcept nogil
-# The content of a FRAME_PIECE. OK, ERR_MEMORY, or ERR_DECODE: it doesn't follow the one before it, and all are dropped.
-cdef int pieces_add(Pieces* pieces, Reader* r) noexcept nogil
-# The content of a FRAME_JOIN, up to its changes: *states becomes what the pieces are made of, each state a slice.
-cdef int pieces_joined(const Pieces* pieces, Reader* r, Reader* states) noexcept nogil

@@ -19,12 +19,12 @@ from everwrite.keys.change_log cimport (
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport apply_change, lacks_base, merge_change
+from everwrite.replica.frame_iterator cimport LogFrame, Pieces, assemble_frame, next_body, next_dot, open_frame
 from everwrite.replica.holdings cimport LEFT, forget_keys, mark_partitions
-from everwrite.replica.log_reader cimport changes_in
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, get_varint, put_bytes,
-    put_u8, put_u64, put_varint, reader_left, reader_of, slice_of, store_varint,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_u8, get_u64, put_u8, put_u64, put_varint,
+    reader_left, reader_of, slice_of, store_varint,
 )
 from everwrite.util.status cimport Status, check, fault_corrupt, fault_format, last_fault
 from everwrite.wal.format cimport WAL_PATH_BYTES, wal_path
@@ -38,34 +38,6 @@ PIECE_BYTES = 16 << 20
 cdef enum:
     # The kind of a piece's frame, its number, and of a state's first piece the state's length.
     PIECE_HEAD_BYTES = 21
-
-
-cdef void pieces_init(Pieces* pieces) noexcept nogil:
-    buffer_init(&pieces.bytes)
-    pieces.count = 0
-
-
-cdef void pieces_free(Pieces* pieces) noexcept nogil:
-    buffer_free(&pieces.bytes)
-    pieces_init(pieces)
-
-
-cdef int pieces_add(Pieces* pieces, Reader* r) noexcept nogil:
-    cdef uint64_t number = get_varint(r)
-    if number == 0:
-        # What came before was left behind by a join that got no further.
-        pieces_free(pieces)
-    if r.failed or number != pieces.count:
-        pieces_free(pieces)
-        return Status.ERR_DECODE
-    pieces.count += 1
-    return Status.OK if put_bytes(&pieces.bytes, r.at, reader_left(r)) == 0 else Status.ERR_MEMORY
-
-
-cdef int pieces_joined(const Pieces* pieces, Reader* r, Reader* states) noexcept nogil:
-    cdef uint64_t count = get_varint(r)
-    states[0] = reader_of(slice_of(pieces.bytes.data, pieces.bytes.size))
-    return Status.OK if not r.failed and count and count == pieces.count else Status.ERR_DECODE
 
 
 # ---- frames of newer releases ----
@@ -99,18 +71,15 @@ cdef int _fault_newer(const char* path, const char* unknown) noexcept nogil:
 
 cdef const char* _newer_in_frame(Slice payload) noexcept nogil:
     """What only a newer release can have written, or NULL. Otherwise malformed content counts as damage."""
-    cdef Reader r = reader_of(payload)
-    cdef int kind = get_u8(&r)
+    cdef LogFrame frame = open_frame(payload)
+    cdef Slice body
     cdef const char* unknown = NULL
-    if kind > FRAME_UNHELD:
+    if frame.kind > FRAME_UNHELD:
         return "the kind of a log frame"
-    if kind == FRAME_HOLDINGS and get_u8(&r) > LEFT:
+    if frame.kind == FRAME_HOLDINGS and get_u8(&frame.rest) > LEFT:
         return "the status of a partition"
-    if kind == FRAME_STATE:
-        return _newer_in_change(slice_of(r.at, reader_left(&r)))
-    r = reader_of(changes_in(payload))
-    while unknown == NULL and reader_left(&r) and not r.failed:
-        unknown = _newer_in_change(get_slice(&r))
+    while unknown == NULL and next_body(&frame, &body) == 1:
+        unknown = _newer_in_change(body)
     return unknown
 
 
@@ -146,27 +115,19 @@ cdef const char* _newer_in_change(Slice body) noexcept nogil:
 
 
 cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nogil:
-    cdef Reader r = reader_of(payload)
-    cdef Reader states
-    cdef int kind = get_u8(&r)
-    cdef int bits
-    cdef uint64_t count
-    cdef uint64_t _i
+    cdef LogFrame frame = open_frame(payload)
+    cdef Reader r = frame.rest
+    cdef int kind = frame.kind, bits
     cdef Dot dot
-    cdef int status = Status.OK
+    cdef int status = assemble_frame(&frame, pieces)
+    if status == Status.ERR_DECODE and kind == FRAME_PIECE:
+        return fault_corrupt(b"log", 0, b"a piece of states in the log doesn't follow the one before it")
+    if status == Status.ERR_DECODE:
+        return fault_corrupt(b"log", 0, b"pieces of states that are joined in the log are missing")
     if kind == FRAME_PIECE:
-        status = pieces_add(pieces, &r)
-        if status == Status.ERR_DECODE:
-            return fault_corrupt(b"log", 0, b"a piece of states in the log doesn't follow the one before it")
         return status
-    if kind == FRAME_CHANGES:
-        status = _replay_changes(keys, &r)
-    elif kind == FRAME_JOIN:
-        if pieces_joined(pieces, &r, &states) < 0:
-            return fault_corrupt(b"log", 0, b"pieces of states that are joined in the log are missing")
-        status = _replay_changes(keys, &states)
-        if status >= 0:
-            status = _replay_changes(keys, &r)
+    if kind == FRAME_CHANGES or kind == FRAME_JOIN:
+        status = _replay_changes(keys, &frame)
     elif kind == FRAME_STATE:
         status = apply_change(keys, slice_of(r.at, reader_left(&r)))
     elif kind == FRAME_GAP:
@@ -184,25 +145,20 @@ cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nog
         if status == Status.ERR_DECODE:
             return fault_corrupt(b"log", 0, b"keys that were purged can't be decoded in the log")
     elif kind == FRAME_HORIZON:
-        count = get_varint(&r)
         if r.failed:
             status = Status.ERR_DECODE
-        elif count == 0 and reader_left(&r) == 8:
+        elif frame.number == 0 and reader_left(&r) == 8:
             keys.policies_since = max(keys.policies_since, get_u64(&r))
         else:
-            status = _replay_horizon(keys, count, slice_of(r.at, reader_left(&r)))
+            status = _replay_horizon(keys, frame.number, slice_of(r.at, reader_left(&r)))
         if status == Status.ERR_DECODE:
             return fault_corrupt(b"log", 0, b"a claim or horizon in the log can't be decoded")
     elif kind == FRAME_CLAIM:
-        count = get_varint(&r)
-        for _i in range(count):
-            dot.origin = get_u64(&r)
-            dot.timestamp = get_u64(&r)
-            if r.failed or vector_raise(&keys.applied, dot.origin, dot.timestamp) < 0:
+        while (status := next_dot(&frame, &dot)):
+            if status < 0 or vector_raise(&keys.applied, dot.origin, dot.timestamp) < 0:
                 return fault_corrupt(b"log", 0, b"a claim or horizon in the log can't be decoded")
     else:
         return fault_corrupt(b"log", 0, b"a log frame of an unknown kind")
-    pieces_free(pieces)
     if status == Status.ERR_DECODE or status == Status.ERR_GUARD:
         return fault_corrupt(b"log", 0, b"a change or state in the log can't be applied")
     return status if status < 0 else Status.OK
@@ -228,15 +184,14 @@ cdef int _replay_unheld(Keyspace keys, Slice encoded) noexcept with gil:
     return Status.OK
 
 
-cdef int _replay_changes(Keyspace keys, Reader* r) noexcept nogil:
+cdef int _replay_changes(Keyspace keys, LogFrame* frame) noexcept nogil:
     cdef Change change
     cdef Slice body
     cdef int status = Status.OK
-    while reader_left(r) and status >= 0:
-        body = get_slice(r)
-        if r.failed or change_parse(body, &change) < 0 or change_check(&change) < 0:
+    while status >= 0 and (status := next_body(frame, &body)):
+        if status < 0 or change_parse(body, &change) < 0 or change_check(&change) < 0:
             # `KnownFrameReader` does not see states that were logged in pieces.
-            if _newer_in_change(body) != NULL:
+            if status > 0 and _newer_in_change(body) != NULL:
                 return _fault_newer(b"log", _newer_in_change(body))
             return fault_corrupt(b"log", 0, b"a change in the log can't be decoded")
         status = apply_change(keys, body)

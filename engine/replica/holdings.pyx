@@ -15,9 +15,9 @@ from everwrite.crdt.state cimport (
     SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_USER, collection_key, head_deadline, head_kind,
 )
 from everwrite.keys.expired_tally cimport tally_head
+from everwrite.keys.key_changes cimport KeyChange
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport index_expiry
-from everwrite.keys.size_log cimport SizeRecord, log_size
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, reader_left, reader_of,
@@ -75,7 +75,7 @@ cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
     cdef int64_t deadline
     cdef int kind
     cdef int space
-    cdef SizeRecord gone = SizeRecord(0, 0, 0, 0, 0, 0, 0)
+    cdef KeyChange gone = KeyChange(keys.log.wal.end, 0, 0, 0, 0, 0, 0, 0)
     cdef int status = keys.load(SPACE_USER, key)
     if status <= 0:
         return status
@@ -102,7 +102,7 @@ cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
     keys.live_keys -= kind != 0
     tally_head(keys, -1)
     count_reserved(keys.reserved_keys, key, -1 if kind else 0)
-    log_size(keys, key, &gone)
+    keys.changes.append(key, &gone)
     return 1
 
 

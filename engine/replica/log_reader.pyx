@@ -5,12 +5,9 @@ from libc.stdint cimport uint64_t
 import os
 
 from everwrite.crdt.write_ranges cimport WriteRanges
-from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_JOIN
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.util.coding cimport (
-    Reader, Slice, buffer_free, buffer_init, buffer_slice, get_u8, get_varint, put_bytes, reader_left, reader_of,
-    slice_of,
-)
+from everwrite.replica.frame_iterator cimport changes_in
+from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes
 from everwrite.util.status cimport Status, check
 from everwrite.wal.format cimport WAL_FRAME_BYTES
 from everwrite.wal.reader cimport WalReader
@@ -43,14 +40,6 @@ cdef class LogReader(WalReader):
                 return Status.ERR_MEMORY
             payload[0] = buffer_slice(&self.blanked)
         return 1
-
-
-cdef Slice changes_in(Slice frame) noexcept nogil:
-    cdef Reader r = reader_of(frame)
-    cdef int kind = get_u8(&r)
-    if kind == FRAME_JOIN:
-        get_varint(&r)
-    return slice_of(r.at, reader_left(&r) if kind == FRAME_CHANGES or kind == FRAME_JOIN else 0)
 
 
 cdef LogReader read_log(Keyspace keys, uint64_t position):

@@ -5,19 +5,20 @@ Invariant: no table file has an uncommitted write, so a replay of the log from t
 
 from libc.stdint cimport uint64_t
 
-from everwrite.crdt.change cimport Change, change_parse
+from everwrite.crdt.change cimport Change
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.change_log cimport FRAME_PURGE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport flushed_position
+from everwrite.replica.frame_iterator cimport LogFrame, next_change, open_frame
 from everwrite.replica.holdings cimport forget_key, put_purged_key
-from everwrite.replica.log_reader cimport LogReader, changes_in, log_has, read_log
+from everwrite.replica.log_reader cimport LogReader, log_has, read_log
 from everwrite.replica.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport ledger_name, rebuild_memory
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u64, put_u8, reader_left, reader_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_u64, put_u8, reader_left, reader_of,
 )
 from everwrite.util.status cimport check
 
@@ -159,15 +160,15 @@ cdef class OrderedWrites:
     cdef dict _written(self, WriteRanges writes, uint64_t start, uint64_t end):
         cdef LogReader reader
         cdef Slice frame
-        cdef Reader group
+        cdef LogFrame group
         cdef Change change
         found = {}
         if start >= end:
             return found
         reader = read_log(self.keys, start)
         while check(reader.next(end, &frame)):
-            group = reader_of(changes_in(frame))
-            while reader_left(&group) and change_parse(get_slice(&group), &change) >= 0:
+            group = open_frame(frame)
+            while next_change(&group, &change) == 1:
                 if change.parts.size and writes.has(self.keys.placement, change.dot, change.key):
                     found[change.dot.origin, change.key.data[1 : change.key.size]] = change.dot.timestamp
         return found

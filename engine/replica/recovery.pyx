@@ -17,7 +17,8 @@ from everwrite.crdt.visibility cimport Visibility
 from everwrite.keys.expired_tally cimport tally_reset
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_checkpoint, restore_checkpoint
-from everwrite.replica.frames cimport Pieces, pieces_free, pieces_init, replay_frame
+from everwrite.replica.frame_iterator cimport Pieces, pieces_free, pieces_init
+from everwrite.replica.frames cimport replay_frame
 from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
 from everwrite.replica.log_reader cimport read_log
 from everwrite.replica.relocation cimport relocate
@@ -152,7 +153,8 @@ cdef int rebuild_memory(Keyspace keys) except -1:
         keys.lsm.discard_memory()
         keys.notes.wanted = False   # these conflicts were journalled the first time
         keys.applied.size = keys.live_keys = keys.next_deadline = keys.first_deadline = 0
-        keys.all_freed, keys.sizes.lost = False, True
+        keys.all_freed = False
+        keys.changes.reset()
         keys.conflicts_lww = keys.conflicts_type = keys.conflicts_add_remove = keys.selective = 0
         tally_reset(keys)
         memset(keys.reserved_keys, 0, sizeof(keys.reserved_keys))

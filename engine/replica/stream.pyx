@@ -15,28 +15,15 @@ from everwrite.crdt.clock cimport (
 )
 from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.state cimport Head, head_context_dict
-from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HORIZON, FRAME_JOIN
+from everwrite.keys.change_log cimport FRAME_GAP
 from everwrite.keys.elements cimport encode_state
 from everwrite.replica.foreign_ranges cimport ForeignRange, foreign_after
-from everwrite.replica.log_reader cimport LogReader, changes_in
+from everwrite.replica.frame_iterator cimport LogFrame, changes_in, next_body, next_change, next_dot, open_frame
+from everwrite.replica.log_reader cimport LogReader
 from everwrite.replica.recent_batches cimport RecentBatch
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
-    Buffer,
-    Reader,
-    Slice,
-    buffer_free,
-    buffer_init,
-    buffer_slice,
-    get_slice,
-    get_u8,
-    get_u64,
-    get_varint,
-    put_bytes,
-    put_slice,
-    reader_left,
-    reader_of,
-    slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_slice, reader_of, slice_of,
 )
 from everwrite.util.status cimport Status, check, fault_corrupt
 
@@ -92,9 +79,9 @@ cdef uint64_t _pass_foreign(Stream stream, uint64_t limit) noexcept nogil:
 
 cdef bint _must_wait(Stream stream, Slice frame) noexcept nogil:
     """Whether a frame has an uncommitted write that the stream would hand out."""
-    cdef Reader r = reader_of(changes_in(frame))
+    cdef LogFrame entries = open_frame(frame)
     cdef Change change
-    while reader_left(&r) and change_parse(get_slice(&r), &change) == Status.OK:
+    while next_change(&entries, &change) == 1:
         if (
             stream.store.keyspace.uncommitted.has(stream.store.keyspace.placement, change.dot, change.key)
             and stream._wants(change.dot.origin)
@@ -179,40 +166,26 @@ cdef class Stream:
 
     cdef int _take(self, Slice payload, size_t* taken) noexcept nogil:
         """Append what the receiver lacks of one log frame to the body, as one group."""
-        cdef Reader r = reader_of(payload)
+        cdef LogFrame frame = open_frame(payload)
         cdef Change change
         cdef Slice body
         cdef Buffer* group = &self.group
-        cdef uint64_t count
-        cdef uint64_t _i
-        cdef uint64_t origin
-        cdef uint64_t timestamp
-        cdef int kind = get_u8(&r)
-        cdef int status = Status.OK
+        cdef Dot dot
+        cdef int found, status = Status.OK
         taken[0] = 0
-        if kind == FRAME_CLAIM or kind == FRAME_GAP or kind == FRAME_HORIZON:
-            # This store learned these updates as states, or not at all, they were never in its log; or it may have
-            # forgotten them.
-            count = get_varint(&r)
-            for _i in range(count):
-                origin = get_u64(&r)
-                timestamp = get_u64(&r)
-                # What a gap swallowed may lie before changes that were handed out already.
-                if self._wants(origin) and not vector_covers(
-                    &self.since if kind == FRAME_GAP else &self.handed_out, origin, timestamp
-                ):
-                    return Status.ERR_GUARD
-            return Status.OK
-        if kind == FRAME_JOIN:
-            # What it joins besides is for this store's own recovery, as all states in the log are.
-            get_varint(&r)
-        elif kind != FRAME_CHANGES:
-            return Status.OK
+        # This store learned these updates as states, or not at all, they were never in its log; or it may have
+        # forgotten them.
+        while next_dot(&frame, &dot) == 1:
+            # What a gap swallowed may lie before changes that were handed out already.
+            if self._wants(dot.origin) and not vector_covers(
+                &self.since if frame.kind == FRAME_GAP else &self.handed_out, dot.origin, dot.timestamp
+            ):
+                return Status.ERR_GUARD
+        if changes_in(payload).size == 0:
+            return Status.OK    # logged states are for this store's own recovery
         group.size = 0
-        while reader_left(&r) and status == Status.OK:
-            body = get_slice(&r)
-            status = change_parse(body, &change)
-            if status < 0 or r.failed:
+        while status == Status.OK and (found := next_body(&frame, &body)):
+            if found < 0 or change_parse(body, &change) < 0:
                 status = fault_corrupt(b"log", self.reader.position, b"a change in a log frame can't be decoded")
             elif self._wants(change.dot.origin) and not vector_covers(
                 &self.handed_out, change.dot.origin, change.dot.timestamp

@@ -2,13 +2,14 @@
 
 from libc.stdint cimport uint64_t
 
-from everwrite.crdt.change cimport Change, change_parse
+from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Vector, vector_free, vector_get, vector_init, vector_load
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport SPACE_USER
-from everwrite.keys.change_log cimport FRAME_PIECE, FRAME_STATE
+from everwrite.keys.change_log cimport FRAME_PIECE
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.log_reader cimport LogReader, changes_in, read_log
+from everwrite.replica.frame_iterator cimport LogFrame, next_change, open_frame
+from everwrite.replica.log_reader cimport LogReader, read_log
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -67,7 +68,8 @@ def logged_keys(Store store not None, after, uint64_t since):
     cdef uint64_t end = store.log.wal.end
     cdef LogReader reader
     cdef Slice frame
-    cdef Reader group
+    cdef LogFrame entries
+    cdef Change change
     cdef Vector least
     cdef int status
     cdef set found = set()
@@ -85,11 +87,9 @@ def logged_keys(Store store not None, after, uint64_t since):
         with nogil:
             status = reader.next(end, &frame)
             while status == 1 and frame.data[0] != FRAME_PIECE:
-                if frame.data[0] == FRAME_STATE:
-                    _note_logged(slice_of(frame.data + 1, frame.size - 1), &least, found)
-                group = reader_of(changes_in(frame))
-                while reader_left(&group):
-                    _note_logged(get_slice(&group), &least, found)
+                entries = open_frame(frame)
+                while next_change(&entries, &change) == 1:
+                    _note_logged(&change, &least, found)
                 status = reader.next(end, &frame)
         return None if check(status) else sorted(found)
     except LogCutError:
@@ -98,9 +98,8 @@ def logged_keys(Store store not None, after, uint64_t since):
         vector_free(&least)
 
 
-cdef int _note_logged(Slice body, const Vector* least, set found) except -1 nogil:
-    cdef Change change
-    if change_parse(body, &change) == Status.OK and change.key.data[0] == SPACE_USER and (
+cdef int _note_logged(const Change* change, const Vector* least, set found) except -1 nogil:
+    if change.key.data[0] == SPACE_USER and (
         change.dot.timestamp == 0 or 0 < vector_get(least, change.dot.origin) <= change.dot.timestamp
     ):
         with gil:

@@ -31,6 +31,7 @@ from tests.reference.vocabulary import (
     Verb,
     score_of,
 )
+from tests.simulation.shadow import Shadow
 
 REFUSALS = {
     WrongTypeError: Refusal.WRONG_TYPE,
@@ -56,6 +57,17 @@ class EngineStore:
         self.keeps_siblings = database.store_id % 2 == 0
         if self.keeps_siblings:
             database.set_policies({})
+        self.shadow = Shadow(database)
+
+    def set_time(self, wall_ms: int) -> None:
+        """Every event begins with this call."""
+        self.shadow.step()
+        self.database.set_time(wall_ms)
+
+    def digest(self) -> bytes:
+        """Every check of convergence makes this call."""
+        self.shadow.step(scan=True)
+        return self.database.digest()
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self.database, name)

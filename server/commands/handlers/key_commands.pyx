@@ -16,7 +16,7 @@ from everwrite.keys.generic cimport (
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
-from everwrite.keys.size_log cimport head_written_at
+from everwrite.keys.sizes cimport head_written_at
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.noop_writes cimport NoopProbe, noop_probe, noop_record
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup

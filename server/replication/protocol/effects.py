@@ -226,7 +226,7 @@ class CachesChanged(msgspec.Struct, frozen=True):
 
 
 class KeysChanged(msgspec.Struct, frozen=True):
-    """These keys have changed (8 bytes each, hashes as `KeyStream` gives them), or with `everything` any may have.
+    """These keys have changed (8 bytes each, from `ChangeCursor.next_hashes`), or with `everything` any may have.
 
     `node`: the data node that tells of all changes of its log, from here on if it is everything; unless it is `lost`,
     then it tells no more. Empty: another node tells what it has written, or that it may have.

@@ -345,7 +345,7 @@ class Watch(msgspec.Struct, array_like=True, frozen=True, tag=20):
 
 
 class Changed(msgspec.Struct, array_like=True, frozen=True, tag=21):
-    """These keys have changed: 8 bytes each, hashes as `KeyStream` gives them. `everything`: any may have. From the
+    """These keys have changed: 8 bytes each, from `ChangeCursor.next_hashes`. `everything`: any may have. From the
     receiver: they were written through it, and the sender keeps what was read of them."""
 
     keys: bytes

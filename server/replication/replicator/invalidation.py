@@ -3,7 +3,7 @@
 Sans-I/O; the replication machine drives it. A node without data asks each data node of its region to tell, on the
 connection on which it receives that one's log. What is told are hashes of keys, in the order of the data node's log
 and from the moment on that the first `Changed` names, which is about everything. It goes as soon as the log has grown,
-and at most FRAMES_MAX frames ahead of what the other side has taken in: the log itself is the queue.
+and at most FRAMES_MAX frames ahead of what the other side has taken in: a cache further behind is reset.
 
 Between nodes without data, each also tells the one that caches a key of what its own clients have written, on the
 connection on which it forwards reads: so what is read after a write's answer finds the write.
@@ -18,8 +18,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from everwrite.errors import LogCutError, PeerError
-from everwrite.replica.key_stream import KeyStream
+from everwrite.errors import PeerError
+from everwrite.keys.change_cursor import ChangeCursor
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.effects import CachesChanged, Effect, KeysChanged, SendFrame
 from everwrite.server.replication.protocol.membership import Membership
@@ -43,7 +43,7 @@ class _Watcher:
     """A node that is told: how many frames it was sent, and has taken in."""
 
     link: Link
-    stream: KeyStream
+    stream: ChangeCursor
     sent: int = 0
     taken: int = 0
 
@@ -99,7 +99,7 @@ class Watching:
         return bool(self._watchers)
 
     def flush(self) -> bool:
-        """Tell what the log has got since the last time; whether there was anything. Raises what reading it raises."""
+        """Send the new key changes. Returns whether there were any."""
         return bool(self._watchers) and sum(self._flush(watcher) for watcher in self._watchers.values()) > 0
 
     def link_lost(self, link: Link) -> None:
@@ -177,7 +177,7 @@ class Watching:
                 cause="illegal_message",
             )
         if watcher is None:
-            self._watchers[number] = watcher = _Watcher(link, KeyStream(store))
+            self._watchers[number] = watcher = _Watcher(link, ChangeCursor(store))
             self._restart(watcher)
             return
         watcher.taken = message.taken
@@ -204,12 +204,7 @@ class Watching:
     def _flush(self, watcher: _Watcher) -> bool:
         before = watcher.sent
         while watcher.sent - watcher.taken < FRAMES_MAX:
-            try:
-                keys = watcher.stream.next_keys(KEYS_MAX)
-            except LogCutError:
-                watcher.stream.close()
-                assert self._membership.database is not None, "a stream without a store"
-                watcher.stream = KeyStream(self._membership.database)
+            if (keys := watcher.stream.next_hashes(KEYS_MAX)) is None:
                 self._restart(watcher)
                 continue
             if not keys:

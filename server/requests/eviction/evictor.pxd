@@ -51,7 +51,7 @@ cdef class Evictor(MemoryLimits):
 
     cdef inline bint catch_up(self) noexcept nogil:
         """Count the changes since the last call. Returns whether there were any."""
-        if self.store.keyspace.sizes.records.size == 0:
+        if not self.usage.changes.has_unread():
             return False
         self.usage.drain()
         return True

@@ -81,7 +81,7 @@ cdef class Evictor(MemoryLimits):
         self.levels = levels
         self.leaders = levels.leaders
         self.quorums = self.leaders.quorums
-        self.usage = Usage(store.keyspace)
+        self.usage = Usage(store)
 
     def __dealloc__(self):
         buffer_free(&self.victim)
@@ -162,7 +162,7 @@ cdef class Evictor(MemoryLimits):
         usage.apply_uses()
         self._update_shares()
         self.expiry_due = usage.keys.first_deadline <= self.store.clock.now_ms()
-        self.due = usage.scanning or self.expiry_due or usage.keys.sizes.records.size
+        self.due = usage.scanning or self.expiry_due or usage.changes.has_unread()
         for i in range(self.limited_count):
             self._watch_excess(self.limited[i])
             self.due |= self.leads and self.limited[i].ranking and excess_of(self.limited[i]) > 0
@@ -445,7 +445,7 @@ cdef class Evictor(MemoryLimits):
         if leased:
             self.store.clock.manual_ms, self.store.clock.ordering = manual_ms, False
         if status >= 0 and not self.catch_up():
-            self.usage.forget(pool, slot)   # the queue has overflowed
+            self.usage.forget(pool, slot)   # the cursor was reset
         self.victim_was_live = status > 0
         return status >= 0
 
@@ -541,4 +541,6 @@ cdef class Evictor(MemoryLimits):
 
 cdef bint _is_outdated(Usage usage, Levels levels) noexcept nogil:
     """Whether the keys have to be counted anew."""
-    return usage.keys.sizes.lost or usage.placement is not usage.keys.placement or usage.key_map is not levels.key_map
+    if usage.incomplete or usage.changes.was_reset():
+        return True
+    return usage.placement is not usage.keys.placement or usage.key_map is not levels.key_map

@@ -1,6 +1,6 @@
 """The live data of a store, counted by pool: the databases that share one limit.
 
-A scan counts the keys that exist, and the store's queue of size changes (keys/size_log.pxd) keeps the count current.
+A scan counts the keys that exist, and the stream of key changes keeps the count current.
 Every replica counts, so a new leader can evict at once.
 
 Reads are not in the log, so with several regions nodes *share* uses. A node reports a key's first use in each period,
@@ -16,8 +16,9 @@ from everwrite.crdt.databases cimport DATABASES, database_number
 from everwrite.crdt.key_map cimport KeyMap, selecting_number
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport Head
+from everwrite.keys.change_cursor cimport ChangeCursor
+from everwrite.keys.key_changes cimport KeyChange
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.size_log cimport SizeRecord
 from everwrite.server.requests.eviction.key_table cimport KeySlot, KeyTable, table_prefetch
 from everwrite.server.requests.routing.leaders cimport PARTITIONS_MAX
 from everwrite.util.coding cimport Buffer, Slice
@@ -99,6 +100,9 @@ cdef inline int decayed_counter(const KeySlot* slot, uint64_t now) noexcept nogi
 @cython.final
 cdef class Usage:
     cdef Keyspace keys
+    cdef ChangeCursor changes
+    cdef int databases                      # bit n: the keys of database n are counted
+    cdef bint incomplete                    # memory has run out, so the keys have to be counted anew
     cdef Pool* pools[POOLS]                 # NULL: not in use
     cdef Pool* by_number[DATABASES]         # NULL: the database is not counted
     cdef KeyMap key_map                     # as of `restart`
@@ -153,7 +157,7 @@ cdef class Usage:
 
     # Forget all keys, and scan for those of `by_number`.
     cdef void restart(self, KeyMap key_map) noexcept nogil
-    # Apply the queued size changes. Not within an atomic group.
+    # Apply the new key changes. Not within an atomic group.
     cdef void drain(self) noexcept nogil
     # Go on with the scan until the monotonic time `until_ns`; after `drain`. A Status.
     cdef int scan(self, int64_t until_ns) noexcept nogil
@@ -167,10 +171,10 @@ cdef class Usage:
 
     cdef void _use(self, Pool* pool, KeySlot* slot, uint64_t timestamp) noexcept nogil
     cdef void _use_and_share(self, Pool* pool, KeySlot* slot) noexcept nogil
-    cdef void _apply(self, Pool* pool, uint64_t key_hash, const SizeRecord* change) noexcept nogil
+    cdef void _apply(self, Pool* pool, uint64_t key_hash, const KeyChange* change) noexcept nogil
     cdef void _discount(self, Slice key) noexcept nogil
     cdef KeySlot* _add(self, Pool* pool, uint64_t key_hash, Slice key) noexcept nogil
-    cdef void _resize(self, Pool* pool, KeySlot* slot, const SizeRecord* change) noexcept nogil
+    cdef void _resize(self, Pool* pool, KeySlot* slot, const KeyChange* change) noexcept nogil
     cdef void _tally(self, Pool* pool, int partition, int64_t size, int expiring) noexcept nogil
     cdef int _count(self, Slice key, Slice stored, int64_t until_ns) noexcept nogil
     cdef int _measure(self, Slice key, int64_t until_ns) noexcept nogil

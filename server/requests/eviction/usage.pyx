@@ -13,13 +13,15 @@ from everwrite.crdt.state cimport (
     SPACE_USER, element_live, head_decode, head_free, head_init, put_entry_key, put_expiry_key,
 )
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.change_cursor cimport ChangeCursor
 from everwrite.keys.footprint cimport element_footprint
-from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.size_log cimport (
-    SizeFlag, SizeRecord, describe_head, first_unmeasured, head_written_at, mark_unmeasured, size_record_bytes,
+from everwrite.keys.key_changes cimport (
+    KEY_CLEARED, KEY_EVICTED, KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange, changed_key,
 )
+from everwrite.keys.sizes cimport describe_head, first_unmeasured, head_written_at, mark_unmeasured
+from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.memory_limits cimport ENTRY_OVERHEAD_BYTES
-from everwrite.server.requests.connections.connection cimport KEPT_BUFFER_BYTES, monotonic_ns
+from everwrite.server.requests.connections.connection cimport monotonic_ns
 from everwrite.server.requests.eviction.key_table cimport (
     KeyRecord, KeySlot, record_key, record_of, table_add, table_clear, table_find, table_prefetch, table_remove,
 )
@@ -37,16 +39,18 @@ import secrets
 
 cdef enum:
     MEASURED_AT_ONCE = 64       # elements between two readings of the clock
-    KEPT_QUEUE_BYTES = 16 * KEPT_BUFFER_BYTES
+    USAGE_BACKLOG_BYTES = 128 << 20     # large, because a reset costs a scan
     DRAINED_AT_ONCE = 16
 
 
 @cython.final
 cdef class Usage:
-    """The sizes and uses of the keys in `keys`. It counts nothing until `restart`."""
+    """The sizes and uses of the keys in `store`. It counts nothing until `restart`."""
 
-    def __cinit__(self, Keyspace keys not None):
-        self.keys = keys
+    def __cinit__(self, Store store not None):
+        self.keys = store.keyspace
+        self.changes = ChangeCursor(store, durable=False, backlog_bytes=USAGE_BACKLOG_BYTES)
+        self.changes.stop()
         self.key_map = KeyMap()
         self.seed, self.random = secrets.randbits(64), secrets.randbits(64)
         head_init(&self.head)
@@ -73,32 +77,33 @@ cdef class Usage:
         with gil:
             self.key_map = key_map
             self.placement = self.keys.placement
-        buffer_free(&self.keys.sizes.records)
-        self.keys.sizes.databases = self.keys.sizes.unmeasured.size = 0
+        self.databases = self.keys.sizes.unmeasured.size = 0
         for i in range(DATABASES):
-            self.keys.sizes.databases |= (self.by_number[i] != NULL) << database_number(key_map.table.ids[i])
-        self.scanning = self.keys.sizes.databases != 0
+            self.databases |= (self.by_number[i] != NULL) << database_number(key_map.table.ids[i])
+        self.scanning = self.keys.sizes.wanted = self.databases != 0
+        if self.scanning:
+            self.changes.restart()
+        else:
+            self.changes.stop()
         self.expired_until_ms = self.keys.clock.now_ms()
-        self.keys.sizes.lost = put_entry_key(&self.cursor, SPACE_USER, empty_slice()) != 0
-        self.keys.sizes.lost |= put_expiry_key(&self.expiry_cursor, self.expired_until_ms + 1, empty_slice()) != 0
+        self.incomplete = put_entry_key(&self.cursor, SPACE_USER, empty_slice()) != 0
+        self.incomplete |= put_expiry_key(&self.expiry_cursor, self.expired_until_ms + 1, empty_slice()) != 0
 
     # -- changes
 
     cdef void drain(self) noexcept nogil:
-        cdef Buffer* queue = &self.keys.sizes.records
-        cdef const SizeRecord* changes[DRAINED_AT_ONCE]
+        cdef const KeyChange* change
+        cdef const KeyChange* changes[DRAINED_AT_ONCE]
         cdef PoolKey places[DRAINED_AT_ONCE]
         cdef const KeySlot* slot
         cdef Slice key
-        cdef size_t at = 0, count, i
+        cdef size_t count, i
         self.apply_uses()
-        while at < queue.size:
+        while self.changes.peek() != NULL:
             # In three passes, so that the cache misses of a follower's long queue overlap.
             count = 0
-            while at < queue.size and count < DRAINED_AT_ONCE:
-                changes[count] = <const SizeRecord*>(queue.data + at)
-                at += size_record_bytes(changes[count])
-                key = slice_of(changes[count] + 1, changes[count].key_bytes)
+            while count < DRAINED_AT_ONCE and (change := self.changes.take()) != NULL:
+                changes[count], key = change, changed_key(change)
                 places[count] = PoolKey(self.pool_of(key), self.hash_of(key))
                 if places[count].pool != NULL:
                     table_prefetch(&places[count].pool.table, places[count].hash)
@@ -109,25 +114,23 @@ cdef class Usage:
                     prefetch_line(&places[i].pool.partitions[slot.partition])
             for i in range(count):
                 self._apply(places[i].pool, places[i].hash, changes[i])
-        queue.size = 0
-        if queue.capacity > KEPT_QUEUE_BYTES:
-            buffer_free(queue)
+        self.keys.changes.trim()
 
-    cdef void _apply(self, Pool* pool, uint64_t key_hash, const SizeRecord* change) noexcept nogil:
-        cdef Slice key = slice_of(change + 1, change.key_bytes)
-        cdef bint own = change.flags & SizeFlag.SIZE_OWN
+    cdef void _apply(self, Pool* pool, uint64_t key_hash, const KeyChange* change) noexcept nogil:
+        cdef Slice key = changed_key(change)
+        cdef bint own = change.flags & KEY_OWN
         cdef KeySlot* slot = table_find(&pool.table, key_hash)
         cdef int64_t before = pool.in_scope.bytes
-        if change.flags & SizeFlag.SIZE_EVICTED and change.flags & SizeFlag.SIZE_WAS_LIVE:
+        if change.flags & KEY_EVICTED and change.flags & KEY_WAS_LIVE:
             self.evicted[pool.number] += 1
-        if not change.flags & SizeFlag.SIZE_LIVE:
+        if not change.flags & KEY_LIVE:
             if slot != NULL:
                 self.forget(pool, slot)
         elif slot != NULL:
             if not own:     # else its command has been recorded
                 self._use(pool, slot, change.timestamp or self.now())
             self._resize(pool, slot, change)
-        elif self.scanning and change.elements and change.flags & SizeFlag.SIZE_WAS_LIVE and (
+        elif self.scanning and change.elements and change.flags & KEY_WAS_LIVE and (
             slice_compare(key, slice_of(self.cursor.data + 1, self.cursor.size - 1)) >= 0
         ):
             pass            # the scan has yet to measure its other elements
@@ -204,17 +207,17 @@ cdef class Usage:
     cdef KeySlot* _add(self, Pool* pool, uint64_t key_hash, Slice key) noexcept nogil:
         cdef KeySlot* slot = table_add(&pool.table, key_hash, key)
         if slot == NULL:
-            self.keys.sizes.lost = True
+            self.incomplete = True
         else:
             slot.partition = <uint16_t>self.placement.partition(key, PARTITION_BITS_MAX)
             slot.counter = LFU_INITIAL
         return slot
 
-    cdef void _resize(self, Pool* pool, KeySlot* slot, const SizeRecord* change) noexcept nogil:
+    cdef void _resize(self, Pool* pool, KeySlot* slot, const KeyChange* change) noexcept nogil:
         cdef KeyRecord* record = record_of(&pool.table, slot)
         cdef bint expires = change.deadline != 0
         cdef int64_t size = record.key_bytes + ENTRY_OVERHEAD_BYTES + change.value_bytes
-        if change.flags & SizeFlag.SIZE_CLEARED:
+        if change.flags & KEY_CLEARED:
             record.element_bytes = 0
         record.element_bytes = max(record.element_bytes + change.growth, <int64_t>0) if change.elements else 0
         size += record.element_bytes
@@ -244,13 +247,13 @@ cdef class Usage:
             return True
         status = self.keys.lsm.seek(it, buffer_slice(cursor))
         self.expired_until_ms = self.keys.clock.now_ms()
-        self.keys.sizes.lost |= put_expiry_key(cursor, self.expired_until_ms + 1, empty_slice()) != 0
+        self.incomplete |= put_expiry_key(cursor, self.expired_until_ms + 1, empty_slice()) != 0
         prefix = cursor.size
         while status > 0 and slice_compare(self.keys.lsm.key(it), buffer_slice(cursor)) < 0:
             entry = self.keys.lsm.key(it)
             if monotonic_ns() > until_ns:
                 cursor.size = 0
-                self.keys.sizes.lost |= put_bytes(cursor, entry.data, entry.size) != 0
+                self.incomplete |= put_bytes(cursor, entry.data, entry.size) != 0
                 self.keys.lsm.iterator_free(it)
                 return False
             self._discount(slice_of(entry.data + prefix, entry.size - prefix))
@@ -289,13 +292,13 @@ cdef class Usage:
         while status > 0 and self.keys.lsm.key(it).data[0] == SPACE_USER:
             key = slice_of(self.keys.lsm.key(it).data + 1, self.keys.lsm.key(it).size - 1)
             if self.keys.sizes.unmeasured.size or monotonic_ns() > until_ns:
-                self.keys.sizes.lost |= put_entry_key(&self.cursor, SPACE_USER, key) != 0
+                self.incomplete |= put_entry_key(&self.cursor, SPACE_USER, key) != 0
                 self.keys.lsm.iterator_free(it)
                 return Status.OK
             number = reserved_range_of(key)
             if number == 0:
                 status = self.keys.lsm.next(it)
-            elif self.keys.sizes.databases >> max(number, 0) & 1:
+            elif self.databases >> max(number, 0) & 1:
                 status = self._count(key, self.keys.lsm.value(it), until_ns)
                 status = status or self.keys.sizes.unmeasured.size != 0 or self.keys.lsm.next(it)
             else:
@@ -313,14 +316,14 @@ cdef class Usage:
         """Add a key that the scan has met, unless a change has already."""
         cdef Pool* pool = self.pool_of(key)
         cdef uint64_t key_hash = self.hash_of(key)
-        cdef SizeRecord found = SizeRecord(0, 0, 0, 0, 0, 0, 0)
+        cdef KeyChange found = KeyChange(0, 0, 0, 0, 0, 0, 0, 0)
         cdef KeySlot* slot
         if pool == NULL or table_find(&pool.table, key_hash) != NULL:
             return Status.OK
         if head_decode(&self.head, stored) < 0:
             return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
         describe_head(&self.head, &found)
-        if not found.flags & SizeFlag.SIZE_LIVE:
+        if not found.flags & KEY_LIVE:
             return Status.OK
         slot = self._add(pool, key_hash, key)
         if slot == NULL:
@@ -333,7 +336,7 @@ cdef class Usage:
         """Count a key's elements from `unmeasured` on, which is left empty unless the time runs out. A Status."""
         cdef Pool* pool = self.pool_of(key)
         cdef KeySlot* slot = table_find(&pool.table, self.hash_of(key))
-        cdef SizeRecord found = SizeRecord(0, 0, 0, 0, 0, 0, 0)
+        cdef KeyChange found = KeyChange(0, 0, 0, 0, 0, 0, 0, 0)
         cdef int i, status = min(self.keys.load(SPACE_USER, key), 0)
         for i in range(self.keys.head.collection_count if slot != NULL else 0):
             if status == Status.OK and self.keys.head.collections[i].count:

@@ -1,4 +1,4 @@
-"""CLIENT TRACKING at the leader: reports the keys that change in its log, whichever region wrote them."""
+"""CLIENT TRACKING at the leader: reports the keys that change in its store, whichever region wrote them."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from hashlib import blake2b, sha1
 from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings import access
-from everwrite.errors import LogCutError, StorageError
-from everwrite.replica.key_stream import KeyStream
+from everwrite.errors import StorageError
+from everwrite.keys.change_cursor import ChangeCursor
 from everwrite.server.commands.handlers.command_table import has_flag
 from everwrite.server.requests.pubsub.notifications import split_database
 from everwrite.server.requests.pubsub.topics import FLUSH, TRACKING, Publication
@@ -26,7 +26,6 @@ WITH_COMMANDS: Final = (TRACKING, b"noloop")
 COMMANDS_MAX: Final = 65536
 EXPIRED_MAX: Final = 16384
 SCRIPT_NAME_BYTES_MAX: Final = 128
-_RECORD_PREFIX: Final = b"\0ew.once\0"
 
 
 def fingerprint(words: Sequence[bytes]) -> bytes:
@@ -47,13 +46,13 @@ def script_name(words: Sequence[bytes]) -> bytes:
 
 
 class Changes:
-    """Follows the log of `store` while it is `open`. `is_selectable(stored key)`: whether clients here can read it."""
+    """Follows `store` while it is `open`. `is_selectable(stored key)`: whether clients here can read it."""
 
     def __init__(self, store: Store, events: Events, is_selectable: Callable[[bytes], bool]) -> None:
         self._is_selectable = is_selectable
         self._store = store
         self._events = events
-        self._stream: KeyStream | None = None
+        self._stream: ChangeCursor | None = None
         # Commands that the stream has not reached: the timestamps before and after each, and its fingerprint.
         self._commands: deque[tuple[int, int, bytes]] = deque(maxlen=COMMANDS_MAX)
         # Keys whose expiry was reported, and that have not changed since.
@@ -67,7 +66,7 @@ class Changes:
     def open(self) -> None:
         """Report changes from now on."""
         if self._stream is None:
-            self._stream = self._events.changes = KeyStream(self._store)
+            self._stream = self._events.changes = ChangeCursor(self._store)
 
     def close(self) -> None:
         """Stop reporting changes."""
@@ -97,28 +96,22 @@ class Changes:
             return False  # a second invalidation is harmless
 
     def next_messages(self) -> list[Publication] | None:
-        """The messages for the next part of the log; None at its end."""
+        """The messages for the next changes; None if there are none."""
         if self._stream is None:
             return None
-        try:
-            changes = self._stream.next_changes()
-        except LogCutError:
-            self.close()
-            self.open()
+        if (changes := self._stream.next_changes()) is None:
+            self._commands.clear()
+            self._expired.clear()
             return [(FLUSH, b"", b"")]
         if not changes:
             return None
         leads, commands = self._events.leads, self._commands
         # One message for each key and command.
         messages: dict[tuple[bytes, int], Publication] = {}
-        for key, timestamp in changes:
+        for key, timestamp, _ in changes:
             while commands and commands[0][1] < timestamp:
                 commands.popleft()
             _, end, command = commands[0] if commands and commands[0][0] < timestamp else (0, 0, b"")
-            if (
-                leads(key)
-                and self._is_selectable(key)
-                and not (key.startswith(_RECORD_PREFIX) or self._is_removal_of_expired(key))
-            ):
+            if leads(key) and self._is_selectable(key) and not self._is_removal_of_expired(key):
                 messages[key, end] = TRACKING, split_database(key)[1], command
         return list(messages.values())

@@ -232,20 +232,20 @@ class PubSub:
         for message in self._notifications.of_command(TABLE[index], words, keys, reply, changed=after != before):
             self._events.stage(message)
 
-    def expired(self, key: bytes) -> list[Publication]:
-        """The messages for a stored key whose expiry time has come."""
+    def expired(self, key: bytes) -> tuple[list[Publication], list[Publication]]:
+        """The keyspace events and the invalidations for a stored key whose expiry time has come."""
         messages = self._notifications.of_expiry(key)
         if not self._changes.is_open:
-            return messages
+            return messages, []
         self._changes.note_expired(key)
-        return [*messages, (TRACKING, split_database(key)[1], b"")]
+        return messages, [(TRACKING, split_database(key)[1], b"")]
 
     def remapped(self) -> None:
         """A scope has changed, so that some names stand for other keys."""
         self.tracking.invalidate_all()
 
     def evicted(self, key: bytes) -> list[Publication]:
-        """The messages for a stored key that this node has evicted. Tracking finds it in the log."""
+        """The messages for a stored key that this node has evicted. Tracking finds it among the key changes."""
         return self._notifications.of_eviction(key)
 
     def script_read(self, words: list[bytes], keys: Collection[bytes]) -> None:

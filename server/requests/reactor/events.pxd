@@ -8,7 +8,7 @@ that also wait for other regions, in a `MessageGate`, can be overtaken by other 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.replica.key_stream cimport KeyStream
+from everwrite.keys.change_cursor cimport ChangeCursor
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.requests.connections.connection cimport Connection
@@ -44,9 +44,10 @@ cdef class Events:
     cdef bint has_undeclared
     cdef bint lacks_undeclared          # one of them could not be kept
     cdef public bint watches_evictions  # they go to `listener.evicted`
-    cdef public KeyStream changes       # that `listener.log_grew` reads for client tracking, or None
+    cdef public ChangeCursor changes    # that `listener.log_grew` reads for client tracking, or None
     # Expiry:
     cdef bint watches_expiry
+    cdef ChangeCursor ttl_changes       # finds the TTLs that arrive behind `expiry_cursor`
     cdef readonly int64_t expired_until_ms      # all expiry times up to this one have been reported
     cdef Buffer expiry_cursor           # the first entry of the expiry index that has not been
 
@@ -78,6 +79,7 @@ cdef class Events:
     cdef void _after_script_command(self, const Call* call, size_t start) noexcept nogil
     cdef void _note_undeclared(self, Slice key) noexcept with gil
     cdef bint _tell_undeclared(self, const Call* script) noexcept with gil
+    cdef void _report_late_ttls(self) noexcept nogil
     cdef void _tell_expired(self, Slice key) noexcept with gil
     cdef int _enqueue(self, list messages, uint64_t client, uint64_t timestamp, int level, set partitions,
                       bint changed) except -1

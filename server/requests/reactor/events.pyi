@@ -1,7 +1,7 @@
 from collections.abc import Container
 from typing import final
 
-from everwrite.replica.key_stream import KeyStream
+from everwrite.keys.change_cursor import ChangeCursor
 from everwrite.server.requests.routing.held_replies import HeldReplies
 
 @final
@@ -12,7 +12,7 @@ class MessageGate:
 @final
 class Events:
     watches_evictions: bool
-    changes: KeyStream | None
+    changes: ChangeCursor | None
     def __new__(cls, replies: HeldReplies) -> Events: ...
     @property
     def staged(self) -> list[tuple[int, bytes, bytes]]: ...

@@ -5,8 +5,13 @@ from libc.stdint cimport int64_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport strcmp
 
-from everwrite.crdt.state cimport SPACE_EXPIRY, SPACE_USER, head_deadline, head_evicted, head_kind, put_expiry_key
+from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.state cimport (
+    SPACE_EXPIRY, SPACE_USER, head_context, head_deadline, head_evicted, head_kind, put_expiry_key,
+)
+from everwrite.keys.change_cursor cimport ChangeCursor
 from everwrite.keys.expiry cimport expiry_iterator, reap_due
+from everwrite.keys.key_changes cimport KEY_EXPIRED, KEY_OWN, KeyChange, changed_key
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.once_commands cimport is_record
@@ -191,6 +196,9 @@ cdef class Events:
         if on and not self.watches_expiry:
             self.expired_until_ms = self.store.clock.now_ms()
             self.expiry_cursor.size = 0
+            self.ttl_changes = ChangeCursor(self.store, durable=False)
+        elif self.watches_expiry and not on:
+            self.ttl_changes.stop()
         self.watches_expiry = on
 
     def poll_expiry(self):
@@ -291,9 +299,7 @@ cdef class Events:
         return 0
 
     cdef bint lags(self) noexcept nogil:
-        if self.changes is None or self.store.errors.closed:
-            return False
-        return self.changes.reader.position < self.changes._limit()
+        return self.changes is not None and not self.store.errors.closed and self.changes.lags()
 
     cdef int release(self) except -1:
         cdef bint lags = self.lags()
@@ -473,7 +479,10 @@ cdef class Events:
         cdef LsmIterator* it
         cdef Slice stored, key
         cdef int status = 0, looked = 0
-        if now <= self.expired_until_ms or self.store.errors.failed:
+        if self.store.errors.failed:
+            return
+        self._report_late_ttls()
+        if now <= self.expired_until_ms:
             return
         if not reap_due(self.store.keyspace):
             self.expired_until_ms = now
@@ -503,9 +512,32 @@ cdef class Events:
         self.store.keyspace.lsm.iterator_free(it)
         self.expired_until_ms = now
 
+    cdef void _report_late_ttls(self) noexcept nogil:
+        cdef const KeyChange* change
+        if self.ttl_changes.was_reset():
+            self.ttl_changes.restart()
+        while (change := self.ttl_changes.take()) != NULL:
+            if (
+                change.flags & (KEY_EXPIRED | KEY_OWN) == KEY_EXPIRED and change.deadline <= self.expired_until_ms
+                and self._leads(changed_key(change))
+                and _expires_at(self.store.keyspace, changed_key(change), change.deadline)
+            ):
+                self._tell_expired(changed_key(change))
+
     cdef void _tell_expired(self, Slice key) noexcept with gil:
+        """Announce the loaded key when a read of it could be answered: under the lease, once its TTL is committed."""
+        cdef Keyspace keys = self.store.keyspace
+        cdef Dot written = Dot(keys.own_origin, head_context(&keys.head, keys.own_origin))
+        cdef int level = LEVEL_LOCAL_QUORUM if self.replies.quorums.members > 1 else 0
+        if not keys.uncommitted.has(keys.placement, written, buffer_slice(&keys.key)):
+            written.timestamp = 0
         try:
-            self._enqueue(self.listener.expired(slice_bytes(key)), 0, 0, 0, None, True)
+            partitions = {self.replies.leaders.partition_of(key)}
+            events, invalidations = self.listener.expired(slice_bytes(key))
+            if events:
+                self._enqueue(events, 0, written.timestamp, level, partitions, False)
+            if invalidations:
+                self._enqueue(invalidations, 0, 0, 0, None, True)
         except Exception:
             logger.exception("announcing an expired key failed")
 

@@ -17,7 +17,7 @@ Readers with CLAIM have one per idle time, which is also tried when the next pen
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
-from everwrite.replica.key_stream cimport KeyStream
+from everwrite.keys.change_cursor cimport ChangeCursor
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.commands.resp.resp cimport Parser, Reply
@@ -87,7 +87,7 @@ cdef class Blocking:
     cdef uint32_t filter[FILTER_SLOTS]  # the number of queues, by the low bits of that hash
     cdef Buffer signals                 # pairs: the hash of a key that was written, and its attempt's tag or 0
     cdef Buffer woken                   # pointers to the connections that `wake_ready` has unblocked
-    cdef KeyStream changes              # None while nothing waits here
+    cdef ChangeCursor changes           # None while nothing waits here
     cdef int64_t needed_ns              # when a queue last existed
     # Timers, on the monotonic clock.
     cdef list timeouts                  # a heap of (deadline, rank, waiter)
@@ -111,7 +111,7 @@ cdef class Blocking:
 
     # -- for the frontend, between rounds
 
-    # Read the log's changes and fire the timers.
+    # Read the key changes and fire the timers.
     cdef int poll(self) except -1
     # End the waits of closed connections, and tell other nodes.
     cdef int send(self) except -1

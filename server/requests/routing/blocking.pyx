@@ -9,7 +9,7 @@ from libc.string cimport memcmp
 from everwrite.crdt.databases cimport DATABASES, is_database_id, is_instance
 from everwrite.crdt.state cimport KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM
 from everwrite.keys.atomic cimport atomic_begin, atomic_rollback
-from everwrite.replica.key_stream cimport KeyStream, user_key_hash
+from everwrite.keys.change_cursor cimport ChangeCursor, user_key_hash
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next, run_command,
@@ -41,7 +41,6 @@ import struct
 from bisect import bisect_left, insort
 from collections import deque
 
-from everwrite.errors import ClosedError, LogCutError
 from everwrite.server.commands.handlers.command_table import TABLE
 
 cdef enum:
@@ -50,7 +49,7 @@ cdef enum:
     REROUTE_NS = 100_000_000      # until a wait without a node is routed again
     IDLE_NS = 1_000_000_000     # for which the log stays open after the last wait
     REQUEST_NS = 1_000_000_000  # a request needs a timeout, though a wait ignores it
-    READS_MAX = 8               # of changed keys in one tick
+    CHANGES_PER_TICK = 32768
     POP_TAG = 1                 # the turn tag of lists and sorted sets
 
 cdef enum Trial:
@@ -322,7 +321,7 @@ cdef class Blocking:
         cdef uint64_t key_hash
         cdef WaitQueue queue
         if self.changes is None:
-            self.changes = KeyStream(self.store)
+            self.changes = ChangeCursor(self.store)
         waiter.place = HERE
         waiter.queues = []
         for key, condition in _conditions(waiter, kind).items():
@@ -561,34 +560,22 @@ cdef class Blocking:
         return trial
 
     cdef bint lags(self) noexcept:
-        """Whether the log has changes that have not been looked at."""
-        if self.changes is None or self.store.errors.closed:
-            return False
-        return self.changes.reader.position < (
-            self.store.log.wal.durable if self.store.committer.sync_always else self.store.log.wal.end
-        )
+        """Whether there are key changes that have not been looked at."""
+        return self.changes is not None and not self.store.errors.closed and self.changes.lags()
 
     cdef int _read_changes(self) except -1:
-        cdef bytes hashes
+        cdef bytes hashes = self.changes.next_hashes(CHANGES_PER_TICK)
         cdef uint64_t signal[2]
         cdef size_t at
         signal[1] = False
-        for _ in range(READS_MAX):
-            try:
-                hashes = self.changes.next_keys()
-            except LogCutError:
-                self.changes.close()
-                self.changes = KeyStream(self.store)
-                hashes = struct.pack(f"<{len(self.queues)}Q", *self.queues)
-            except ClosedError:
-                return 0
-            if not hashes:
-                return 0
-            for at in range(0, len(hashes), 8):
-                signal[0] = load_u64(<const uint8_t*>hashes + at)
-                if self.filter[signal[0] % FILTER_SLOTS] and put_bytes(&self.signals, signal, sizeof(signal)) < 0:
-                    raise MemoryError("out of memory")
-        self.connections.wake_up()
+        if hashes is None:
+            hashes = struct.pack(f"<{len(self.queues)}Q", *self.queues)
+        for at in range(0, len(hashes), 8):
+            signal[0] = load_u64(<const uint8_t*>hashes + at)
+            if self.filter[signal[0] % FILTER_SLOTS] and put_bytes(&self.signals, signal, sizeof(signal)) < 0:
+                raise MemoryError("out of memory")
+        if self.changes.lags():
+            self.connections.wake_up()
         return 0
 
     # -- between rounds
@@ -648,7 +635,7 @@ cdef class Blocking:
         return 0
 
     def close(self):
-        """Let go of the log."""
+        """Stop following key changes."""
         if self.changes is not None:
             self.changes.close()
             self.changes = None

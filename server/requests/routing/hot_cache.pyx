@@ -7,7 +7,7 @@ from libc.string cimport memcmp, memcpy
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
-from everwrite.replica.key_stream cimport user_key_hash
+from everwrite.keys.change_cursor cimport user_key_hash
 from everwrite.util.coding cimport Slice, load_u64, slice_of
 from everwrite.util.hashing cimport hash64
 
@@ -37,7 +37,7 @@ cdef inline Slice _slice(bytes data):
 
 
 def hash_of_key(bytes key not None):
-    """The hash by which a user's key is told to have changed; see `KeyStream`."""
+    """The hash by which a user's key is told to have changed."""
     return user_key_hash(_slice(key))
 
 

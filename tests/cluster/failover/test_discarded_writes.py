@@ -50,8 +50,10 @@ def test_it_reaches_no_region_feed_backup_or_subscriber_and_a_later_write_at_one
             # Above ONE, the isolated leader would disconnect it.
             subscriber.execute_command("EW.CONSISTENCY", "ONE")
             assert subscriber.parse_response() == b"OK"
-            subscriber.subscribe("news")
-            assert subscriber.get_message(timeout=30)["type"] == "subscribe"
+            subscriber.subscribe("news", "__keyevent@0__:expired")
+            assert [subscriber.get_message(timeout=30)["type"] for _ in range(2)] == ["subscribe"] * 2
+        client.config_set("notify-keyspace-events", "Ex")
+        client.set("lives on", "v")
 
         with archiving(tmp_path, leader.http_port):
             # A leader that is catching up reads from a majority first, and would refuse the write.
@@ -59,7 +61,7 @@ def test_it_reaches_no_region_feed_backup_or_subscriber_and_a_later_write_at_one
             for follower in followers:
                 links.cut(leader.name, follower.name)
             with pytest.raises(redis.ResponseError, match="WRITETIMEOUT"):
-                client.pipeline().set("k", "discarded").publish("news", "discarded").execute()
+                client.pipeline().set("k", "discarded").pexpire("lives on", 20).publish("news", "discarded").execute()
             assert at_one(leader, "GET", "k") == b"discarded"
             assert at_one(leader, "SET", "weak", "acknowledged")
             with followers[0].client() as survivor:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 import pytest
 
+import everwrite
+from everwrite.bindings import access
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.config import load
 from tests.support.differential import Both, commands_of, decode
-from tests.support.serving import Peer
+from tests.support.serving import Peer, served
 
 SCRIPTS = {
     "strings": """
@@ -139,3 +142,15 @@ def test_more_keys_expire_than_one_pass_reports(both: Both, listener: Both) -> N
     script = "for i = 1, 1200 do redis.call('set', i, 1, 'px', 10) end"
     both.ours.ask("eval", script, 0)
     assert sorted(int(decode(listener.ours.reply())[3]) for _ in range(1200)) == list(range(1, 1201))
+
+
+def test_a_ttl_that_arrives_after_its_end_is_announced(tmp_path) -> None:
+    with everwrite.open(tmp_path / "remote", background=False, now_ms=int(time.time() * 1000) - 60_000) as remote:
+        remote[b"k"] = b"v"
+        access.expire_at(remote, b"k", remote.wall_ms() + 1000)
+        with served(tmp_path / "local") as host, Peer(host.port) as peer:
+            peer.ask("config", "set", "notify-keyspace-events", "Ex")
+            peer.ask("subscribe", "__keyevent@0__:expired")
+            for batch in remote.changes({}):
+                host.store.apply(batch)
+            assert decode(peer.reply())[-1] == b"k"

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from everwrite.replica.shredding import drop_keys
 from everwrite.server.replication.protocol.effects import LeadersChanged, PubSubReceived
 from everwrite.server.requests.pubsub.topics import TRACKING
 from tests.support import eventually
@@ -235,3 +236,11 @@ def test_an_invalidation_precedes_the_replies_after_the_write(tmp_path: Path, du
             assert writer.ask("eval", "return redis.call('set', KEYS[1], 1)", 1, "k") == b"+OK\r\n"
             assert decode(reader.ask("ping")) == [b"invalidate", [b"k"]]
             assert reader.reply() == b"+PONG\r\n"
+
+
+def test_a_purged_key_is_invalidated(tmp_path: Path) -> None:
+    with served(tmp_path) as host, Peer(host.port) as peer:
+        for command in ("set k v", "hello 3", "client tracking on", "get k"):
+            peer.ask(*command.split())
+        drop_keys(host.store, [b"k"])
+        assert decode(peer.reply()) == [b"invalidate", [b"k"]]

@@ -1,19 +1,14 @@
-"""The queue of size changes; see size_log.pxd."""
+"""The sizes of keys; see sizes.pxd."""
 
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
-from libc.string cimport memcpy
+from libc.stdint cimport uint8_t, uint64_t
 
-from everwrite.crdt.databases cimport reserved_range_of
 from everwrite.crdt.state cimport Head, head_deadline, head_evicted, head_kind
 from everwrite.keys.footprint cimport table_footprint
+from everwrite.keys.key_changes cimport KEY_LIVE, KeyChange
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_reserve, buffer_slice, get_slice, get_u8, put_slice, put_u8, reader_of, slice_compare,
-    slice_equal,
+    Buffer, Reader, Slice, buffer_slice, get_slice, get_u8, put_slice, put_u8, reader_of, slice_compare, slice_equal,
 )
-
-cdef enum:
-    SIZE_LOG_BYTES_MAX = 256 << 20
 
 
 cdef uint64_t head_written_at(const Head* head) noexcept nogil:
@@ -26,7 +21,7 @@ cdef uint64_t head_written_at(const Head* head) noexcept nogil:
     return newest
 
 
-cdef void describe_head(const Head* head, SizeRecord* record) noexcept nogil:
+cdef void describe_head(const Head* head, KeyChange* record) noexcept nogil:
     cdef int i
     record.deadline = 1 if head_evicted(head) else head_deadline(head)
     record.value_bytes = head.value.size if head.has_register and not head.tombstone else 0
@@ -35,7 +30,7 @@ cdef void describe_head(const Head* head, SizeRecord* record) noexcept nogil:
         record.elements += head.collections[i].count
         record.value_bytes += table_footprint(head.collections[i].kind, head.collections[i].count)
     if head_kind(head):
-        record.flags |= SizeFlag.SIZE_LIVE
+        record.flags |= KEY_LIVE
 
 
 cdef bint awaits_measuring(Keyspace keys, int kind) noexcept nogil:
@@ -56,19 +51,3 @@ cdef int mark_unmeasured(Keyspace keys, int kind, Slice name) noexcept nogil:
     cdef Buffer* mark = &keys.sizes.unmeasured
     mark.size = 0
     return put_slice(mark, keys.loaded_key()) or put_slice(mark, name) or put_u8(mark, <uint8_t>kind)
-
-
-cdef void log_size(Keyspace keys, Slice key, SizeRecord* record) noexcept nogil:
-    cdef Buffer* records = &keys.sizes.records
-    cdef int number = reserved_range_of(key)
-    # The range 0 holds the records of EW.ONCE, and -1 is database 0.
-    if number == 0 or keys.sizes.lost or not keys.sizes.databases >> max(number, 0) & 1:
-        return
-    record.key_bytes = <uint32_t>key.size
-    if records.size > SIZE_LOG_BYTES_MAX or buffer_reserve(records, size_record_bytes(record)) < 0:
-        keys.sizes.lost = True
-        return
-    memcpy(records.data + records.size, record, sizeof(SizeRecord))
-    if key.size:
-        memcpy(records.data + records.size + sizeof(SizeRecord), key.data, key.size)
-    records.size += size_record_bytes(record)

@@ -1,0 +1,57 @@
+"""A copy of a store's keys that only the stream of key changes keeps current."""
+
+from everwrite.bindings import access, explain
+from everwrite.errors import ClosedError, CorruptionError, StorageError
+from everwrite.keys.change_cursor import ChangeCursor
+from everwrite.replica.updated_keys import updated_keys
+
+STEPS_PER_SCAN = 256
+UNREPORTED = b"\0ew.once\0"
+
+
+class Shadow:
+    """Reads a key when the stream names it, and compares the result with a full scan."""
+
+    def __init__(self, database):
+        self.database = database
+        self.cursor = ChangeCursor(database, durable=False)
+        # None until the next scan. One at every start would warm the block cache, and hide injected read errors.
+        self.keys = None if database.applied else {}
+        self.steps = 0
+
+    def step(self, *, scan=False):
+        self.steps += 1
+        changes = self.cursor.next_changes(1 << 30)
+        if not self.cursor.is_current:
+            return  # inside a transaction
+        try:
+            if changes is None or self.keys is None:
+                self.keys = None
+                if scan or self.steps % STEPS_PER_SCAN == 0:
+                    self.keys = self.scan(())
+                return
+            for key in {change[0] for change in changes}:
+                self.keys[key] = self.read(key)
+            if scan or self.steps % STEPS_PER_SCAN == 0:
+                for key, found in self.scan(self.keys).items():
+                    assert self.keys.get(key) == found, f"the stream has missed a change of {key}: now {found}"
+        except (ClosedError, CorruptionError, StorageError):
+            self.keys = None
+
+    def scan(self, known):
+        names = {*known, *(key for key, _ in access.keys(self.database, b"", 1 << 20))}
+        # Expired keys too: they return when the clock is set back.
+        names.update(updated_keys(self.database, dict.fromkeys(self.database.applied, 0), b"\1", 0, b"")[0])
+        return {key: self.read(key) for key in names if not key.startswith(UNREPORTED)}
+
+    def read(self, key):
+        """What a key holds, whatever the time and the state of garbage collection; None if nothing."""
+        why = explain.why(self.database, key)
+        parts = why["substates"]
+        register, counter = parts.pop("register"), parts.pop("counter")
+        held = {kind: part for kind, part in parts.items() if part["newest"]}
+        if register and not register["deleted"]:
+            held["register"] = register["dot"]
+        if counter:
+            held["counter"] = sum(row["amount"] for row in counter)
+        return (held, why["expires_at_ms"]) if held else None
