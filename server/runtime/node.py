@@ -109,7 +109,7 @@ class Node:
         self.failover = failover = Failover(self, core, redis, messaging, routing, multi_node, regions)
         conflicts.follow_policies()
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
-        self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node, regions)
+        self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node)
         self.sessions = intake  # its name up to release 0.3
         self.locator = assemble_discovery(core, redis, messaging, routing, failover, multi_node)
         self.eviction = assemble_eviction(

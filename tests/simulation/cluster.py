@@ -14,10 +14,10 @@ from unittest.mock import patch
 from everwrite.errors import Unavailable
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.control.config_sync import config_agent
-from everwrite.server.control.rings import ring_host
 from everwrite.server.replication.protocol.effects import ForwardReceived
 from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.request_kinds import COMMANDS
+from everwrite.server.runtime.subsystems import configuration
 from everwrite.server.runtime.subsystems.multi_node import MultiNode
 from everwrite.server.runtime.subsystems.regions import Regions
 from tests.simulation.leases import LEASE_SETTINGS
@@ -42,27 +42,27 @@ RUN_SECONDS_MAX: Final = 3600.0
 class ClusterPath(RequestPath):
     """A request path with the subsystems that span regions."""
 
-    def _assemble_regions(self, core: Any, messaging: Any) -> tuple[Any, Any]:
+    def _assemble_regions(self, core: Any, messaging: Any) -> Any:
         node, routing, random = self._node, self.routing, Random(self._world.random.getrandbits(32))
         self.control = SimpleNamespace(add=bool, info_fields=defaultdict(list))
         self.multi_node = MultiNode(core, self, messaging, routing)
         with (
-            patch.object(ring_host, "RingFile", lambda _folder, name: node.files[name]),
+            patch.object(configuration, "RingFile", lambda _folder, name: node.files[name]),
             patch.object(config_agent, "random", SimpleNamespace(Random=lambda: random)),
         ):
             self.regions = Regions(core, self, messaging, routing, self.multi_node)
         checks = core.replicator.hello_checks
         checks[:] = [partial(self._check_hello, check) for check in checks]
-        peers = core.replicator.peers
-        peers.connection_ended = partial(self._world.after, 0.0, self.run, peers.connection_ended)
-        core.replicator.leases.willing = self.regions.fences.may_lead
+        watchers = core.replicator.peers.connection_watchers
+        watchers[:] = [partial(self._world.after, 0.0, self.run, each) for each in watchers]
+        core.replicator.leases.willing = routing.fence_guard.may_lead
         routing.serial._chance = self.regions.convergence._chance = random.random
         routing.coordination.across._dispute_ms = node.scenario.dispute_ms
         routing.coordination.gate.open = True
         for part in (routing.serial, self.multi_node.watermarks, self.multi_node.missed_keys, *self.regions.agents):
             # As in a server, they begin after replication has.
             self._inputs.append(partial(self._loop.start_soon, part.run))
-        return self.multi_node, self.regions
+        return self.multi_node
 
     def _check_hello(self, check: Callable[[Any], None], hello: Any) -> None:
         """The simulator runs the replicator outside of this node's trio run."""

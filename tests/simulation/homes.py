@@ -46,7 +46,7 @@ class HomeScenario(ClusterScenario):
 
     def move(self) -> None:
         region = self.random.choice([*self.regions])
-        self.administer(self.random.choice(self.nodes), "moves", lambda regions: regions.homes.move(PREFIX, region))
+        self.administer(self.random.choice(self.nodes), "moves", lambda regions: regions.mover.move(PREFIX, region))
 
     def request(self, node: ClusterNode) -> None:
         if self.random.random() < 0.3:
@@ -81,8 +81,8 @@ class HomeScenario(ClusterScenario):
 
     def check(self) -> None:
         for node in self.nodes:
-            homes = node.path.regions.homes
-            self.world.count("pipelined writes", homes.writes.total() - homes.round_trips.total())
+            forwarder = node.path.routing.forwarder
+            self.world.count("pipelined writes", forwarder.writes.total() - forwarder.round_trips.total())
         for key in KEYS:
             self._check_list(key, self.ask(self.nodes[0], b"LRANGE", key, b"0", b"-1"))
 

@@ -31,7 +31,6 @@ from everwrite.server.replication.protocol.request_flags import RELAY
 from everwrite.server.replication.protocol.request_kinds import COMMANDS, HOLD
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.connections.connection import set_monotonic_ns
-from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.quorum.remote import request_of
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.runtime.subsystems.core import Core
@@ -152,17 +151,13 @@ class RequestPath:
             routing.subscribe(self)
             for part in filter(None, (routing.coordination, routing.remote, routing.recovery)):
                 self._loop.start_soon(part.run)
-            self._intake = assemble_intake(core, self, messaging, routing, *self._assemble_regions(core, messaging))
+            self._intake = assemble_intake(core, self, messaging, routing, self._assemble_regions(core, messaging))
             self._loop.start_soon(self._intake.run)
             self._loop.step()
 
-    def _assemble_regions(self, core: Any, messaging: Any) -> tuple[Any, Any]:
-        """The subsystems `MultiNode` and `Regions`. Clients of one region need only an empty table of homes."""
-        homes = Homes(
-            core.store, self.arrivals, self.routing.coordination, self.routing.remote, region=core.config.region,
-            configured={}, regions=dict, neighbours=list, changed=self.frontend.set_homes, joined=self.local_write,
-        )  # fmt: skip
-        return SimpleNamespace(watermarks=None), SimpleNamespace(homes=homes)
+    def _assemble_regions(self, core: Any, messaging: Any) -> Any:
+        """The subsystem `MultiNode`, which the clients of one region do not need."""
+        return SimpleNamespace(watermarks=None)
 
     @property
     def idle(self) -> bool:

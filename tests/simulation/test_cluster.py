@@ -8,7 +8,7 @@ from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.control.database_moves.messages import Transfer
 from everwrite.server.requests.deferred import home_writes
 from everwrite.server.requests.deferred.messages import Answer
-from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.requests.homes.forwarding import HomeForwarder
 from everwrite.server.requests.quorum.read_tracker import Shown
 from tests.simulation.disks import EngineDisk
 from tests.simulation.homes import KEYS, PREFIX, HomeScenario
@@ -110,7 +110,7 @@ def test_a_region_that_has_served_without_the_scopes_reports_it(caplog):
 def test_a_node_that_has_missed_a_failover_does_not_lead_with_its_late_write(declines):
     cluster = started(1, 3, 1)
     lost, *region, third = cluster.nodes
-    cluster.administer(lost, "moves", lambda regions: regions.homes.move(PREFIX, "r0", automatic=True))
+    cluster.administer(lost, "moves", lambda regions: regions.mover.move(PREFIX, "r0", automatic=True))
     cluster.wait(8)
     assert cluster.ask(lost, b"RPUSH", KEYS[0], b"first") == 1
     cluster.wait(1)
@@ -146,7 +146,7 @@ def test_a_sharded_region_succeeds_an_owner_whose_log_has_reached_only_one_of_it
         cluster.administer(lost, "changes", lambda regions: regions.configuration.change(wish))
     else:
         cluster.administer(
-            lost, "moves", lambda regions: regions.homes.move(PREFIX, "r0", automatic=move == "election")
+            lost, "moves", lambda regions: regions.mover.move(PREFIX, "r0", automatic=move == "election")
         )
     cluster.wait(8 if move == "election" else 3)
     prefix = lost.path.frontend.key_map.stored(0, b"q:" if move == "takeover" else PREFIX)
@@ -165,7 +165,7 @@ def test_a_sharded_region_succeeds_an_owner_whose_log_has_reached_only_one_of_it
     if move == "takeover":
         cluster.administer(ahead, "moves", lambda regions: regions.standby.order(Transfer(0, "r0", "r1", 9)))
     elif move == "force":
-        cluster.administer(ahead, "moves", lambda regions: regions.homes.move(PREFIX, "r1", force=True, seal=True))
+        cluster.administer(ahead, "moves", lambda regions: regions.mover.move(PREFIX, "r1", force=True, fenced=True))
     cluster.wait(10 if move == "election" else 4)
     assert [cluster.ask(behind[0], b"INCR", key, seconds=2) for key in keys] == expected
 
@@ -174,7 +174,7 @@ def test_a_sharded_region_succeeds_an_owner_whose_log_has_reached_only_one_of_it
 def test_a_home_fails_over_without_its_late_write():
     cluster = started(1, 3, 1)
     lost, survivor, *_ = cluster.nodes
-    cluster.administer(lost, "moves", lambda regions: regions.homes.move(PREFIX, "r0", automatic=True))
+    cluster.administer(lost, "moves", lambda regions: regions.mover.move(PREFIX, "r0", automatic=True))
     cluster.wait(8)
     assert cluster.ask(survivor, b"RPUSH", KEYS[0], b"first") == 1
     cluster.wait(1)
@@ -197,7 +197,7 @@ def test_a_write_that_is_not_shown_in_its_region_is_found(monkeypatch):
     async def nothing(*_):
         pass
 
-    monkeypatch.setattr(Homes, "show", nothing)
+    monkeypatch.setattr(HomeForwarder, "show", nothing)
     with pytest.raises(AssertionError, match="a stale read"):
         run_seeds("homes", "engine", range(20))
 

@@ -26,7 +26,7 @@ class Drained(HomeScenario):
         self.begin()
 
     def drain(self, to, *, force=False, at=-1):
-        self.administer(self.nodes[at], "moves", lambda regions: regions.homes.drain("r0", to, force=force))
+        self.administer(self.nodes[at], "moves", lambda regions: regions.drain_switch.drain("r0", to, force=force))
 
     def serve(self, seconds):
         for _ in range(int(seconds / 0.05)):
@@ -113,10 +113,10 @@ def test_a_failed_restore_does_not_undo_a_later_one(cluster):
 def test_forwarding_resumes_after_a_crash_of_the_initiator(cluster):
     cluster.serve(0.3)
     cluster.wait(1)
-    homes = cluster.nodes[0].path.regions.homes
-    homes.pause_stand_in = Mock(wraps=homes.pause_stand_in)
+    forwarder = cluster.nodes[0].path.routing.forwarder
+    forwarder.pause_stand_in = Mock(wraps=forwarder.pause_stand_in)
     cluster.drain(None)
-    while not homes.pause_stand_in.called and cluster.world.now < 60:
+    while not forwarder.pause_stand_in.called and cluster.world.now < 60:
         cluster.wait(0.005)
     cluster.nodes[-1].crash()
     began = cluster.world.now

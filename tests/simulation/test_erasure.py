@@ -93,7 +93,7 @@ def test_keys_of_special_buckets(three, setting):
 
 @pytest.mark.soak
 def test_the_late_writes_of_a_former_home(three):
-    three.do(lambda regions: regions.homes.move(b"a:", "r2", automatic=True))
+    three.do(lambda regions: regions.mover.move(b"a:", "r2", automatic=True))
     three.ask(three.nodes[2], b"SET", KEY, b"MARKER")
     three.wait(0.5)
     for node in three.nodes[:2]:
@@ -112,7 +112,7 @@ def test_the_values_go_while_a_node_is_down(three, monkeypatch, fenced):
     monkeypatch.setattr(agent, "STALLED_SECONDS", 2.0)
     monkeypatch.setattr(agent, "READERS_SECONDS", 0)
     if fenced:
-        three.do(lambda regions: regions.homes.move(b"b:", "r2", automatic=True))
+        three.do(lambda regions: regions.mover.move(b"b:", "r2", automatic=True))
         three.ask(three.nodes[2], b"SET", b"b:", b"")
     # A tombstone keeps the names of incremented elements.
     writes = [each.replace(b"MARKER", b"SECRET") for each in (*WRITES, b"HSET %s MARKER MARKER") if b"INCR" not in each]

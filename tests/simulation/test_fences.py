@@ -27,10 +27,10 @@ from everwrite.replica.fences import Fences, refuse_late_states
 from everwrite.replica.updated_keys import logged_keys
 from everwrite.server.commands.handlers import overriding
 from everwrite.server.commands.handlers.overriding import Override, late_values, override_key, scratch_store
-from everwrite.server.control.database_moves.fence_agent import FenceAgent
 from everwrite.server.control.database_moves.late_writes import LateWrites
 from everwrite.server.replication.protocol.reports import OriginEntry
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
+from everwrite.server.requests.homes.fence_guard import FenceGuard
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import complete
 from tests.support.kinds import SAMPLES
@@ -515,8 +515,8 @@ def test_a_leader_whose_overrides_wait_for_the_cut_does_not_wait_for_a_repair(wo
         node="own", region="b", table=b.table, followers=[], leadership=leadership,
         partition_of=len,
     )  # fmt: skip
-    agent = FenceAgent(b.store, *[node] * 7)
-    assert agent._must_join(PREFIX + b"string", 0) == (leads and not has_cut)
+    guard = FenceGuard(b.store, *[node] * 3)
+    assert guard._must_join(PREFIX + b"string", 0) == (leads and not has_cut)
     # The late write has come in a state, so the applied vector does not show it.
-    assert not agent.holds_horizon()
-    assert [agent.may_lead(), agent.may_lead()] == [has_cut or not leads] * 2
+    assert not guard.holds_horizon()
+    assert [guard.may_lead(), guard.may_lead()] == [has_cut or not leads] * 2

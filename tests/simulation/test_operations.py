@@ -96,7 +96,7 @@ def test_a_drain_without_its_coordinator_can_be_cancelled_or_finishes(monkeypatc
     cluster = started(monkeypatch, 1, 1)
     cluster.call(1, b"EW.BCOUNTER stock MIN 0 ADD 7")
     for cancels in True, False:
-        cluster.do(lambda regions: regions.homes.drain("r1", "r0"))  # only its first step
+        cluster.do(lambda regions: regions.drain_switch.drain("r1", "r0"))  # only its first step
         assert [*listed(cluster)["drain:r1"].waiting_for] == ["r1/2"]
         if cancels:
             cancel(cluster, "drain:r1")
@@ -110,10 +110,10 @@ def test_a_fence_and_an_erasure_name_the_lost_node_and_are_final(monkeypatch):
         return regions.erasures.start([b"k"], None, ()).id
 
     cluster = started(monkeypatch, 1, 1, 1)
-    cluster.do(lambda regions: regions.homes.move(b"h", "r2"))
+    cluster.do(lambda regions: regions.mover.move(b"h", "r2"))
     cluster.nodes[2].crash()
     cluster.wait(3.0)
-    cluster.do(lambda regions: regions.homes.move(b"h", "r0", force=True, seal=True))
+    cluster.do(lambda regions: regions.mover.move(b"h", "r0", force=True, fenced=True))
     cluster.do(erase)
     cluster.wait(3.0)
     assert [name.partition(":")[0] for name in listed(cluster)] == ["erasure", "fence"]

@@ -99,9 +99,9 @@ def test_operations_that_would_break_a_rule_are_refused(three):
         with pytest.raises(ConfigError, match=cause):
             three.configure(pair)
     with pytest.raises(ConfigError, match="r2 may not store"):
-        three.do(lambda regions: regions.homes.move(b"a:x", "r2"))
+        three.do(lambda regions: regions.mover.move(b"a:x", "r2"))
     with pytest.raises(Unavailable, match="r2 may not store bucket a:"):
-        three.do(lambda regions: regions.homes.drain("r1", "r2"))
+        three.do(lambda regions: regions.drain_switch.drain("r1", "r2"))
     assert "only r0 stores keys of database 3" in three.nodes[1].path.regions.control.expel("r0", force=True)
     three.call(0, b"SET b:k 1", b"MOVE b:k 3")
     with pytest.raises(ConfigError, match="no region could store some keys of bucket b:"):
@@ -175,7 +175,7 @@ def test_an_imposed_stale_configuration_lifts_no_rule(three):
 @pytest.mark.soak
 def test_an_automatic_home_fails_over_to_an_allowed_region(three):
     three.configure("buckets.b:.regions=r0,r2")
-    three.do(lambda regions: regions.homes.move(b"b:", "r0", automatic=True))
+    three.do(lambda regions: regions.mover.move(b"b:", "r0", automatic=True))
     assert three.ask(three.nodes[2], b"INCR", MARKERS[1]) == 1
     three.wait(1.0)
     three.network.cut(three.nodes[0], three.nodes[2])
@@ -194,10 +194,10 @@ def test_an_automatic_home_fails_over_to_an_allowed_region(three):
 @pytest.mark.parametrize(("allowed", "voters"), [("r2,r3,r4", (2, 3, 4)), ("r3,r4", (0, 3, 4))])
 def test_a_home_fails_over_without_the_excluded_regions(monkeypatch, allowed, voters):
     five = started(monkeypatch, 1, 1, 1, 1, 1)
-    five.do(lambda regions: regions.homes.move(b"a:", "r4", automatic=True))
+    five.do(lambda regions: regions.mover.move(b"a:", "r4", automatic=True))
     five.configure(f"buckets.a:.regions={allowed}", "buckets.b:.regions=r0")
     with pytest.raises(ConfigError, match="no second region may store"):
-        five.do(lambda regions: regions.homes.move(b"b:", "r0", automatic=True))
+        five.do(lambda regions: regions.mover.move(b"b:", "r0", automatic=True))
     with pytest.raises(ConfigError, match="no region to fail over to"):
         five.configure("buckets.a:.regions=r4")
     assert five.ask(five.nodes[3], b"INCR", KEY) == 1
@@ -213,7 +213,7 @@ def test_a_home_fails_over_without_the_excluded_regions(monkeypatch, allowed, vo
 def test_an_elected_home_waits_for_the_quorum_of_a_rule_within_its_prefix(monkeypatch):
     five = started(monkeypatch, 1, 1, 1, 1, 1)
     five.configure("buckets.a:.regions=r0,r3,r4")
-    five.do(lambda regions: regions.homes.move(b"a", "r4", automatic=True))
+    five.do(lambda regions: regions.mover.move(b"a", "r4", automatic=True))
     assert five.ask(five.nodes[4], b"INCR", KEY) == 1
     five.wait(1.0)
     # A write at GLOBAL_QUORUM may be only in these two.

@@ -37,7 +37,7 @@ def alone(
     written: Callable[[], object] = lambda: None,
 ) -> ConfigAgent:
     """Of a node that can have things its own way."""
-    agent = ConfigAgent(
+    return ConfigAgent(
         store,
         storage or Memory(),
         place=PLACE,
@@ -47,6 +47,5 @@ def alone(
         roll=lambda: Roll((voter(*PLACE, store.store_id),)),
         call=nobody,
         written=written,
+        resolvers=resolvers,
     )
-    agent.resolvers = lambda: resolvers
-    return agent

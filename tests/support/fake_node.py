@@ -219,7 +219,7 @@ class FakeHomes:
             for prefix, region in self.moved.items()
         ]
 
-    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, seal: bool) -> None:
+    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, fenced: bool) -> None:
         if region == "gone" and not force:
             raise Unavailable("region gone can't be reached", required=1, alive=0)
         self.moved[prefix.decode()] = region or None
@@ -408,7 +408,7 @@ class FakeNode:
         self.health = FakeHealth()
         self.intake = FakeIntake()
         self.forwarded = {"us-east-1": 4}
-        self.homes = FakeHomes()
+        self.homes = self.mover = self.forwarder = FakeHomes()
         self.standby = FakeStandby()
         self.configuration = alone(open_store(1), resolvers=("shop.carts:merge",))
         self.planner = Planner(

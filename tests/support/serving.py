@@ -31,7 +31,8 @@ from everwrite.server.requests.deferred.home_writes import HomeWrites
 from everwrite.server.requests.deferred.intake import Intake
 from everwrite.server.requests.deferred.stages import Stages
 from everwrite.server.requests.eviction.service import Eviction
-from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.requests.homes.fence_guard import FenceGuard
+from everwrite.server.requests.homes.generations import Generations
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.quorum.coordinator import Coordination
@@ -54,6 +55,7 @@ from everwrite.server.services.admin.pubsub_hooks import add_pubsub
 from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS
 from tests.support.fake_ring import FakeRing
+from tests.support.homes import HomeParts
 
 # A garbage collection of the test process can pause a request for tenths of a second.
 TIMEOUT_SECONDS = 2.0
@@ -261,31 +263,33 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
         name_of=coordination.name_of,
         choice=NodeChoice(dict),
     )
-    coordination.serial = Serial(
+    serial = Serial(
         host.store,
         LocalReplicas(coordination, remote, TIMEOUT_SECONDS),
         Reach("local", dict, nobody, nobody, NodeChoice(dict)),
         joined=lambda: None,
         patience=0.2,
         drift_ms=0,
+        on_accepted=host.pubsub.accepted,
         window_ms=20,
     )
-    coordination.serial.on_accepted = host.pubsub.accepted
     arrivals = Arrivals(host.store)
     store, frontend = host.store, host.frontend
-    homes = Homes(
-        store, arrivals, coordination, remote,
-        region="local", configured={}, regions=dict, neighbours=list, changed=frontend.set_homes, joined=lambda: None,
-    )  # fmt: skip
+    parts = HomeParts(store, "local", {}, coordination, remote, arrivals=arrivals, changed=frontend.set_homes)
+    homes, forwarder = parts.homes, parts.forwarder
+    guard = FenceGuard(store, coordination, homes, Generations(homes.table))
     fetches = Fetches(
-        store, coordination, remote, arrivals, regions=dict, holders=lambda _: (), timeout_seconds=TIMEOUT_SECONDS
-    )
+        store, coordination, remote, arrivals, regions=dict, holders=lambda _: (), timeout_seconds=TIMEOUT_SECONDS,
+        check_owned=guard.check_owned,
+    )  # fmt: skip
     sessions = Sessions(store, arrivals, fetches)
     marks = Watermarks(store, arrivals, own_region="local", regions=dict, required=lambda region: 0, call=nobody)
     runs = HomeRuns(store, frontend, homes, sessions)
-    writes = HomeWrites(runs, coordination, remote, dict)
-    stages = Stages(store, frontend, coordination, remote, homes, sessions, marks, writes, runs)
-    return Intake(stages, TIMEOUT_SECONDS), coordination.serial
+    writes = HomeWrites(runs, forwarder, coordination, remote, dict)
+    stages = Stages(
+        store, frontend, coordination, remote, serial, homes, forwarder, guard, sessions, marks, writes, runs
+    )
+    return Intake(stages, TIMEOUT_SECONDS), serial
 
 
 @contextmanager

@@ -18,8 +18,17 @@ from everwrite.errors import ConfigError
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.common.settings.node_config import NodeConfig
 
-__all__ = ["CUSTOM", "Policies", "Policy", "check_policy", "stored_policies"]
+__all__ = [
+    "CUSTOM",
+    "Policies",
+    "Policy",
+    "allowed_resolvers",
+    "check_policy",
+    "configured_policies",
+    "stored_policies",
+]
 
 CUSTOM: Final = "custom"
 _EARLIER: Final = b"bucket/"
@@ -33,11 +42,21 @@ class Policy(msgspec.Struct, array_like=True, frozen=True):
     resolver: str = ""
 
 
+def allowed_resolvers(configured: Mapping[bytes, Policy], resolvers: Collection[str]) -> list[str]:
+    """The handlers that a node may run: those that its settings list, and those of its configured buckets."""
+    return sorted({*resolvers, *(each.resolver for each in configured.values() if each.resolver)})
+
+
+def configured_policies(config: NodeConfig) -> dict[bytes, Policy]:
+    """The policies in a node's own settings, by prefix."""
+    return {b.prefix.encode(): Policy(b.policy, b.resolver or "") for b in config.buckets if b.policy is not None}
+
+
 class Policies:
     """See the module. `resolvers`: those that may be chosen; a name that comes from elsewhere must not load anything
     else.
 
-    `told` gives what the configuration of all regions says. `changed` is called when anything is different.
+    `told` gives what the configuration of all regions says. The `followers` are called after each change.
     """
 
     def __init__(
@@ -46,14 +65,13 @@ class Policies:
         configured: Mapping[bytes, Policy],
         resolvers: Collection[str],
         told: Callable[[], Mapping[bytes, Policy]] = dict,
-        changed: Callable[[], object] = lambda: None,
     ) -> None:
-        self.changed = changed
+        self.followers: list[Callable[[], object]] = []
         # Whether handlers run; else what they would resolve is kept. Takes effect with `refresh`.
         self.handlers = True
         self._told = told
         self._store = store
-        self.resolvers = sorted({*resolvers, *(each.resolver for each in configured.values() if each.resolver)})
+        self.resolvers = allowed_resolvers(configured, resolvers)
         self._configured = dict(configured)
         self._last: tuple[bool, Mapping[bytes, Policy]] | None = None
         self._policies: dict[bytes, Policy] = {}
@@ -75,7 +93,8 @@ class Policies:
         prefixes = [b"", *sorted(self._policies)]
         self._prefixes = prefixes, Buckets({prefix: number for number, prefix in enumerate(prefixes) if number})
         self._store.set_policies({prefix: each.name for prefix, each in self._policies.items()})
-        self.changed()
+        for follower in self.followers:
+            follower()
 
     def bucket_of(self, key: bytes) -> bytes:
         """The prefix whose policy holds for a key; empty: none has one."""

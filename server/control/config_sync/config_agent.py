@@ -10,7 +10,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 import trio
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 from everwrite.server.common.util.cadence import next_poll
 from everwrite.util.quantities import plural
 
-__all__ = ["ConfigAgent", "Wish", "newest_in", "refused"]
+__all__ = ["ConfigAgent", "Proposal", "Wish", "newest_in", "refused"]
 
 logger = logging.getLogger("everwrite.config")
 
@@ -95,6 +95,14 @@ class Wish(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=2
     cautious: bool = False
 
 
+class Proposal(NamedTuple):
+    """A change of the settings before the vote on it. `change` is what the planner has yet to check, if anything."""
+
+    before: Settings
+    after: Settings
+    change: Change | None
+
+
 class _Answer(msgspec.Struct, array_like=True, frozen=True):
     """To a wish: the document that came of it, or an error of this name."""
 
@@ -122,6 +130,7 @@ class ConfigAgent:
 
     `regions` gives the other regions with their nodes that can be reached, `neighbours` the nodes of this one with data
     that can be, `roll` who may vote; `call` has a node do something. `written` is called after something was written.
+    `resolvers`: the handlers that this node may run. `rings()` gives the known rings, and the expelled regions.
     """
 
     def __init__(
@@ -136,18 +145,16 @@ class ConfigAgent:
         roll: Callable[[], Roll],
         call: Callable[[str, int, bytes, float], Any],
         written: Callable[[], object],
+        resolvers: Sequence[str] = (),
+        rings: Callable[[], tuple[Mapping[str, Ring], Collection[str]]] = lambda: ({}, ()),
     ) -> None:
         # What is told of settings that hold now, when they are others.
         self.followers: list[Callable[[Settings], object]] = []
-        # See `Planner.check`.
-        self.check_change: Callable[[Change], Awaitable[None]] | None = None
-        # Awaited with the old and the new settings: before a change, which they may refuse by raising, and after it.
-        self.before_change: list[Callable[[Settings, Settings], Awaitable[None]]] = []
+        # Awaited in order before a change, which they may refuse by raising.
+        self.before_change: list[Callable[[Proposal], Awaitable[None]]] = []
+        # Awaited after it, with the old and the new settings.
         self.after_change: list[Callable[[Settings, Settings], Awaitable[None]]] = []
-        # The handlers that this node may run.
-        self.resolvers: Callable[[], Sequence[str]] = lambda: ()
-        # The rings that are known, by region, and the regions that were expelled.
-        self.rings: Callable[[], tuple[Mapping[str, Ring], Collection[str]]] = lambda: ({}, ())
+        self._resolvers, self.rings = resolvers, rings
         self._store = store
         self._region, self._node = place
         self._regions = regions
@@ -209,8 +216,6 @@ class ConfigAgent:
             health.alerts.on = switched_on(settings, "alerts")
             membership.topology = topology_in(settings)
 
-        self.resolvers = lambda: policies.resolvers
-        self.rings = lambda: (membership.rings(), membership.left_out)
         membership.config_voters = self._local_voters
         health.shedding = coordination.shedding
         health.unwell = lambda unwell: coordination.keep_answers(unwell=unwell)
@@ -407,10 +412,9 @@ class ConfigAgent:
 
     async def _check(self, wish: Wish, before: Settings, after: Settings) -> None:
         # A takeover or hand-back was planned as a whole, and must not be refused halfway.
-        if self.check_change is not None and with_instances_of(before, after) == before:
-            await self.check_change(self.change_of(wish))
+        change = self.change_of(wish) if with_instances_of(before, after) == before else None
         for hook in self.before_change:
-            await hook(before, after)
+            await hook(Proposal(before, after, change))
 
     def _wished(self, wish: Wish, before: Document) -> dict[str, Value]:
         """The settings that shall hold. Raises ConfigError."""
@@ -424,7 +428,7 @@ class ConfigAgent:
             settings = with_rings_of(found.settings, before.settings)
         settings = ordered(with_instances_of(settings, before.settings), wish.changes, before.settings, *self.rings())
         regions = {self._region, *self._regions()}
-        check(settings, before.settings, regions=regions, resolvers=self.resolvers())
+        check(settings, before.settings, regions=regions, resolvers=self._resolvers)
         return settings
 
     # -- how it is decided ------------------------------------------------------------------------

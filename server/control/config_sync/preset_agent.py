@@ -15,6 +15,7 @@ from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.homes.mover import Mover
 
 __all__ = ["PresetAgent"]
 
@@ -32,6 +33,7 @@ class PresetAgent:
         store: Database,
         configuration: ConfigAgent,
         homes: Homes,
+        mover: Mover,
         *,
         place: tuple[str, str],
         regions: Callable[[], Collection[str]],
@@ -39,7 +41,7 @@ class PresetAgent:
         written: Callable[[], object],
     ) -> None:
         self._names, self._store, self._written = names, store, written
-        self._configuration, self._homes = configuration, homes
+        self._configuration, self._homes, self._mover = configuration, homes, mover
         self._region, self._node = place
         self._regions, self._neighbours = regions, neighbours
         self._error = ""
@@ -80,6 +82,6 @@ class PresetAgent:
                 self._written()
         elif document.leader and self._homes.table.confirmed:
             try:
-                await self._homes.move(missing.homes[0].encode(), self._region, automatic=True)
+                await self._mover.move(missing.homes[0].encode(), self._region, automatic=True)
             except ConfigError:  # too few regions, or no direct links
-                await self._homes.move(missing.homes[0].encode(), self._region, automatic=False)
+                await self._mover.move(missing.homes[0].encode(), self._region, automatic=False)

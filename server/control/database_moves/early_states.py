@@ -29,6 +29,7 @@ from everwrite.server.requests.quorum.rpc import Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.requests.homes.forwarding import HomeForwarder
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.moves import Fence, Move
     from everwrite.server.requests.quorum.coordinator import Coordination
@@ -48,8 +49,11 @@ _STATES: Final = msgspec.msgpack.Decoder(States)
 class EarlyStates:
     """Asks for the states beyond a fence, and answers."""
 
-    def __init__(self, store: Database, coordination: Coordination, homes: Homes, call: Call) -> None:
+    def __init__(
+        self, store: Database, coordination: Coordination, homes: Homes, forwarder: HomeForwarder, call: Call
+    ) -> None:
         self._store, self._coordination, self._homes, self._call = store, coordination, homes, call
+        self._forwarder = forwarder
 
     async def fetch(self, move: Move) -> set[bytes]:
         """The states that the reachable regions have beyond the fences of a move.
@@ -102,7 +106,9 @@ class EarlyStates:
         if own := [write for write in writes if self._coordination.stores(write.key)]:
             # Replicas that enforce the fence refuse them, and get them with the key's override.
             with suppress(WriteTimeout):
-                await self._homes.show([w.key for w in own], [w.body for w in own], Level.LOCAL_QUORUM, MERGE_SECONDS)
+                await self._forwarder.show(
+                    [w.key for w in own], [w.body for w in own], Level.LOCAL_QUORUM, MERGE_SECONDS
+                )
 
     def _keys_of(self, move: Move, keys: Sequence[bytes]) -> set[bytes]:
         moves = self._homes.table.moves_of(map(recorded_key, keys))

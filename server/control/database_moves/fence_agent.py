@@ -1,4 +1,4 @@
-"""The I/O shell of fences: every node enforces them and repairs its keys; the owner adopts, overrides and closes."""
+"""The I/O shell of fences: every node repairs its keys; the owner adopts, overrides and closes."""
 
 from __future__ import annotations
 
@@ -12,15 +12,13 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from everwrite.crdt.database_keys import recorded_key
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import EverwriteError, Unavailable, shown_key
-from everwrite.replica.fences import Fences
 from everwrite.server.commands.handlers.overriding import Override
 from everwrite.server.control.config_sync.config_agent import refused
+from everwrite.server.control.database_moves.late_sets import LateSet
 from everwrite.server.control.database_moves.late_writes import LateWrites
 from everwrite.server.control.database_moves.messages import Late
-from everwrite.server.control.database_moves.seals import Seal
 from everwrite.server.control.operations.registry import LongOperation
 from everwrite.server.control.operations.runner import UNTIL_WOKEN, Runner
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
@@ -31,8 +29,9 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.control.database_moves.early_states import EarlyStates
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
-    from everwrite.server.control.database_moves.seals import Seals
+    from everwrite.server.control.database_moves.late_sets import LateSets
     from everwrite.server.control.database_moves.transfers import Transfers
+    from everwrite.server.requests.homes.fence_guard import FenceGuard
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.regional_databases import RegionalDatabases
     from everwrite.server.requests.quorum.coordinator import Coordination
@@ -51,7 +50,7 @@ PATIENCE_SECONDS: Final = 20.0
 
 
 class FenceAgent(Runner):
-    """Enforces the fences of `homes` on `store`."""
+    """Takes the fences of `homes` through their stages. `guard` enforces them meanwhile."""
 
     kind = "fence"
 
@@ -60,30 +59,24 @@ class FenceAgent(Runner):
         store: Database,
         coordination: Coordination,
         homes: Homes,
+        guard: FenceGuard,
         databases: RegionalDatabases,
         transfers: Transfers,
         jobs: KeyJobs,
         early: EarlyStates,
-        seals: Seals,
+        late_sets: LateSets,
     ) -> None:
         self._store, self._homes, self._table, self._databases = store, homes, homes.table, databases
-        self._transfers, self._jobs, self._early, self._seals = transfers, jobs, early, seals
+        self._transfers, self._jobs, self._early, self._late_sets = transfers, jobs, early, late_sets
         self._coordination, self._region = coordination, homes.region
-        self._fences = Fences(store, self._must_join)
-        self._fences.exempts = self._is_beyond_owner
-        self._guards: object = None
+        self._guard, self._fences = guard, guard.fences
         # Steps are named by their prefix, and the epoch of a fence or 0. Failures have their beginning and last cause.
         self._busy: set[tuple[bytes, int]] = set()
         self._failures: dict[tuple[bytes, int], tuple[float, str]] = {}
-        # The cuts behind which this node has looked for late writes. A later move can lower one.
-        self._repaired: dict[tuple[bytes, int], dict[int, int]] = {}
-        self._repairing: set[tuple[bytes, int]] = set()
-        self._declines = False
         # The overrides of large keys that are under way, by key and positions. They outlast a request's deadline.
         self._cursors: dict[tuple[bytes, str], bytes] = {}
         self._overriding = trio.Lock()
-        homes.followers += [self._enforce, self.wake]
-        self._enforce()
+        homes.followers.append(self.wake)
 
     async def step(self, nursery: trio.Nursery) -> float:
         """Start what the table asks of this node."""
@@ -102,7 +95,7 @@ class FenceAgent(Runner):
             self._busy.add(name)
             nursery.start_soon(self._run_step, name, steps[name])
         # The table shows neither a new coordinator nor, before the adoption, a lease or a cut.
-        pause = POLL_SECONDS if any(map(self._table.lacks_seal, due)) else CLOSE_SECONDS
+        pause = POLL_SECONDS if any(map(self._table.lacks_adoption, due)) else CLOSE_SECONDS
         return pause if due or steps else UNTIL_WOKEN
 
     async def _run_step(self, name: tuple[bytes, int], step: Callable[[], Awaitable[None]]) -> None:
@@ -130,7 +123,11 @@ class FenceAgent(Runner):
             for fence in self._table.open_fences(move):
                 owner = [self._table.writer_of(move)]
                 phases = [
-                    ("adopt", owner * self._table.lacks_seal(move), "collecting the writes that other regions hold"),
+                    (
+                        "adopt",
+                        owner * self._table.lacks_adoption(move),
+                        "collecting the writes that other regions hold",
+                    ),
                     ("end", self._awaited(move, fence, "ended", [fence.region]), "yet to hand in its late writes"),
                     ("repair", self._awaited(move, fence, "repaired"), "yet to repair its keys"),
                     ("close", owner, "closing the fence"),
@@ -146,81 +143,25 @@ class FenceAgent(Runner):
         regions = regions or (self._region, *self._homes.regions())
         return [f"{region}/{node}" for region in regions for node in self._homes.unmarked(move, fence, stage, region)]
 
-    def holds_horizon(self) -> bool:
-        """Whether garbage collection has to wait, since a late write behind the horizon could not be told apart."""
-        return bool(self._guards) and self._fences.is_passed(self._store.applied)
-
-    def may_lead(self) -> bool:
-        """False while this node may have late writes to keys that its region owns: at a leader they would take effect.
-
-        A leader from before that stays. A node that is elected although it declines goes on declining, and hands over.
-        """
-        # The applied vector does not show the late writes of a state that `_must_join` has admitted.
-        is_suspect = self._declines or (not self._coordination.leadership.shown.tenure and self.holds_horizon())
-        self._declines = is_suspect and self._awaits_repair()
-        return not self._declines
-
-    def _awaits_repair(self) -> bool:
-        owned = (move for move in self._table.known() if self._table.writer_of(move) == self._region)
-        fences = {(move.prefix, fence.epoch) for move in owned for fence in self._table.open_fences(move)}
-        return not fences <= self._repaired.keys() - self._repairing
-
-    async def check_replica(self, key: bytes, seconds: float) -> None:
-        """Raise `Unavailable` unless this node's state of a key is in the owner's history within half of `seconds`."""
-        deadline = trio.current_time() + seconds / 2
-        await self._databases.check_generation(key, seconds)
-        while self._fences.is_tainted(key):
-            if trio.current_time() >= deadline:
-                raise refused("the key has late writes of a former home, and awaits its repair; nothing was done")
-            await trio.sleep(POLL_SECONDS)
-
     # -- every node -------------------------------------------------------------------------------
 
-    def _enforce(self) -> None:
-        if self._table.guards != self._guards:
-            self._guards = self._table.guards
-            self._fences.configure(self._table.guards)
-
     async def _clear_owner(self, retired: Move) -> None:
-        """Let any region delete a sealed generation. Deletes that are forwarded one by one would time out."""
+        """Let any region delete a replaced generation. Deletes that are forwarded one by one would time out."""
         # Every node makes the same move.
         await self._homes.spread(Move(retired.prefix, retired.epoch + 1, retired.by, None, {}))
-
-    def _is_beyond_owner(self, key: bytes) -> bool:
-        """Whether a residency rule keeps a key from its owner, which then cannot override its late writes."""
-        residency = self._table.residency
-        (move,) = self._table.moves_of([recorded_key(key)]) if residency.active else [None]
-        return move is not None and not residency.allows(self._table.writer_of(move), key)
 
     def _redacted(self, write: LateWrite) -> LateWrite:
         """A late write without the names of those keys of its transaction that are more restricted than its own."""
         regions, goes_with = dict.fromkeys(self._homes.regions()), self._table.residency.is_stored_with
         return write._replace(applied=tuple(key for key in write.applied if goes_with(key, [write.key], regions)))
 
-    def _must_join(self, key: bytes, origin: int) -> bool:
-        """Whether this node cannot wait for the repair of a state, because that or a quorum is waiting for it."""
-        (move,) = self._table.moves_of([recorded_key(key)])
-        if move is None:
-            must = True
-        elif (owner := self._table.writer_of(move)) == self._region:
-            leader = self._coordination.leadership.leader_of(self._coordination.partition_of(key))
-            must = leader == self._coordination.node or origin >> 16 in self._table.stores_of(owner)
-            # Its own overrides wait for the cut, which a survey may claim only once it has all states.
-            must = must or (bool(self._coordination.leadership.shown.tenure) and self._table.lacks_cut(move))
-            self._declines |= must and leader != self._coordination.node  # also if it leads other partitions
-        else:
-            must = any(fence.region == self._region for fence in move.fences)
-        if must:
-            self._repaired.clear()
-        return must
-
     async def _repair(self, move: Move, fence: Fence) -> None:
         name = move.prefix, fence.epoch
         if fence.cut is None or not self._table.has_reached(move, fence, "adopted"):
             return
-        if self._repaired.get(name) != fence.cut:
-            self._repaired[name] = fence.cut
-            self._repairing.add(name)
+        if self._guard.repaired.get(name) != fence.cut:
+            self._guard.repaired[name] = fence.cut
+            self._guard.repairing.add(name)
             late = LateWrites(self._store, self._fences, name, self.override)
             try:
                 keys = await self._early.keys_beyond(move, fence)
@@ -230,11 +171,11 @@ class FenceAgent(Runner):
                     # Until then this node has gone on removing expired keys.
                     await late.repair(await self._early.keys_beyond(move, fence), fence.cut, ())
             except EverwriteError:
-                self._repaired.pop(name, None)
+                self._guard.repaired.pop(name, None)
                 raise
-            self._repairing.remove(name)
+            self._guard.repairing.remove(name)
         is_due = not self._table.has_reached(move, fence, "repaired", self._store.store_id)
-        if is_due and name in self._repaired and not self._homes.unmarked(move, fence, "ended", fence.region):
+        if is_due and name in self._guard.repaired and not self._homes.unmarked(move, fence, "ended", fence.region):
             self._table.mark(move, fence, "repaired", {}, self._store.store_id)
             self._commit()
 
@@ -247,7 +188,7 @@ class FenceAgent(Runner):
         if (owner := self._table.writer_of(move)) != self._region:
             return await self._pass_on(replace(asked, passed=(*asked.passed, self._region)), owner)
         fence = next((each for each in move.fences if each.epoch == asked.epoch), None)
-        if fence is None or move not in self._table.served() or self._table.lacks_seal(move):
+        if fence is None or move not in self._table.served() or self._table.lacks_adoption(move):
             raise refused(f"{self._region} does not serve {name_of(asked.prefix)} yet, or any more")
         return [*(await self._override(move, fence, asked, adopts=False)).values()]
 
@@ -269,15 +210,15 @@ class FenceAgent(Runner):
 
     async def _override(self, move: Move, fence: Fence, late: Late, *, adopts: bool) -> dict[bytes, str]:
         """Run EW.OVERRIDE for each key until it is done. Returns the errors by key."""
-        seal, by_key, errors = Seal.of(move, fence), defaultdict(list), {}
-        keeps = self._seals.add(seal)
+        late_set, by_key, errors = LateSet.of(move, fence), defaultdict(list), {}
+        keeps = self._late_sets.add(late_set)
         for write in late.writes:
             by_key[write.key, str(late.positions.get(write.key))].append(write)
 
         def command(key: bytes, positions: str) -> tuple[bytes, ...]:
-            record, cursor = self._jobs.record_name(seal, key) * keeps, self._cursors.get((key, positions), b"")
+            record, cursor = self._jobs.record_name(late_set, key) * keeps, self._cursors.get((key, positions), b"")
             asked = Override(
-                by_key[key, positions], seal.positions, record, late.positions.get(key, {}), adopts, cursor
+                by_key[key, positions], late_set.positions, record, late.positions.get(key, {}), adopts, cursor
             )
             return b"EW.OVERRIDE", key, msgspec.msgpack.encode(asked), *[b"ADOPT"] * adopts
 
@@ -309,7 +250,7 @@ class FenceAgent(Runner):
             return
         if self._table.lacks_copy(move):
             await self._transfers.waive_copy(move)
-        elif self._table.lacks_seal(move):
+        elif self._table.lacks_adoption(move):
             await self._adopt(move)
         else:
             for fence in self._table.open_fences(move):
@@ -321,7 +262,7 @@ class FenceAgent(Runner):
 
     async def _adopt(self, move: Move) -> None:
         states, fences = await self._early.fetch(move), self._table.open_fences(move)
-        if self._table.newest(move.prefix) != move or not self._table.lacks_seal(move):
+        if self._table.newest(move.prefix) != move or not self._table.lacks_adoption(move):
             return
         for fence in fences:
             if self._table.has_reached(move, fence, "adopted"):
@@ -346,7 +287,7 @@ class FenceAgent(Runner):
             overrides = {origin: at for origin, at in found.applied.items() if origin >> 16 in own}
             self._table.mark(move, fence, "closed", overrides)
             self._commit()
-            await self._transfers.discard_if_empty(Seal.of(move, fence), overrides)
+            await self._transfers.discard_if_empty(LateSet.of(move, fence), overrides)
 
     def _commit(self) -> None:
         self._store.commit()

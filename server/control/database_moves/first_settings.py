@@ -63,7 +63,7 @@ class FirstSettings:
         self._sources: set[tuple[str, str]] = set()
         self._changed = trio.Event()
         self.holds = False
-        peers.connection_ended = self._review
+        peers.connection_watchers.append(self._review)
         configuration.followers.append(self._follow)
         self._follow(configuration.document.settings)
 

@@ -30,7 +30,7 @@ from everwrite.server.requests.quorum.rpc import Outcome, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.control.database_moves.seals import Seal
+    from everwrite.server.control.database_moves.late_sets import LateSet
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.remote import Remote
@@ -42,7 +42,7 @@ JOB_SECONDS: Final = 3600.0
 CATCH_UP_SECONDS: Final = 15.0
 BATCH_SECONDS: Final = 10.0
 BATCH_ATTEMPTS: Final = 20
-# No attempt begins later. It outlasts an election, and the pause of a generation that was just sealed.
+# No attempt begins later. It outlasts an election, and the pause of a generation that was just replaced.
 PATIENCE_SECONDS: Final = 30.0
 RETRY_SECONDS: Final = 0.5
 BATCH_KEYS: Final = 500
@@ -62,9 +62,9 @@ class KeyJobs:
     def __init__(self, store: Database, coordination: Coordination, remote: Remote, arrivals: Arrivals) -> None:
         self._store, self._coordination, self._remote, self._arrivals = store, coordination, remote, arrivals
 
-    def record_name(self, seal: Seal, key: bytes) -> bytes:
+    def record_name(self, late_set: LateSet, key: bytes) -> bytes:
         """The name of a key's late record, in the key's partition; empty if it can have none."""
-        name = seal.keys + bytes(4) + key
+        name = late_set.keys + bytes(4) + key
         if len(name) > KEY_BYTES_MAX or key.startswith(RECORD_MARK):
             return b""
         # Without a salt, records are listed in the order of their keys.

@@ -64,7 +64,7 @@ class Show(_Request, frozen=True, tag=4):
 
 
 class ShowLate(_Request, frozen=True, tag=5):
-    """One page of the writes beyond the seals of an instance, from the stored key `start` on."""
+    """One page of the late writes of an instance, from the stored key `start` on."""
 
     number: int
     region: str
@@ -131,7 +131,7 @@ class Measure(_Request, frozen=True, tag=12):
 
 
 class LateKey(msgspec.Struct, array_like=True, frozen=True):
-    """A stored key, its elements that were written beyond a seal, and the `LateWrite.applied` of these writes."""
+    """A stored key, its elements that were written late, and the `LateWrite.applied` of these writes."""
 
     key: bytes
     kind: str

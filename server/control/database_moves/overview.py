@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES, client_key, database_prefix, recorded_key
@@ -14,8 +14,9 @@ from everwrite.server.control.database_moves.messages import Measure
 from everwrite.server.requests.homes.moves import database_with
 
 if TYPE_CHECKING:
+    from everwrite.server.common.settings.policies import Policies
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
-    from everwrite.server.control.database_moves.seals import Seals
+    from everwrite.server.control.database_moves.late_sets import LateSets
     from everwrite.server.control.database_moves.transfers import Transfers
     from everwrite.server.requests.homes.home_table import HomeTable
 
@@ -33,14 +34,15 @@ class _Row(NamedTuple):
 class Overview:
     """Lists the rows of `table`, with the sizes that this region stores."""
 
-    def __init__(self, table: HomeTable, transfers: Transfers, jobs: KeyJobs, seals: Seals) -> None:
-        self._table, self._transfers, self._jobs, self._seals = table, transfers, jobs, seals
-        # See `Policies.shown`.
-        self.policies: Callable[[], list[dict[str, Any]]] = list
+    def __init__(
+        self, table: HomeTable, transfers: Transfers, jobs: KeyJobs, late_sets: LateSets, policies: Policies
+    ) -> None:
+        self._table, self._transfers, self._jobs, self._late_sets = table, transfers, jobs, late_sets
+        self._policies = policies
 
     async def rows(self, settings: Settings, regions: Sequence[str], keys_max: int) -> list[dict[str, Any]]:
         """The rows as /v1/ownership shows them. Each count stops at about `keys_max`. Raises `Unavailable`."""
-        policies = {b"": "lww"} | {each["prefix"].encode(): each["policy"] for each in self.policies()}
+        policies = {b"": "lww"} | {each["prefix"].encode(): each["policy"] for each in self._policies.shown()}
         rows = list(self._rows(settings, regions, policies, await self.prefix_instances(settings, regions)))
         shares = await self._jobs.run_everywhere(Measure([row.stored for row in rows], keys_max))
         late, (shared, limits) = await self._late_keys(settings, regions, keys_max), limits_in(settings)
@@ -63,7 +65,7 @@ class Overview:
                 "owner": owner or None,
                 "stored_in": storing if restricted else None,
                 "failover": None if not owner else "automatic" if move and move.voters else "manual",
-                "moving": instance.moving or bool(move and (move.cut is None or self._table.lacks_seal(move))),
+                "moving": instance.moving or bool(move and (move.cut is None or self._table.lacks_adoption(move))),
                 "fenced": [fence.region for fence in self._table.open_fences(move)] if move else [],
                 "policy": policies[max(each for each in policies if prefix.startswith(each))],
                 "keys": keys,
@@ -111,11 +113,13 @@ class Overview:
         found: list[bytes] = []
         for instance in (instance_in(settings, n, each) for n in range(DATABASES) for each in (ALL_REGIONS, *regions)):
             current = database_prefix(instance.id)
-            for seal in self._seals.of(instance):
+            for late_set in self._late_sets.of(instance):
                 start: bytes | None = b""
                 while start is not None and len(found) < keys_max:
-                    late, start = await self._transfers.list_late(seal, start)
-                    found += [recorded_key(each.key) if seal.epoch else current + client_key(each.key) for each in late]
+                    late, start = await self._transfers.list_late(late_set, start)
+                    found += [
+                        recorded_key(each.key) if late_set.epoch else current + client_key(each.key) for each in late
+                    ]
         return found
 
 

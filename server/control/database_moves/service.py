@@ -47,11 +47,12 @@ from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
+    from everwrite.server.common.settings.policies import Policies
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
     from everwrite.server.control.database_moves.early_states import EarlyStates
     from everwrite.server.control.database_moves.fence_agent import FenceAgent
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
-    from everwrite.server.control.database_moves.seals import Seals
+    from everwrite.server.control.database_moves.late_sets import LateSets
     from everwrite.server.control.database_moves.transfers import Transfers
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.quorum.remote import Remote
@@ -86,10 +87,11 @@ class Standby:
         remote: Remote,
         transfers: Transfers,
         jobs: KeyJobs,
-        seals: Seals,
+        late_sets: LateSets,
         early: EarlyStates,
         fences: FenceAgent,
         homes: Homes,
+        policies: Policies,
         neighbours: Callable[[], Sequence[str]],
         stores: Callable[[], bool],
         is_settled: Callable[[], bool],
@@ -97,11 +99,9 @@ class Standby:
         self.region, self._homes, self._table = homes.region, homes, homes.table
         self._early, self._fences, self._is_settled = early, fences, is_settled
         self._configuration, self._remote, self._neighbours, self._stores = configuration, remote, neighbours, stores
-        self._transfers, self._jobs, self._seals = transfers, jobs, seals
+        self._transfers, self._jobs, self._late_sets = transfers, jobs, late_sets
         self._regions, self._expelled = transfers.regions, transfers.expelled
-        self.overview = Overview(homes.table, transfers, jobs, seals)
-        # See `LeaseAgent.problems`.
-        self.home_problems: Callable[[], list[str]] = list
+        self.overview = Overview(homes.table, transfers, jobs, late_sets, policies)
         self._tasks: dict[Order, _Task] = {}
         self._send, self._receive = trio.open_memory_channel[tuple[Order, _Task]](float("inf"))
         remote.servers[INSTANCES] = self._serve
@@ -132,14 +132,15 @@ class Standby:
         """What an operator still has to do after takeovers and failovers."""
         instances = instances_in(self._configuration.document.settings)
         return [*self._fences.problems(), *filter(None, map(Instance.problem, instances))] + [
-            f"{name_of(seal.prefix) if seal.epoch else each} has sealed keys of its former home {seal.writer}: see "
-            f"`everwrite database unreplicated {each.number}`, then run `everwrite database discard {each.number}`"
-            for each in self._sealed_databases()
-            for seal in self._seals.of(each)
+            f"{name_of(late_set.prefix) if late_set.epoch else each} has sealed keys of its former home "
+            f"{late_set.writer}: see `everwrite database unreplicated {each.number}`, then run "
+            f"`everwrite database discard {each.number}`"
+            for each in self._databases_with_late_sets()
+            for late_set in self._late_sets.of(each)
         ]
 
-    def _sealed_databases(self) -> list[Instance]:
-        return [self._instance(number, ALL_REGIONS) for number in sorted(self._seals.ids()) if number < DATABASES]
+    def _databases_with_late_sets(self) -> list[Instance]:
+        return [self._instance(number, ALL_REGIONS) for number in sorted(self._late_sets.ids()) if number < DATABASES]
 
     async def _serve(self, payload: bytes, _seconds: float) -> bytes:
         request = REQUESTS.decode(payload)
@@ -201,7 +202,7 @@ class Standby:
             listed |= {(0, region) for region in known if regional_prefixes(settings)}
             listed |= {each[:2] for each in await self.overview.prefix_instances(settings, known)}
             listed |= {each[:2] for each in instances_in(settings) if each.is_global or each.holder or each.moving}
-            listed |= {each[:2] for each in self._sealed_databases()}
+            listed |= {each[:2] for each in self._databases_with_late_sets()}
             return [self._shown(*each) for each in sorted(listed)]
         self.check(order)
         if isinstance(order, ShowLate):
@@ -226,7 +227,7 @@ class Standby:
         known = sorted({self.region, *self._regions(), *self._expelled()})
         is_regional = order.number in regional_in(self._configuration.document.settings)
         if order.region == ALL_REGIONS and not isinstance(order, Transfer):
-            if is_regional and not self._seals.of(self._instance(order.number, ALL_REGIONS)):
+            if is_regional and not self._late_sets.of(self._instance(order.number, ALL_REGIONS)):
                 raise ConfigError(f"database {order.number} is regional: name the region that was taken over")
             return
         if not (is_regional or regional_prefixes(self._configuration.document.settings)):
@@ -249,26 +250,32 @@ class Standby:
             "generation": instance.generation,
             "moving": instance.moving,
             "sealed": [
-                {"generation": seal.generation, "written_by": seal.writer, "at_ms": seal.at_ms}
-                for seal in self._seals.of(instance)
+                {"generation": late_set.generation, "written_by": late_set.writer, "at_ms": late_set.at_ms}
+                for late_set in self._late_sets.of(instance)
             ],
         }
 
     async def _late_page(self, order: ShowLate) -> dict[str, Any]:
-        seals = self._seals.of(self._instance(order.number, order.region))
-        away = {seal.writer for seal in seals if seal.writer != self.region and not self._regions().get(seal.writer)}
+        late_sets = self._late_sets.of(self._instance(order.number, order.region))
+        away = {
+            late_set.writer
+            for late_set in late_sets
+            if late_set.writer != self.region and not self._regions().get(late_set.writer)
+        }
         page: dict[str, Any] = {"writes": [], "cursor": None, "unreachable": sorted(away)}
-        remaining = sorted((seal.keys, seal) for seal in seals if seal.keys >= order.start[: len(seal.keys)])
+        remaining = sorted(
+            (late_set.keys, late_set) for late_set in late_sets if late_set.keys >= order.start[: len(late_set.keys)]
+        )
         if not remaining:
             return page
-        (_, seal), *later = remaining
-        late, end = await self._transfers.list_late(seal, order.start)
+        (_, late_set), *later = remaining
+        late, end = await self._transfers.list_late(late_set, order.start)
         end = end or (later[0][0] if later else None)
         page["writes"] = [
             {
-                "generation": seal.generation,
-                "written_by": seal.writer,
-                "at_ms": seal.at_ms,
+                "generation": late_set.generation,
+                "written_by": late_set.writer,
+                "at_ms": late_set.at_ms,
                 **_shown_key(recorded_key(each.key)),
                 "type": _TYPES.get(each.kind, each.kind),
                 "elements": [_shown_element(each.kind, *element) for element in each.elements],

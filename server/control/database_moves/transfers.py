@@ -25,14 +25,14 @@ from everwrite.server.common.settings.instance_settings import Instance, instanc
 from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.control.config_sync.config_agent import Wish, refused
 from everwrite.server.control.database_moves.intents import Intents
+from everwrite.server.control.database_moves.late_sets import LateSet
 from everwrite.server.control.database_moves.messages import Clear, Discard, LateKey, ListLate, Measure, Transfer
-from everwrite.server.control.database_moves.seals import Seal
 from everwrite.server.requests.homes.moves import Fence, Move, complete
 
 if TYPE_CHECKING:
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
-    from everwrite.server.control.database_moves.seals import Seals
+    from everwrite.server.control.database_moves.late_sets import LateSets
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.regional_databases import Findings, RegionalDatabases
 
@@ -60,7 +60,7 @@ class Transfers:
         homes: Homes,
         databases: RegionalDatabases,
         jobs: KeyJobs,
-        seals: Seals,
+        late_sets: LateSets,
         *,
         region: str,
         regions: Callable[[], Mapping[str, Sequence[str]]],
@@ -70,7 +70,7 @@ class Transfers:
         intents: Intents,
     ) -> None:
         self._check_change, self._intents = check_change, intents
-        self._configuration, self._databases, self._jobs, self._seals = configuration, databases, jobs, seals
+        self._configuration, self._databases, self._jobs, self._late_sets = configuration, databases, jobs, late_sets
         self._region, self.regions, self.expelled = region, regions, expelled
         self._homes, self._table, self._drained, self._now_ms = homes, homes.table, homes.drained, now_ms
 
@@ -133,7 +133,7 @@ class Transfers:
         return merged
 
     async def _finish(self, move: Move, paused: Instance, after: Instance) -> EverwriteError | None:
-        if not await self._homes.await_table(lambda: not self._table.lacks_seal(move), CATCH_UP_SECONDS):
+        if not await self._homes.await_table(lambda: not self._table.lacks_adoption(move), CATCH_UP_SECONDS):
             return refused(f"{paused} waits for the writes that other regions hold: see `everwrite operations`")
         try:
             await self._replace(paused, after)
@@ -207,42 +207,42 @@ class Transfers:
         """Its own prefix, then those that its region keeps."""
         return key_map_of(self._configuration.document.settings, self._region).stored_prefixes(instance.id)
 
-    async def list_late(self, seal: Seal, start: bytes) -> tuple[list[LateKey], bytes | None]:
-        """A page of a seal's late writes from the stored key `start` on, and the start of the next page."""
-        database, records = _subject_of(seal)
-        done = await self._jobs.run_everywhere(ListLate(database, seal.positions, start, records=records))
+    async def list_late(self, late_set: LateSet, start: bytes) -> tuple[list[LateKey], bytes | None]:
+        """A page of a late set from the stored key `start` on, and the start of the next page."""
+        database, records = _subject_of(late_set)
+        done = await self._jobs.run_everywhere(ListLate(database, late_set.positions, start, records=records))
         end = min((each.start for each in done if each.start is not None), default=None)
         late = (key for each in done for key in each.late if end is None or key.key < end)
         return sorted(late, key=lambda each: each.key), end
 
-    async def discard_if_empty(self, seal: Seal, positions: dict[int, int]) -> None:
-        """Delete a seal that has no late values. `positions` cover all its records."""
+    async def discard_if_empty(self, late_set: LateSet, positions: dict[int, int]) -> None:
+        """Delete a late set that has no late values. `positions` cover all its records."""
         start: bytes | None = b""
         if (await self._databases.survey_logs([self._region], positions)).behind:
             return
         while start is not None:
-            late, start = await self.list_late(seal, start)
+            late, start = await self.list_late(late_set, start)
             if late:
                 return
-        await self._delete(seal, positions, force=False)
+        await self._delete(late_set, positions, force=False)
 
     async def discard(self, order: Discard) -> int:
-        """Delete the seals of an instance, and return the number of their keys."""
-        seals = self._seals.of(self._instance(order.number, order.region))
-        findings = await self._databases.survey(*(s.id for s in seals if s.region == ALL_REGIONS and not s.epoch))
+        """Delete the late sets of an instance, and return the number of their keys."""
+        late_sets = self._late_sets.of(self._instance(order.number, order.region))
+        findings = await self._databases.survey(*(s.id for s in late_sets if s.region == ALL_REGIONS and not s.epoch))
         if findings.selected and not order.force:
             raise ConfigError(
                 f"{findings.selected[0][1]} still reads the sealed keys, because its region lacks the copy: wait, or "
                 "add --force"
             )
-        for seal in seals:
-            if not order.force and seal.writer not in self.expelled() and self._unheard(seal.writer, findings):
+        for late_set in late_sets:
+            if not order.force and late_set.writer not in self.expelled() and self._unheard(late_set.writer, findings):
                 raise ConfigError(
-                    f"{seal.writer} is not fully reachable, so more of its writes may arrive: wait, or add --force"
+                    f"{late_set.writer} is not fully reachable, so more of its writes may arrive: wait, or add --force"
                 )
-            if seal.epoch and not order.force:
-                await self._homes.await_repair(seal.prefix, seal.writer, every_node=True)
-        return sum([await self._delete(seal, findings.applied, force=order.force) for seal in seals])
+            if late_set.epoch and not order.force:
+                await self._homes.await_repair(late_set.prefix, late_set.writer, every_node=True)
+        return sum([await self._delete(late_set, findings.applied, force=order.force) for late_set in late_sets])
 
     def _instance(self, number: int, region: str) -> Instance:
         return instance_in(self._configuration.document.settings, number, region)
@@ -270,10 +270,10 @@ class Transfers:
             raise ConfigError(f"{before.region} is reachable and serves its own database: add --force to take it over")
         _check_holder(before, order, findings)
 
-    async def _delete(self, seal: Seal, positions: dict[int, int], *, force: bool) -> int:
-        database, records = _subject_of(seal)
+    async def _delete(self, late_set: LateSet, positions: dict[int, int], *, force: bool) -> int:
+        database, records = _subject_of(late_set)
         keys = await self._clear(Clear(database, positions, force, records=records))
-        self._seals.remove(seal)
+        self._late_sets.remove(late_set)
         return keys
 
     async def _clear(self, job: Clear) -> int:
@@ -312,6 +312,6 @@ def _check_holder(before: Instance, order: Transfer, findings: Findings) -> None
         )
 
 
-def _subject_of(seal: Seal) -> tuple[int, bytes]:
-    """The `database` and `records` of a job on a seal."""
-    return (_NO_DATABASE, seal.keys) if seal.epoch else (seal.id, b"")
+def _subject_of(late_set: LateSet) -> tuple[int, bytes]:
+    """The `database` and `records` of a job on a late set."""
+    return (_NO_DATABASE, late_set.keys) if late_set.epoch else (late_set.id, b"")

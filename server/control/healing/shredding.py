@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,15 +26,14 @@ PEERS_SECONDS: Final = 30.0
 class Shredding:
     """`replicated(vector)`: whether the peers have applied it. `offload` runs a blocking function.
 
-    `forget_conflicts(chosen)` is `Journal.shred`, and `forget_missed` is `MissedAgent.forget`.
-    `next_progress` is that of `Arrivals`.
+    `next_progress` is that of `Arrivals`. The `followers` keep copies of keys outside the store. Each is awaited with
+    a predicate of the dropped keys, and deletes its copies of them.
     """
 
     store: Database
     replicated: Callable[[Mapping[int, int]], bool]
     next_progress: Callable[[], trio.Event]
-    forget_conflicts: Callable[[Callable[[bytes], bool]], object] = lambda _chosen: None
-    forget_missed: Callable[[Callable[[bytes], bool]], Awaitable[None]] | None = None
+    followers: list[Callable[[Callable[[bytes], bool]], Awaitable[object]]] = field(default_factory=list)
     offload: Callable[..., Awaitable[Any]] = trio.to_thread.run_sync
 
     async def run(
@@ -55,9 +54,8 @@ class Shredding:
             progress = self.next_progress()
         if chosen is not None:
             await self.offload(shredder.rewrite_tables, chosen)
-            await self.offload(self.forget_conflicts, chosen)
-            if self.forget_missed is not None:
-                await self.forget_missed(chosen)
+            for follower in self.followers:
+                await follower(chosen)
         await trio.sleep(grace_seconds)
         with trio.move_on_after(PEERS_SECONDS):
             while not self.replicated(shredder.applied):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 
 import msgspec
@@ -37,9 +37,12 @@ class Operations:
         cancellers: By kind, a function that cancels the operation with a name.
     """
 
-    def __init__(self) -> None:
-        self.sources: list[Callable[[], Iterable[LongOperation]]] = []
-        self.cancellers: dict[str, Callable[[str], Awaitable[None]]] = {}
+    def __init__(
+        self,
+        sources: Iterable[Callable[[], Iterable[LongOperation]]] = (),
+        cancellers: Mapping[str, Callable[[str], Awaitable[None]]] = {},
+    ) -> None:
+        self.sources, self.cancellers = [*sources], cancellers
 
     def listed(self) -> list[LongOperation]:
         """All of them."""

@@ -24,6 +24,7 @@ from everwrite.server.replication.protocol.request_kinds import HAND_OVER
 from everwrite.server.requests.quorum.rpc import Request, call_peers, everybody
 
 if TYPE_CHECKING:
+    from everwrite.server.requests.homes.drain_switch import DrainSwitch
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.moves import Move
     from everwrite.server.requests.quorum.counter_rights import Rights
@@ -89,6 +90,7 @@ class Drains(Runner):
     def __init__(
         self,
         homes: Homes,
+        switch: DrainSwitch,
         rights: Rights,
         remote: Remote,
         *,
@@ -96,7 +98,7 @@ class Drains(Runner):
         node: str,
         neighbours: Callable[[], Sequence[str]],
     ) -> None:
-        self._homes = homes
+        self._homes, self._switch = homes, switch
         self._rights = rights
         self._remote = remote
         self._region, self._node = region, node
@@ -142,7 +144,7 @@ class Drains(Runner):
 
     async def cancel(self, region: str) -> None:
         """Let a region write again. Raises `Unavailable`."""
-        await self._homes.drain(region, None)
+        await self._switch.drain(region, None)
 
     def _unfinished(self) -> Move | None:
         """This region's drain, unless this node has handed over for it."""
@@ -162,7 +164,7 @@ class Drains(Runner):
                 return
             why = f"{under_way.region} is being drained to {under_way.to}: wait until that is done"
             raise Unavailable(why, required=1, alive=0)
-        self._homes.check_drain(region, to)
+        self._switch.check_drain(region, to)
         if self._nursery is None:
             raise Unavailable("this node is starting", required=1, alive=0)
         self._drain = _Drain(region, to, force)
@@ -185,7 +187,7 @@ class Drains(Runner):
 
     async def _see_to(self, drain: _Drain) -> None:
         try:
-            move = await self._homes.drain(drain.region, drain.to, force=drain.force)
+            move = await self._switch.drain(drain.region, drain.to, force=drain.force)
             drain.drained = True
             await self._follow(drain, move)
         except (EverwriteError, msgspec.MsgspecError) as error:

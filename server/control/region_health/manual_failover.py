@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.replication.replicator.replication import Replicator
+    from everwrite.server.requests.homes.drain_switch import DrainSwitch
     from everwrite.server.requests.homes.homes import Homes
 
 __all__ = ["Failing"]
@@ -40,6 +41,7 @@ class Failing:
         folder: Path,
         health: HealthAgent,
         homes: Homes,
+        switch: DrainSwitch,
         replicator: Replicator,
         *,
         regions: Callable[[], Mapping[str, Sequence[str]]],
@@ -48,7 +50,7 @@ class Failing:
     ) -> None:
         self._store = store
         self._health = health
-        self._homes = homes
+        self._homes, self._switch = homes, switch
         self._replicator = replicator
         self._regions = regions
         self._changed = changed
@@ -83,7 +85,7 @@ class Failing:
         different then. Returns warnings for the operator."""
         warnings: list[str] = []
         if region in self._homes.drained() or region not in failures(self._store):
-            await self._homes.drain(region, None, force=force, warn=warnings.append)
+            await self._switch.drain(region, None, force=force, warn=warnings.append)
         declared = failures(self._store)
         counted = counting(declared, {*self._health.health.regions(), *declared})
         # One that didn't count, for this one's sake, would from now on, and while this one is yet to recover.
@@ -103,7 +105,7 @@ class Failing:
         refusal = None
         if action is not Action.FAIL:
             try:
-                self._homes.check_drain(region, to)
+                self._switch.check_drain(region, to)
             except Unavailable as error:
                 refusal = str(error)
         return plan(action, region, to, self._situation(region), refusal)

@@ -88,11 +88,12 @@ class Convergence:
         stores: Callable[[], bool],
         drift_ms: int,
         interval: float,
+        residency: Residency,
         chance: Callable[[], float] = random.random,
     ) -> None:
         # Unix milliseconds up to which all that was acknowledged is everywhere; 0: that was never proven here.
         self.as_of_ms = 0
-        self.residency = Residency.without_rules(region)  # a node replaces it with that of its links
+        self._residency = residency
         self._store = store
         self._region, self._node = region, node
         self._regions = regions
@@ -138,14 +139,14 @@ class Convergence:
             "keys_differed": self._keys,
             "ended": self._ended,
             **({"round": self._round, "waiting_for": sorted(self._waiting_for)} if self._round else {}),
-            **({"left_out": left_out} if (left_out := self.residency.left_out()) else {}),
+            **({"left_out": left_out} if (left_out := self._residency.left_out()) else {}),
         }
 
     def _leads(self) -> bool:
         """Whether this is the first node, by name, of the first reachable region that stores some keys."""
         there = {name: nodes for name, nodes in self._regions().items() if nodes and name != self._region}
         first = min([self._node, *self._regions().get(self._region, ())])
-        rules, earlier = self.residency.plan.serving, [name for name in there if name < self._region]
+        rules, earlier = self._residency.plan.serving, [name for name in there if name < self._region]
         is_first = not earlier or bool(rules and stored_nowhere(rules, earlier) - excluded(rules, self._region))
         return bool(there) and self._stores() and is_first and self._node == first
 

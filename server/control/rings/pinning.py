@@ -53,7 +53,7 @@ class Pinning(Runner):
         self._configuration = configuration
         surveyor.topics |= {_TOPIC: self._prepare, _IDLE_TOPIC: self._pins.idle_scope_pins}
         # After the check of a change of scope, and before the last hook, which cannot be undone.
-        configuration.before_change.insert(-1, self._pin_scopes)
+        configuration.before_change.insert(-1, lambda proposal: self._pin_scopes(proposal.before, proposal.after))
         transport.watch_log(self)
 
     async def step(self, _nursery: trio.Nursery) -> float | None:

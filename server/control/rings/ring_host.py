@@ -2,34 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import everwrite
 from everwrite.crdt.placement import PlacementRule
 from everwrite.server.common.placement import driver
-from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.placement.view import State
 from everwrite.server.common.planning.changes import Change as RuleChange
-from everwrite.server.common.settings.config import NodeConfig
-from everwrite.server.common.settings.global_config import Roll, voter
-from everwrite.server.control.config_sync.config_agent import ConfigAgent
-from everwrite.server.control.config_sync.etcd_agent import EtcdAgent
-from everwrite.server.control.config_sync.etcd_client import EtcdClient
+from everwrite.server.control.config_sync.roll import newest_stores
 from everwrite.server.control.region_health.drains import Drains
 from everwrite.server.control.region_health.failed_regions import end_failure
 from everwrite.server.control.rings.convergence import Convergence
 from everwrite.server.replication.leadership.leadership import Leadership
 from everwrite.server.replication.protocol.expulsions import expel, expelled_stores, stores_of
-from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.protocol.request_kinds import CONFIG
 from everwrite.server.replication.replicator.replication import Replicator
 from everwrite.server.replication.replicator.transport import Transport
 from everwrite.server.requests.homes.homes import Homes
-from everwrite.server.requests.quorum.remote import Remote
 
 __all__ = ["LocalComparing", "LocalRegions", "LocalRing"]
 
@@ -110,7 +101,7 @@ class LocalComparing:
 
 
 class LocalRegions:
-    """What `region_routes.RegionsHost` asks for, of a running node."""
+    """What `region_routes.RegionsHost` asks for, of a running node. `violation` is that of `Planner`."""
 
     def __init__(
         self,
@@ -120,9 +111,9 @@ class LocalRegions:
         convergence: Convergence,
         homes: Homes,
         drains: Drains,
+        violation: Callable[[RuleChange], str],
     ) -> None:
-        # See `Planner.violation`.
-        self.violation: Callable[[RuleChange], str] = lambda _change: ""
+        self._violation = violation
         self.drain = drains.start
         self.draining = drains.status
         self._drained, self._drop_drain = homes.drained, homes.drop_drain
@@ -138,7 +129,7 @@ class LocalRegions:
 
         `drained_to`: the region that writes for it, if any; `homes`: the prefixes and databases that are written there.
         """
-        expelled, stores = expelled_stores(self._store), self._stores()
+        expelled, stores = expelled_stores(self._store), newest_stores(self._store, self._replicator.peers)
         own = self._replicator.identity
         linked = [peer for peer in self._replicator.peers if peer.receiver is not None or peer.sender is not None]
         there = {(peer.region, peer.node) for peer in linked} | {own[1:]}
@@ -172,7 +163,7 @@ class LocalRegions:
         forwards, rings = self._replicator.forwards, self._replicator.membership.rings()
         reachable = forwards.reachable(rings)
         # First, because the remedy needs the region's nodes.
-        if obstacle := self.violation(RuleChange(expel=region, force=force)):
+        if obstacle := self._violation(RuleChange(expel=region, force=force)):
             return obstacle
         if reachable.get(region) and not force:
             return f"region {region} is connected: stop its nodes first, or use force"
@@ -192,63 +183,3 @@ class LocalRegions:
             self._drop_drain(region)
         self._transport.local_write()
         return None
-
-    def configuration(
-        self,
-        config: NodeConfig,
-        regions: Callable[[], Mapping[str, Sequence[str]]],
-        neighbours: Callable[[], Sequence[str]],
-        remote: Remote,
-    ) -> ConfigAgent:
-        """This node's part in the configuration of all regions. `regions` and `neighbours`: the nodes of others and of
-        its own that can be reached."""
-        identity = self._replicator.identity
-        make: Callable[..., ConfigAgent] = ConfigAgent
-        if config.etcd is not None:
-            prefix = f"{config.etcd.prefix.rstrip('/')}/{config.cluster}/"
-            make = partial(
-                EtcdAgent,
-                etcd=EtcdClient(config.etcd),
-                prefix=prefix,
-                lease_seconds=config.etcd.lease_seconds,
-                left_out=lambda: self._replicator.membership.left_out,
-            )
-        agent = make(
-            self._store,
-            RingFile(config.data, "config-votes"),
-            place=(identity.region, identity.node),
-            regions=lambda: {
-                region: nodes
-                for region, nodes in regions().items()
-                if region not in self._replicator.membership.left_out
-            },
-            neighbours=neighbours,
-            stores=lambda: self._replicator.membership.stores,
-            roll=self.roll,
-            call=remote.ask,
-            written=self._transport.local_write,
-        )
-        remote.servers[CONFIG] = agent.serve
-        return agent
-
-    def roll(self) -> Roll:
-        """Who may vote for the configuration of all regions: the nodes that store keys, of which the store is known."""
-        own = self._replicator.identity
-        stores = {**self._stores(), (own.region, own.node): self._store.store_id}
-        places = [
-            (region, node) for region, ring in self._replicator.membership.rings().items() for node in ring.data_nodes()
-        ]
-        return Roll(
-            tuple(sorted(voter(*place, stores[place]) for place in places if place in stores)),
-            frozenset(f"{store_id:012x}" for store_id in expelled_stores(self._store)),
-            tuple(sorted("/".join(place) for place in places if place not in stores)),
-        )
-
-    def _stores(self) -> dict[tuple[str, str], int]:
-        """The newest store of each node, by region and name."""
-        applied, names = self._store.applied, origin_names(self._store)
-        found = {names[origin]: origin >> 16 for origin in sorted(names, key=lambda origin: applied.get(origin, 0))}
-        for peer in self._replicator.peers:
-            if peer.origin is not None and peer.node is not None:
-                found[peer.region, peer.node] = peer.origin >> 16
-        return found

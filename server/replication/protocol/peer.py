@@ -274,7 +274,7 @@ class PeerTable:
         self.arranged = 0  # how often a ring has said who there is
         self.own_address = ""  # announced to peers
         self.own_scoped = False  # `Hello.scoped`
-        self.connection_ended: Callable[[], object] = bool  # also called when a dial fails
+        self.connection_watchers: list[Callable[[], object]] = []  # called when a connection ends or a dial fails
         self._own_region = own_region
         self._peers = [Peer(peer.region, peer.node, peer.address) for peer in configured]
         self._given = {(peer.region, peer.node): peer.address for peer in configured}

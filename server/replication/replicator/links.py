@@ -69,7 +69,8 @@ class Links:
         """Record a failed dial, and schedule the next."""
         self.note_error(now, peer, "unreachable", f"can't connect to peer {peer} at {peer.address}: {reason}")
         self.dialler.schedule(now, peer)
-        self.peers.connection_ended()
+        for watcher in self.peers.connection_watchers:
+            watcher()
 
     def accept_monitor(self, now: float, link: Receiver | Sender) -> None:
         """Hand a connection over to the shell, for as long as its peer follows this node's log."""
@@ -138,7 +139,8 @@ class Links:
             peer.last_heard = link.session.heard_at
             peer.retire_receiver()
             self.dialler.schedule(now, peer)
-        self.peers.connection_ended()
+        for watcher in self.peers.connection_watchers:
+            watcher()
 
     def note_error(self, now: float, peer: Peer, cause: str, message: str) -> None:
         """Count a peer's error, and log it unless it repeats."""

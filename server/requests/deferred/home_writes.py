@@ -23,15 +23,15 @@ from everwrite.errors import EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
 from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE, SESSION
+from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE
 from everwrite.server.requests.deferred.batch_limits import BYTES_MAX, BatchLimits
 from everwrite.server.requests.deferred.home_runs import HomeRuns, keys_in, question_for, undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Batch, Command, Done, Origin, Show, failed
-from everwrite.server.requests.homes.homes import THERE_PART, not_shown
+from everwrite.server.requests.homes.forwarding import THERE_PART, HomeForwarder, not_shown
 from everwrite.server.requests.quorum.error_replies import error_reply
 from everwrite.server.requests.quorum.remote import Remote, request_of
 from everwrite.server.requests.quorum.repair_waits import once_repaired
-from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, no_answer, not_done, seconds_until
+from everwrite.server.requests.quorum.rpc import InTurn, Request, Server, call_peers, no_answer, not_done, seconds_until
 from everwrite.server.requests.reactor.pipelined import split_replies
 
 if TYPE_CHECKING:
@@ -54,25 +54,30 @@ class HomeWrites:
     """Sends commands and pipelines. `regions()` gives the nodes of other regions that take batches directly."""
 
     def __init__(
-        self, runs: HomeRuns, coordination: Coordination, remote: Remote, regions: Callable[[], dict[str, list[str]]]
+        self,
+        runs: HomeRuns,
+        forwarder: HomeForwarder,
+        coordination: Coordination,
+        remote: Remote,
+        regions: Callable[[], dict[str, list[str]]],
     ) -> None:
         self._store, self._frontend, self._remote, self._homes = runs.store, runs.frontend, remote, runs.homes
         self._runs, self._coordination, self._regions = runs, coordination, regions
+        self._forwarder = forwarder
         self._limits = BatchLimits(trio.current_time)
-        self._remote.servers[HOME_PIPELINE] = self._serve
 
-    async def send(self, command: Command, deadline: float) -> Answer:
-        """Have the home run a pipeline, or a command whose keys this node leads. Raises what `Homes.write` raises."""
-        homes, words, level, keys = self._homes, command.words, command.level, keys_of(command.words)
+    async def send(self, command: Command, deadline: float, here: Server) -> Answer:
+        """Have the home run a pipeline, or a command whose keys this node leads. See `HomeForwarder.write`."""
+        forwarder, words, level, keys = self._forwarder, command.words, command.level, keys_of(command.words)
         sent = replace(command, origin=await self._origin_of(command, deadline))
         if command.following:
             answer = await self._send_batch(sent, deadline)
         else:
-            payload = msgspec.msgpack.encode(replace(sent, question=homes.question(keys)))
-            data = await homes.write(keys, SESSION, payload, level, seconds_until(deadline))
+            payload = msgspec.msgpack.encode(replace(sent, question=forwarder.question(keys)))
+            data = await forwarder.write(keys, payload, level, seconds_until(deadline), here)
             answer = msgspec.msgpack.decode(data, type=Answer)
             if _lacks_script(words, answer) and (body := Catalog(self._store).script(words[1].lower())) is not None:
-                return await self.send(replace(command, words=[b"eval", body, *words[2:]]), deadline)
+                return await self.send(replace(command, words=[b"eval", body, *words[2:]]), deadline, here)
         replies = split_replies(answer.reply)
         ran = [words, *command.following][: len(replies)]
         level = Level.ONE if all(reply[:1] == b"-" for reply in replies) else level  # an error promises nothing
@@ -82,7 +87,7 @@ class HomeWrites:
                     replies[at] = error_reply(next(iter(unshown.values())))
         return replace(answer, reply=b"".join(replies))
 
-    async def send_pipeline(self, client: Client, first: Command, deadline: float) -> bytes:
+    async def send_pipeline(self, client: Client, first: Command, deadline: float, here: Server) -> bytes:
         """The replies to a client's write and to the commands behind it that went along. Empty: nothing was run."""
         frontend, level, home = self._frontend, first.level, self._homes.home_of(keys_of(first.words)[0])
 
@@ -103,7 +108,8 @@ class HomeWrites:
             self._limits.exceeded(str(home))
         following, replies = [*takewhile(joins, (words for words, _ in peeked))], b""
         with suppress(Unavailable):
-            replies = (await self.send(replace(first, following=following), deadline)).reply if following else b""
+            if following:
+                replies = (await self.send(replace(first, following=following), deadline, here)).reply
         if (count := len(split_replies(replies)) - 1) > 0:
             frontend.pipelined.consume(client, count, peeked[count - 1][1])
         for key in keys_in(filter(is_write, [first.words, *following][: count + 1])):
@@ -127,36 +133,37 @@ class HomeWrites:
         # By the keys of the commands that may use this region's writes without a context.
         logged = keys_in(commands if drained and command.following else filter(undeclaring, commands))
         nodes = {self._coordination.name_of(max(to, 0)) for to in self._frontend.targets(logged, level.routed_as)}
-        after = merge(command.origin.after, await homes.log_positions(nodes, seconds_until(deadline) * STARTING_PART))
-        contexts = {key: positions_in(homes.question([key])) for key in shared}
+        logs = await self._forwarder.log_positions(nodes, seconds_until(deadline) * STARTING_PART)
+        after = merge(command.origin.after, logs)
+        contexts = {key: positions_in(self._forwarder.question([key])) for key in shared}
         code = self._runs.code_of(commands) if after else {}
         regions = [*command.origin.regions, homes.table.residency.region] if homes.table.residency.active else []
         return Origin(contexts, after, code, views, [*{*writable, *command.origin.writable}], regions)
 
     async def _send_batch(self, command: Command, deadline: float) -> Answer:
-        homes, commands, key = self._homes, [command.words, *command.following], keys_of(command.words)[0]
-        home, began = homes.home_of(key) or "", trio.current_time()
+        forwarder, commands, key = self._forwarder, [command.words, *command.following], keys_of(command.words)[0]
+        home, began = self._homes.home_of(key) or "", trio.current_time()
         if not (nodes := self._remote.choice.in_order(began, self._regions().get(home, ()), key)):
             raise not_done("the home has moved, or cannot be reached")
-        homes.check_residency(home, keys_in(commands))
+        forwarder.check_residency(home, keys_in(commands))
         batch = Batch(commands, command.level, command.protocol, command.user, False, command.view, command.origin)
         payload = msgspec.msgpack.encode(batch)
         request = Request(self._remote.ask, HOME_PIPELINE, payload, _DONE.decode)
-        with homes.forwarding(home):
+        with forwarder.forwarding(home):
             replies = await call_peers(request, InTurn(lambda: nodes, idempotent=False), deadline)
         if deadline > began:
             self._limits.observe(home, len(payload), (trio.current_time() - began) / (deadline - began))
         if (done := replies.first) is None:
             return failed(command, no_answer(writes=True)) if replies.maybe_executed else Answer(b"", {})
-        homes.writes[home] += (writes := sum(map(is_write, commands[: len(done.replies)])))
-        homes.seconds[home] += writes * (trio.current_time() - began)
+        forwarder.writes[home] += (writes := sum(map(is_write, commands[: len(done.replies)])))
+        forwarder.seconds[home] += writes * (trio.current_time() - began)
         states = [state for each in done.states.values() for state in each]
         return Answer(
             b"".join(done.replies), {}, "", states,
             transactions=done.transactions, undeclared=[*done.states], omitted=done.omitted,
         )  # fmt: skip
 
-    async def _serve_batch(self, batch: Batch, deadline: float) -> Done:
+    async def _serve_batch(self, batch: Batch, deadline: float, here: Server) -> Done:
         """Hand the first unanswered command to the router. Its leader also runs those that follow, as far as it can."""
         done, length, size = Done(), FIRST_RUN_COMMANDS, 0
         start_by = trio.current_time() + seconds_until(deadline) * STARTING_PART
@@ -167,7 +174,7 @@ class HomeWrites:
                 run[0], batch.level, batch.protocol, None, question=question_for(run[:1]),
                 user=batch.user, view=batch.view, origin=batch.origin, following=run[1:],
             )  # fmt: skip
-            data = await self._homes.carriers[SESSION](msgspec.msgpack.encode(command), seconds_until(deadline))
+            data = await here(msgspec.msgpack.encode(command), seconds_until(deadline))
             answer = msgspec.msgpack.decode(data, type=Answer)
             count, size = len(replies := split_replies(answer.reply)), size + len(data)
             if count == 1 and _lacks_script(run[0], answer):
@@ -212,17 +219,20 @@ class HomeWrites:
     async def _show_here(self, asked: Show, deadline: float) -> None:
         async def show() -> None:
             seconds = seconds_until(deadline)
-            await self._homes.show(asked.keys, asked.states, asked.level, seconds, asked.transactions, asked.omitted)
+            await self._forwarder.show(
+                asked.keys, asked.states, asked.level, seconds, asked.transactions, asked.omitted
+            )
 
         await once_repaired(show, deadline, wrote=True)
 
-    async def _serve(self, payload: bytes, seconds: float) -> bytes:
-        asked = _REQUESTS.decode(payload)
+    async def serve(self, here: Server, payload: bytes, seconds: float) -> bytes:
+        """Have `here` run a forwarded batch, or show the result of one."""
+        asked, deadline = _REQUESTS.decode(payload), trio.current_time() + seconds * THERE_PART
         if isinstance(asked, Batch):
-            return msgspec.msgpack.encode(await self._serve_batch(asked, trio.current_time() + seconds * THERE_PART))
+            return msgspec.msgpack.encode(await self._serve_batch(asked, deadline, here))
         if not all(map(self._coordination.serves, asked.keys)):
             raise Unavailable("this node does not serve the key", required=1, alive=0)
-        await self._show_here(asked, trio.current_time() + seconds * THERE_PART)
+        await self._show_here(asked, deadline)
         return _SHOWN
 
 

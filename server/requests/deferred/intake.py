@@ -22,7 +22,7 @@ from everwrite.server.commands.handlers.command_table import has_flag, is_write,
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.spawning import spawn
-from everwrite.server.replication.protocol.request_kinds import ELSEWHERE, SESSION
+from everwrite.server.replication.protocol.request_kinds import ELSEWHERE, HOME, HOME_PIPELINE, SESSION
 from everwrite.server.requests.deferred.elsewhere import Elsewhere
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
 from everwrite.server.requests.deferred.splitting import Split
@@ -62,7 +62,8 @@ class Intake:
         self.home_of, self.held_by = stages.home_of, stages.sessions.fetches.held_by
         self._nursery: trio.Nursery | None = None
         self._remote.servers[SESSION] = self._serve
-        stages.homes.carriers[SESSION] = self._serve_region
+        self._remote.servers[HOME] = partial(stages.forwarder.serve, self._serve_region)
+        self._remote.servers[HOME_PIPELINE] = partial(stages.home_writes.serve, self._serve_region)
         if elsewhere is not None:
             self._remote.servers[ELSEWHERE] = partial(elsewhere.serve, self._serve_region)
 
@@ -195,7 +196,8 @@ class Intake:
         return encode({region: round(age * 1000) for region, age in ages.items()}, protocol)
 
     async def _reply_to(self, client: Client, command: Command, alone: bool, deadline: float) -> bytes:
-        if not alone and (replies := await self._stages.home_writes.send_pipeline(client, command, deadline)):
+        send_pipeline = self._stages.home_writes.send_pipeline
+        if not alone and (replies := await send_pipeline(client, command, deadline, self._serve_region)):
             return replies
         answer = await self._route(command, deadline)
         if is_write(command.words):
@@ -211,7 +213,7 @@ class Intake:
         if self._frontend.is_draining:
             raise Unavailable("the node that serves the key is draining", required=1, alive=0)
         command, deadline = msgspec.msgpack.decode(payload, type=Command), trio.current_time() + seconds * WAITED_PART
-        if (answer := await self._stages.run(command, deadline)) is None:
+        if (answer := await self._stages.run(command, deadline, self._serve_region)) is None:
             # Its sender cannot reach the leader, or its keys have several by now.
             relays = command.relay and command.level.routed_as is not Level.ONE
             if not (relays and self._coordination.has_leader(keys_of(command.words)[0])):
@@ -267,7 +269,7 @@ class Intake:
         )
 
     async def _route_part(self, command: Command, deadline: float) -> Answer:
-        if (answer := await self._stages.run(command, deadline)) is not None:
+        if (answer := await self._stages.run(command, deadline, self._serve_region)) is not None:
             return answer
         keys, writes, level = keys_of(command.words), command.writes, self._stages.routed_as(command)
         payload, seconds = msgspec.msgpack.encode(self._stages.bounded(command, deadline)), seconds_until(deadline)

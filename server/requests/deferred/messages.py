@@ -58,7 +58,7 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
     others: list[str] = []  # further nodes that ran parts of it
     transactions: dict[int, int] = {}  # the log positions that `states` and `undeclared` need
     undeclared: list[bytes] = []  # other keys that it wrote at its home
-    omitted: dict[bytes, dict[int, int]] = {}  # see `Homes.omitted`
+    omitted: dict[bytes, dict[int, int]] = {}  # see `HomeForwarder.omitted`
 
 
 def failed(command: Command, error: EverwriteError) -> Answer:
@@ -90,7 +90,7 @@ class Done(msgspec.Struct, array_like=True):
 
 
 class Show(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=2):
-    """To the leader of `keys` in the client's region: the arguments of `Homes.show`."""
+    """To the leader of `keys` in the client's region: the arguments of `HomeForwarder.show`."""
 
     keys: list[bytes]
     states: list[bytes]

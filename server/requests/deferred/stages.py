@@ -30,9 +30,13 @@ from everwrite.server.requests.reactor.pipelined import split_replies
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.requests.deferred.home_writes import HomeWrites
+    from everwrite.server.requests.homes.fence_guard import FenceGuard
+    from everwrite.server.requests.homes.forwarding import HomeForwarder
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.quorum.rpc import Server
+    from everwrite.server.requests.quorum.serial import Serial
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.requests.sessions.causal_sessions import Sessions
     from everwrite.server.requests.sessions.watermarks import Watermarks
@@ -52,7 +56,10 @@ class Stages:
     frontend: Frontend
     coordination: Coordination
     remote: Remote
+    serial: Serial
     homes: Homes
+    forwarder: HomeForwarder
+    guard: FenceGuard
     sessions: Sessions
     watermarks: Watermarks
     home_writes: HomeWrites
@@ -60,18 +67,15 @@ class Stages:
     is_damaged: Callable[[], bool] = bool  # whether this node has a damaged table
     admit_quorum: Callable[[Sequence[bytes], float], None] = lambda _keys, _deadline: None  # see `ResidencyGate`
 
-    def __post_init__(self) -> None:
-        self.sessions.fetches.check_generation = self._check_generation
-
     def home_of(self, words: Sequence[bytes]) -> str | None:
         """The region that a command has to wait for, or go to, since it writes keys whose home that is."""
         return self.homes.home_of_all(keys_of(words)) if is_write(words) else None
 
     def bounded(self, command: Command, deadline: float) -> Command:
         """A command for another node, which at SERIAL must not run it after this one has given up."""
-        if command.level is not Level.SERIAL or self.coordination.serial is None:
+        if command.level is not Level.SERIAL:
             return command
-        until = self.coordination.serial.until(seconds_until(deadline))
+        until = self.serial.until(seconds_until(deadline))
         return replace(command, until=min(until, command.until or TIMESTAMP_MAX))
 
     def routed_as(self, command: Command) -> Level:
@@ -81,15 +85,18 @@ class Stages:
             return led if all(to > 0 for to in self.frontend.targets(keys_of(command.words), led)) else level
         return level
 
-    async def run(self, command: Command, deadline: float) -> Answer | None:
-        """Run a command by a deadline in trio time. None: it was not run, because the reactor routes it elsewhere."""
+    async def run(self, command: Command, deadline: float, here: Server) -> Answer | None:
+        """Run a command by a deadline in trio time. None: it was not run, because the reactor routes it elsewhere.
+
+        `here` routes a write again whose home has moved to this region.
+        """
         keys = keys_of(command.words)
         try:
             if command.user and not self.frontend.policy.knows(command.user):
                 await self._await_user(command, deadline)
             if not await read_repaired(partial(self._runs_here, command, keys), deadline):
                 return None
-            return await self._run(command, keys, deadline)
+            return await self._run(command, keys, deadline, here)
         except EverwriteError as error:
             return failed(command, error)
 
@@ -116,7 +123,7 @@ class Stages:
             self.store.question(keys)
         return here
 
-    async def _run(self, command: Command, keys: list[bytes], deadline: float) -> Answer | None:
+    async def _run(self, command: Command, keys: list[bytes], deadline: float, here: Server) -> Answer | None:
         words, writes, question, trace = command.words, command.writes, command.question, None
         if question:
             commands = self.home_runs.runnable(command)
@@ -125,7 +132,7 @@ class Stages:
             if trace.barred:
                 return Answer(BARRED, {})
         if self.home_of(words) is not None:
-            return await self.home_writes.send(self.bounded(replace(command, following=[]), deadline), deadline)
+            return await self.home_writes.send(self.bounded(replace(command, following=[]), deadline), deadline, here)
         script = self._used_keys(command, keys, trace)
         ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
         while (reply := await self._run_at_level(command, keys, trace, script, deadline)) is None:
@@ -148,12 +155,12 @@ class Stages:
         if command.following:
             ran = [words, *command.following][: len(split_replies(reply))]
             question = question_for(ran)
-        states = await read_repaired(partial(self.homes.beyond, question), deadline, wrote=writes)
+        states = await read_repaired(partial(self.forwarder.beyond, question), deadline, wrote=writes)
         answer = Answer(reply, seen, self.coordination.node, states, ages)
         if trace is None:
             return answer
         written = {*keys_in(filter(is_write, ran)), *trace.written}
-        omitted = await read_repaired(partial(self.homes.omitted, written, states), deadline, wrote=writes)
+        omitted = await read_repaired(partial(self.forwarder.omitted, written, states), deadline, wrote=writes)
         needed = self.home_runs.needed(states, trace)
         return replace(answer, transactions=needed, undeclared=[*trace.written], omitted=omitted)
 
@@ -180,26 +187,18 @@ class Stages:
         if command.within_ms:
             ages = await self.watermarks.reach(command.within_ms / 1000, seconds_until(deadline))
         if (command.positions is not None or command.within_ms) and not writes:
-            await self._check_generation(keys, seconds_until(deadline))
+            await self.guard.check_owned(keys, seconds_until(deadline))
         return ages
-
-    async def _check_generation(self, keys: list[bytes], seconds: float) -> None:
-        """Refuse a read of a replica that is outside its owner's history."""
-        if owned := [key for key in keys if self.homes.has_own(key)]:
-            if self.homes.table.is_outdated():  # the log that has just arrived may hold the move
-                self.homes.refresh()
-            for key in owned:
-                await self.homes.check_generation(key, seconds / len(owned))
 
     async def _run_at_level(
         self, command: Command, keys: list[bytes], trace: Trace | None, script: UsedKeys | None, deadline: float
     ) -> bytes | None:
         words, protocol, user, seconds = command.words, command.protocol, command.user, seconds_until(deadline)
-        across, serial = self.coordination.across, self.coordination.serial
+        across = self.coordination.across
         if command.level.of_regions:
             self.admit_quorum(keys, deadline)
-        if command.level is Level.SERIAL and serial is not None:
-            return await serial.operate(words, seconds, protocol, until=command.until or TIMESTAMP_MAX)
+        if command.level is Level.SERIAL:
+            return await self.serial.operate(words, seconds, protocol, until=command.until or TIMESTAMP_MAX)
         text, flags = request_in(command.database, words, user)
         text += b"".join(map(request_of, command.following))
         view = command.view if key_positions(words) else 0

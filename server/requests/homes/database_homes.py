@@ -15,11 +15,12 @@ from everwrite.server.common.planning.changes import moved_databases
 if TYPE_CHECKING:
     from everwrite.server.common.settings.global_settings import Settings
     from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.homes.mover import Mover
 
 __all__ = ["move_databases"]
 
 
-async def move_databases(homes: Homes, before: Settings, after: Settings) -> None:
+async def move_databases(homes: Homes, mover: Mover, before: Settings, after: Settings) -> None:
     """Move each database whose settings differ between two versions. Raises `ConfigError` or `Unavailable`."""
     moved: list[str] = []
     for prefix, (region, automatic) in moved_databases(homes.current(), before, after).items():
@@ -30,7 +31,7 @@ async def move_databases(homes: Homes, before: Settings, after: Settings) -> Non
         if (current.region or "", bool(current.voters)) == (region, automatic) and current.cut is not None:
             continue
         try:
-            await homes.move(prefix, region, automatic=automatic, planned=True)
+            await mover.move(prefix, region, automatic=automatic, planned=True)
         except ConfigError as error:
             raise ConfigError(f"{path} was not changed: {error}") from None
         except Unavailable as error:

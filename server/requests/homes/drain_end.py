@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from everwrite.errors import Unavailable
 from everwrite.server.requests.homes.broadcast import DRAIN_END, Broadcast
+from everwrite.server.requests.homes.forwarding import HomeForwarder
 from everwrite.server.requests.homes.homes import LOOK_SOON_SECONDS, MOVE_SECONDS, Homes
 from everwrite.server.requests.homes.moves import Move
 
@@ -32,7 +33,7 @@ class _State(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DrainEnd:
-    """Installs `Homes.leave_stand_in`.
+    """Waits for the writes that a stand-in has executed, and answers such waits of other nodes.
 
     `positions(region)` covers a region's acknowledged writes, and is None without its quorum. `stores()`: whether this
     node stores keys.
@@ -41,15 +42,16 @@ class DrainEnd:
     def __init__(
         self,
         homes: Homes,
+        forwarder: HomeForwarder,
         broadcast: Broadcast,
         positions: Callable[[str], Awaitable[dict[int, int] | None]],
         stores: Callable[[], bool],
     ) -> None:
         self._homes, self._broadcast, self._positions, self._stores = homes, broadcast, positions, stores
-        homes.leave_stand_in = self._leave
+        self._forwarder = forwarder
         broadcast.handlers[DRAIN_END] = self._answer
 
-    async def _leave(self, move: Move, stand_in: str, force: bool) -> str:
+    async def leave_stand_in(self, move: Move, stand_in: str, force: bool) -> str:
         """Returns a warning if the move has to proceed without some writes. Raises `Unavailable`."""
         writer = move.region or move.drained
 
@@ -96,8 +98,8 @@ class DrainEnd:
         homes, move = self._homes, msgspec.msgpack.decode(payload, type=Move)
         stand_in = homes.table.drained().get(homes.region, "")
         if move.cut is None:
-            homes.pause_stand_in(move, PAUSE_SECONDS)
-            is_waiting = homes.in_flight[stand_in] > 0
+            self._forwarder.pause_stand_in(move, PAUSE_SECONDS)
+            is_waiting = self._forwarder.in_flight[stand_in] > 0
         else:
             is_waiting = self._stores() and homes.table.lacks_cut(move)
-        return msgspec.msgpack.encode(_State(homes.round_trips[stand_in] > 0, is_waiting))
+        return msgspec.msgpack.encode(_State(self._forwarder.round_trips[stand_in] > 0, is_waiting))

@@ -57,7 +57,10 @@ class Layout(NamedTuple):
 
 
 class HomeTable:
-    """The table of a node in `region`. `configured`: the home of each bucket. `clock` times the leases, in seconds."""
+    """The table of a node in `region`. `configured`: the home of each bucket. `clock` times the leases, in seconds.
+
+    `residency` says which regions store the keys of each row; by default all do.
+    """
 
     def __init__(
         self,
@@ -65,13 +68,15 @@ class HomeTable:
         region: str,
         configured: Mapping[bytes, str],
         clock: Callable[[], float] = time.monotonic,
+        *,
+        residency: Residency | None = None,
+        is_sharded: Callable[[str], bool] = lambda _region: False,
     ) -> None:
-        # Which regions store the keys of each row. A node replaces it with that of its links.
-        self.residency = Residency.without_rules(region)
-        self.is_sharded: Callable[[str], bool] = lambda _region: False
+        self.residency = Residency.without_rules(region) if residency is None else residency
+        self.is_sharded = is_sharded
         self._clock = clock
         self._store = store
-        self._region = region
+        self.region = region
         self._moves = {prefix: Move(prefix, 0, 0, name, {}) for prefix, name in configured.items()}
         self._drains: dict[str, Move] = {}
         self._routes: dict[bytes, int] = {}
@@ -150,14 +155,14 @@ class HomeTable:
         paused = tuple(self.layout.paused)
         if any(key.startswith(paused) for key in keys) or any(is_of_instance(move.prefix) for move in homes):
             return "the database is being moved or changing its scope, or this node has just started"
-        if any(move.region == self._region and self._lacks_lease(move) for move in homes):
-            return f"{self._region}, the home of the key, has no lease from a majority of the regions"
+        if any(move.region == self.region and self._lacks_lease(move) for move in homes):
+            return f"{self.region}, the home of the key, has no lease from a majority of the regions"
         if any(map(self._is_unconfirmed, homes)):
             return (
-                f"{self._region} has restarted, and too few regions have confirmed that it is still the home of the "
+                f"{self.region} has restarted, and too few regions have confirmed that it is still the home of the "
                 "key (`everwrite home move --force` overrides this)"
             )
-        return f"{self._region} is becoming the home of the key, but still lacks writes from other regions"
+        return f"{self.region} is becoming the home of the key, but still lacks writes from other regions"
 
     # -- moves ------------------------------------------------------------------------------------
 
@@ -220,8 +225,8 @@ class HomeTable:
         return order == move.order and self._clock() < until
 
     def served(self) -> list[Move]:
-        """The newest moves whose keys this node may write, unless they lack their seal."""
-        return [m for m in self._moves.values() if self.writer_of(m) == self._region and self._has_taken_over(m)]
+        """The newest moves whose keys this node may write, unless they await an adoption."""
+        return [m for m in self._moves.values() if self.writer_of(m) == self.region and self._has_taken_over(m)]
 
     def retired(self) -> list[Move]:
         """The moves without open fences that still give an owner to a generation which release 0.3 has replaced."""
@@ -261,7 +266,7 @@ class HomeTable:
         return bool(own)
 
     def _own_fences(self, move: Move, fences: Iterable[Fence]) -> list[Fence]:
-        own = [each for each in fences if each.region == self._region and self.needs_leases]
+        own = [each for each in fences if each.region == self.region and self.needs_leases]
         return [each for each in own if not self.has_reached(move, each, "ended", self._store.store_id)]
 
     def open_fences(self, move: Move) -> list[Fence]:
@@ -279,7 +284,7 @@ class HomeTable:
         fenced, cut = self.stores_of(fence.region), fence.cut or {}
         return any(at > cut.get(each, 0) for each, at in stable_positions(self._store).items() if each >> 16 in fenced)
 
-    def lacks_seal(self, move: Move) -> bool:
+    def lacks_adoption(self, move: Move) -> bool:
         """Whether the owner has yet to adopt what the surviving regions hold beyond a fence."""
         return self.lacks_copy(move) or not all(self.has_reached(move, each, "adopted") for each in move.fences)
 
@@ -363,9 +368,9 @@ class HomeTable:
             self._entries = entries
             self.learn(msgspec.msgpack.decode(entry, type=Move) for entry in entries.values())
         before = self.numbers, self._routes, self._automatic, self.expires_at, self.guards
-        rows, stand_in = self._rows(), self.drained().get(self._region, "")
-        self._names = ["", self._region, self._region]
-        self._names += sorted({stand_in, *map(self.writer_of, rows.values())} - {"", self._region})
+        rows, stand_in = self._rows(), self.drained().get(self.region, "")
+        self._names = ["", self.region, self.region]
+        self._names += sorted({stand_in, *map(self.writer_of, rows.values())} - {"", self.region})
         self.numbers = {prefix: self._number(move, stand_in) for prefix, move in rows.items()}
         if stand_in:
             self.numbers[b""] = self._names.index(stand_in, ARRIVING + 1)
@@ -418,16 +423,16 @@ class HomeTable:
         if self._is_moving(move):
             return ARRIVING
         region = self.writer_of(move) or stand_in
-        if region and region != self._region:
+        if region and region != self.region:
             return self._names.index(region, ARRIVING + 1)
-        waits = self.lacks_seal(move) or self._own_fences(move, self.open_fences(move))
+        waits = self.lacks_adoption(move) or self._own_fences(move, self.open_fences(move))
         return HERE if self._has_taken_over(move) and not waits else ARRIVING
 
     def _is_moving(self, move: Move) -> bool:
         if move.prefix not in self._defaults:
             return False
         # The move and the configuration travel apart, and only the latter decides between competing moves.
-        instance, is_own = self._instances[move.prefix], self.writer_of(move) == self._region
+        instance, is_own = self._instances[move.prefix], self.writer_of(move) == self.region
         return instance.moving or move.epoch < instance.epoch or (is_own and move.epoch > instance.epoch)
 
     def _has_taken_over(self, move: Move) -> bool:
@@ -441,7 +446,7 @@ class HomeTable:
 
     def _is_unconfirmed(self, move: Move) -> bool:
         # The voters of an automatic move tell of newer ones when they refuse its lease.
-        if self.confirmed or move.region != self._region or move.voters or move.prefix in self.forced:
+        if self.confirmed or move.region != self.region or move.voters or move.prefix in self.forced:
             return False
         return not (self.buckets_resumed and database_with(move.prefix) is None)
 

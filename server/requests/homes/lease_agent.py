@@ -72,7 +72,6 @@ class LeaseAgent:
             elected=_log_election,
         )
         homes.table.needs_leases = stores
-        homes.electorate = self.electorate
         homes.refresh()
         broadcast.handlers[LEASES] = self._vote
 
@@ -162,7 +161,7 @@ class LeaseAgent:
             await next_poll(VOTERS_SECONDS)
             if not (outdated := self._outdated()):
                 continue
-            # By then a poll that was won among earlier voters has become a claim, which `electorate` learns.
+            # By then a poll that was won among earlier voters has become a candidacy, which `electorate` learns.
             await trio.sleep(ROUND_SECONDS + TICK_SECONDS)
             for move in outdated:
                 with suppress(EverwriteError, msgspec.MsgspecError):  # `problems` reports it
@@ -179,7 +178,7 @@ class LeaseAgent:
         table = self._homes.table
         if not table.automatic() or self._standing().rank:
             return []
-        automatic = (move for move in table.served() if move.voters and not table.lacks_seal(move))
+        automatic = (move for move in table.served() if move.voters and not table.lacks_adoption(move))
         return [move for move in automatic if move.voters != self._voters(move.prefix)]
 
     def _regions(self) -> list[str]:

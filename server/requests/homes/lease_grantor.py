@@ -28,7 +28,7 @@ _PROMISES: Final = b"home-lease/"
 
 
 class LeaseRequest(msgspec.Struct, array_like=True, frozen=True):
-    """`wanted`: the moves to the sender's region; one without a cut is a claim, which gets no promise.
+    """`wanted`: the moves to the sender's region; one without a cut is a candidacy, which gets no promise.
 
     `polled`: the moves whose home the sender would replace.
     """
@@ -40,7 +40,7 @@ class LeaseRequest(msgspec.Struct, array_like=True, frozen=True):
 class Vote(msgspec.Struct, array_like=True, frozen=True):
     """The prefixes that a voter agrees to, and the moves that have superseded others.
 
-    `members`: the data nodes of its region. `applied`: its applied vector, if the request has a claim.
+    `members`: the data nodes of its region. `applied`: its applied vector, if the request has a candidacy.
     """
 
     members: list[str]
@@ -80,8 +80,8 @@ class HomeGrantor:
             vacant = now >= self.vacant_at(now, move)
             if vacant if move in request.polled else self._grant(now, move):
                 granted.append(move.prefix)
-        claimed = any(move.cut is None for move in request.wanted)
-        return Vote(list(members), granted, newer, dict(self._store.applied) if claimed else {})
+        has_candidacy = any(move.cut is None for move in request.wanted)
+        return Vote(list(members), granted, newer, dict(self._store.applied) if has_candidacy else {})
 
     def adopt(self, move: Move) -> None:
         """Store the newest move of a prefix durably. Raises what writing to the store raises."""

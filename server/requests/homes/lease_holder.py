@@ -1,7 +1,7 @@
 """A data node's side of home leases: it renews those of its region, and takes over homes that have failed.
 
 Sans-I/O; docs/internals/protocols/homes.md has the protocol. A takeover has three rounds, each of which needs a
-majority of the move's `voters`: a poll, which changes nothing; a claim, which collects the cut; and the first lease.
+majority of the move's `voters`: a poll, which changes nothing; a candidacy, which collects the cut; the first lease.
 
 Invariant: a lease counts from the sending of its request, and ends before any voter's promise does.
 """
@@ -139,8 +139,8 @@ class HomeHolder:
     def _won(self, now: float, sent: Round, move: Move) -> None:
         if move in sent.request.polled:
             if now < sent.sent_at + ROUND_SECONDS:
-                claim = self._table.begin(move.prefix, self._region, self._timestamp(), fenced=True)
-                self._grantor.adopt(replace(claim, voters=move.voters))
+                candidacy = self._table.begin(move.prefix, self._region, self._timestamp(), fenced=True)
+                self._grantor.adopt(replace(candidacy, voters=move.voters))
         elif move.cut is None:
             self._grantor.adopt(completed := complete(move, sent.applied))
             self._elected(completed)
@@ -153,7 +153,7 @@ class HomeHolder:
         if move.region != self._region:
             return False
         if move.cut is None:
-            # Only its author completes a claim, so that an epoch has one cut.
+            # Only its author completes a candidacy, so that an epoch has one cut.
             return move.by == self._store.store_id
         if (lack := lack_of_writes(self._store, move.cut)) is None:
             return True
@@ -180,7 +180,7 @@ def with_next_voters(move: Move, regions: Collection[str], by: int) -> Move:
     """The move that follows `move`, with its voters one step closer to `regions`. `by`: the id of this node's store.
 
     One voter changes at a time, so old and new majorities intersect. Removals come first, because an expelled region
-    only raises the quorum. The epoch rises as little as possible, so that a concurrent claim wins.
+    only raises the quorum. The epoch rises as little as possible, so that a concurrent candidacy wins.
     """
     voters = {*move.voters}
     voters ^= {min(voters - {*regions} or {*regions} - voters)}

@@ -47,7 +47,7 @@ class MoveSync:
     """Confirms the table of `homes`. `met()` gives the regions that have ever run, as far as this node knows.
 
     `dialled()`: whether the first dial of every peer has succeeded or failed. A node that `stores` no keys executes no
-    writes, so it needs no confirmation.
+    writes, so it needs no confirmation. `fetch_settings` is `FirstSettings.fetch`.
     """
 
     def __init__(
@@ -58,9 +58,10 @@ class MoveSync:
         met: Callable[[], Collection[str]],
         dialled: Callable[[], bool],
         stores: bool,
+        fetch_settings: Callable[[Sequence[str], float], Awaitable[None]],
     ) -> None:
         self._homes, self._table, self._broadcast = homes, homes.table, broadcast
-        self._met, self._dialled, self._stores = met, dialled, stores
+        self._met, self._dialled, self._stores, self._fetch_settings = met, dialled, stores, fetch_settings
         # The regions that have answered since the start, and since they last became reachable.
         self._heard: set[str] = set()
         self._current: set[str] = set()
@@ -70,8 +71,6 @@ class MoveSync:
         # Whether this region's nodes were asked after all links had their chance to come up.
         self._asked_neighbours = False
         self._began = trio.current_time()
-        # See `FirstSettings.fetch`.
-        self.fetch_settings: Callable[[Sequence[str], float], Awaitable[None]] | None = None
         broadcast.handlers[MOVES] = self._answer
         self._table.confirmed = not (stores and broadcast.regions())
         homes.refresh()
@@ -119,8 +118,8 @@ class MoveSync:
             if relays := self._broadcast.relays(region):
                 # A takeover that release 0.3 made while this node was down is stored only in the configuration.
                 is_regional = any(not each.is_global for each in self._table.layout.instances)
-                if is_regional and self.fetch_settings is not None and self._table.awaits_confirmation():
-                    await self.fetch_settings(relays, ASK_SECONDS / 2)
+                if is_regional and self._table.awaits_confirmation():
+                    await self._fetch_settings(relays, ASK_SECONDS / 2)
                 if await self.fetch(region, seconds := self._timeouts.pop(region, ASK_SECONDS)) is None:
                     self._timeouts[region] = min(2 * seconds, ASK_SECONDS_MAX)
                 self._asked_neighbours |= dialled and region == self._broadcast.region

@@ -7,7 +7,7 @@ confirmed that it is empty.
 The ownership table does the fencing, by the `Layout` that it gets here.
 
 Data of release 0.3 can have several generations of a database, because its failovers made copies.
-A node that shows the sealed one selects the copy once it is whole here, and on the nodes to which reads are forwarded.
+A node that shows the replaced one selects the copy once it is whole here, and wherever reads are forwarded to.
 """
 
 from __future__ import annotations
@@ -31,8 +31,6 @@ from everwrite.crdt.database_keys import (
     database_of,
     database_prefix,
     instances_prefix,
-    is_regional_id,
-    without_generation,
 )
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import ConfigError, StorageError, Unavailable, WriteTimeout
@@ -45,11 +43,12 @@ from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes, stable_positions
 from everwrite.server.requests.homes.census import Census, count_ranges
 from everwrite.server.requests.homes.home_table import Layout
-from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody, not_done
+from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.replication.replicator.arrivals import Arrivals
+    from everwrite.server.requests.homes.generations import Generations
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.quorum.remote import Remote
     from everwrite.server.requests.reactor.frontend import Frontend
@@ -121,6 +120,8 @@ class RegionalDatabases:
     `regions()` gives the other regions with their reachable nodes.
     `neighbours()` gives the other nodes of this region, and `version()` that of the configuration. `stores`: this is a
     data node. `covers(nodes)`: whether every partition has a reachable replica other than these nodes.
+    `has_late_writes(number)`: whether a global database has late writes that nobody has discarded. `partitions()`
+    gives the partitions that this node has filled, and the number of all.
     """
 
     def __init__(
@@ -129,6 +130,7 @@ class RegionalDatabases:
         frontend: Frontend,
         remote: Remote,
         homes: Homes,
+        generations: Generations,
         arrivals: Arrivals,
         *,
         place: tuple[str, str],
@@ -137,24 +139,22 @@ class RegionalDatabases:
         version: Callable[[], int],
         stores: bool,
         covers: Callable[[Collection[str]], bool],
+        has_late_writes: Callable[[int], bool],
+        partitions: Callable[[], tuple[frozenset[int], int]],
     ) -> None:
         self._store, self._frontend, self._remote, self._homes = store, frontend, remote, homes
         self._region, self._node = place
         self._regions, self._neighbours, self._version = regions, neighbours, version
         self._arrivals, self._stores, self._covers = arrivals, stores, covers
-        # Whether a global database has sealed generations.
-        self.has_seals: Callable[[int], bool] = lambda _number: False
-        # The partitions that this node has filled, and the number of all.
-        self.partitions: Callable[[], tuple[frozenset[int], int]] = lambda: (frozenset(), 0)
+        self._generations, self._has_late_writes, self._partitions = generations, has_late_writes, partitions
         # While this node surveys a change of scope: its paths, whether it is decided, and the regions yet to answer.
         self.changing: tuple[str, bool, set[str]] | None = None
         self._settings: Settings = {}
-        # The global databases whose copies are on their way, and the instances by the ids of their first generations.
+        # The global databases whose copies are on their way.
         self._awaited: list[Instance] = []
-        self._current: dict[int, Instance] = {}
         # By number, the `copied` that this region is known to have. None until the first settings.
         self._arrived: dict[int, str] | None = None
-        # When this node started, if it is new. It has never shown a generation that was sealed earlier.
+        # When this node started, if it is new. It has never shown a generation that was replaced earlier.
         self._new_since_ms = 0 if version() else int(time.time() * 1000)
         self._instances: dict[Instance, list[bytes]] = {}
         # By key prefix, until when a change of scope keeps this node from writing it.
@@ -199,13 +199,13 @@ class RegionalDatabases:
         """Apply the settings. Open connections follow them."""
         before, self._settings = self._settings, settings
         is_running, usable = self._arrived is not None, self._follow_generations(settings)
-        self._current = {without_generation(each.id): each for each in instances_in(settings)}
+        self._generations.follow(settings)
         if (key_map := key_map_of(usable, self._region)) != self._frontend.key_map:
             self._frontend.key_map = key_map
         rows = instance_rows(usable, self._region)
-        # Writes that have waited for a copy must not land in the generation that it has sealed.
-        sealed = {each.id for each in self._instances if instance_in(usable, *each[:2]).id != each.id}
-        self._fences |= {database_prefix(each): trio.current_time() + FENCE_SECONDS for each in sealed}
+        # Writes that have waited for a copy must not land in the generation that it has replaced.
+        replaced = {each.id for each in self._instances if instance_in(usable, *each[:2]).id != each.id}
+        self._fences |= {database_prefix(each): trio.current_time() + FENCE_SECONDS for each in replaced}
         if is_running:
             # The node cannot have missed a takeover of an instance that is new since its start.
             known = {each.id for each in self._instances}
@@ -242,33 +242,12 @@ class RegionalDatabases:
         return settings
 
     def _lacks(self, instance: Instance) -> bool:
-        """Whether this store has keys of the sealed generation, and its region may still lack a part of the copy."""
+        """Whether this store has keys of the replaced generation, and its region may still lack a part of the copy."""
         return (
             self._stores
             and self._has_keys(database_prefix(instance._replace(generation=instance.previous).id))
             and lack_of(merge(self._store.applied, stable_positions(self._store)), instance.copy_positions) is not None
         )
-
-    async def check_generation(self, key: bytes, seconds: float) -> None:
-        """Raise `Unavailable` if a stored key may have newer writes in another generation of its database.
-
-        A majority of the regions knows of a move before the new generation is written, so no quorum passes this check
-        for the old one. While the outcome of a move is unknown, it waits for half of `seconds`.
-        """
-        if not (database := database_of(key)):
-            return
-        first = without_generation(database)
-        with trio.move_on_after(max(0.0, seconds / 2)):
-            while self._is_moving(first):
-                await self._changed.wait()
-        if self._is_moving(first) or database != (self._current[first].id if first in self._current else first):
-            number = database_number(database)
-            raise not_done(f"database {number} has moved, and its new keys have not reached every node")
-
-    def _is_moving(self, first: int) -> bool:
-        if is_regional_id(first):
-            return first in self._current and self._current[first].moving
-        return self._homes.table.lacks_copy(self._homes.table.newest(database_prefix(first)))
 
     def info(self) -> dict[str, str]:
         """The fields of INFO: the regional databases, and this node's keys of all their instances and generations."""
@@ -335,7 +314,7 @@ class RegionalDatabases:
             self.changing = None
 
     def _objections(self, survey: _Survey) -> Iterator[str]:
-        """What the planner cannot know: keys that were written since it has counted, and sealed ones."""
+        """What the planner cannot know: keys that were written since it has counted, and late writes."""
         for prefix in filter(self._has_keys, self._abandoned_prefixes(survey)):
             # The key is not named: a user may change settings without the right to read it.
             name = Rule(database_number(database_of(prefix)), client_key(prefix)).name
@@ -344,7 +323,7 @@ class RegionalDatabases:
                 "database list` shows as sealed, and try again"
             )
         for number in survey.changed:
-            if number in survey.regional and self.has_seals(number):
+            if number in survey.regional and self._has_late_writes(number):
                 yield f"database {number} has sealed keys: run `everwrite database discard {number}` first"
 
     def _abandoned_by(self, change: PrefixChange) -> Iterator[bytes]:
@@ -415,7 +394,7 @@ class RegionalDatabases:
         if survey.counted and self._stores:
             with trio.move_on_after(seconds / 2), suppress(StorageError):
                 sizes = await count_ranges(self._store, survey.counted, survey.bounds)
-                censuses.append(Census(self._region, *self.partitions(), sizes))
+                censuses.append(Census(self._region, *self._partitions(), sizes))
             seconds = max(0.0, deadline - trio.current_time())
         request = Request(self._remote.ask, DATABASE_SCOPE, passed_on, _FINDINGS.decode, seconds)
         replies = await call_peers(request, everybody(() if survey.passed_on else self._neighbours()))

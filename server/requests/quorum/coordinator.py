@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from everwrite.server.common.placement.ring import Ring
     from everwrite.server.replication.leadership.machine import Leases
     from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
-    from everwrite.server.requests.quorum.serial import Serial
     from everwrite.server.requests.reactor.frontend import Frontend
 
 __all__ = ["Coordination"]
@@ -89,8 +88,8 @@ class Coordination:
         self.refusals: Counter[str] = Counter()
         # What GLOBAL_QUORUM adds; without it that is LOCAL_QUORUM.
         self.across: GlobalQuorum | None = None
-        # What SERIAL adds.
-        self.serial: Serial | None = None
+        # Told of each new ring, with the partitions whose replicas have changed; None: perhaps all.
+        self.ring_watchers: list[Callable[[frozenset[int] | None], object]] = []
         # Of a node that takes part in leases.
         self.leases: Leases | None = None
         self.leadership = Leadership(frontend)
@@ -153,8 +152,8 @@ class Coordination:
             if self._caching.cache is not None:
                 # Who held a key may not any more, and tells nothing of it then.
                 self._caching.cache.clear()
-            if self.serial is not None:
-                self.serial.ring_changed(_moved(self._ring, changed.ring))
+            for watcher in self.ring_watchers:
+                watcher(_moved(self._ring, changed.ring))
             if self.across is not None:
                 self.across.ring_changed()
         self._ring = changed.ring

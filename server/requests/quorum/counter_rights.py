@@ -61,7 +61,7 @@ class Rights:
     """See the module. `place` is this node's region and name, `holders` gives those of all nodes that hold a key.
 
     `recovered`: nothing is missing any more that this node's store had before it ended. `changed` is called after a
-    write. `apart` is `Gate.apart`.
+    write. `apart` is `Gate.apart`. `allows(region, key)`: whether a region may store a key.
     """
 
     def __init__(
@@ -75,9 +75,9 @@ class Rights:
         recovered: Callable[[], bool],
         changed: Callable[[], object],
         apart: Callable[[Callable[[], bool]], Callable[[], bool]],
+        allows: Callable[[str, bytes], bool],
     ) -> None:
-        # Whether a region may store a key.
-        self.allows: Callable[[str, bytes], bool] = lambda _region, _key: True
+        self._allows = allows
         self.asked = 0
         self.received = 0
         self.given = 0
@@ -165,7 +165,7 @@ class Rights:
         """Give the rights for keys that this region no longer serves to nodes that do. False: try again later."""
         own = self._place[0]
         return self._recovered() and await self._give_away(
-            lambda _where, key: not self.allows(own, key), lambda: None, lambda: True
+            lambda _where, key: not self._allows(own, key), lambda: None, lambda: True
         )
 
     async def _give_away(
@@ -225,7 +225,7 @@ class Rights:
         names = self._names()
         held: dict[tuple[str, str], int] = dict.fromkeys(self._holders(key), 0) if anybody else {}
         for origin, amount in rights.items():
-            if origin in names and self.allows(names[origin][0], key):
+            if origin in names and self._allows(names[origin][0], key):
                 held[names[origin]] = held.get(names[origin], 0) + amount
         held.pop(self._place, None)
         ordered = sorted(held, key=lambda place: (-held[place], place))
@@ -236,7 +236,7 @@ class Rights:
         asked = msgspec.msgpack.decode(payload, type=_Asked)
         # A region that has stopped serving the key may have released its rights already.
         places = self._place, self._names().get(asked.origin, self._place)
-        if not all(self.allows(region, asked.key) for region, _ in places):
+        if not all(self._allows(region, asked.key) for region, _ in places):
             return msgspec.msgpack.encode(0)
         if asked.limit:
             open_quota(self._store, asked.key, asked.limit, asked.until_ms)

@@ -53,11 +53,12 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
 from everwrite.server.requests.quorum.read_tracker import SHOWN_SECONDS, Shown
 from everwrite.server.requests.quorum.region_calls import (
+    CheckReplica,
     KeyStates,
     Reach,
     RegionCalls,
     StatesReply,
-    any_generation,
+    any_replica,
     majorities,
     required_regions,
 )
@@ -172,7 +173,7 @@ class GlobalQuorum:
     """See the module.
 
     `joined` is called after states were joined. For acknowledgements nobody waits longer than `patience` seconds,
-    whatever a client says: a replica that is filled anew counts on that.
+    whatever a client says: a replica that is filled anew counts on that. `check_replica` is that of `FenceGuard`.
     """
 
     def __init__(
@@ -183,13 +184,14 @@ class GlobalQuorum:
         *,
         joined: Callable[[], object],
         patience: float,
+        check_replica: CheckReplica = any_replica,
         dispute_ms: int = DISPUTE_MS,
     ) -> None:
         self._store = store
         self._local = local
         self._own_region, self._regions, self._call, *_, self._tunnelled, self._reach_transactions, _ = reach
         self._voters = reach.voters
-        self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
+        self._check_replica = check_replica
         self._states = KeyStates(store, joined)
         self._patience = patience
         self._dispute_ms = dispute_ms
@@ -488,7 +490,7 @@ class GlobalQuorum:
 
     async def _carry_out(self, asked: _Asked, deadline: float) -> _Told:
         await self._reach_transactions(asked.transactions, deadline - trio.current_time())
-        await self.check_generation(asked.key, deadline - trio.current_time())
+        await self._check_replica(asked.key, deadline - trio.current_time())
         if not asked.states:
             await self._local.read_quorum([asked.key], deadline - trio.current_time())
         states = self._states.beyond(asked.question) if asked.question else []
@@ -598,7 +600,7 @@ class GlobalQuorum:
         await self._reach_transactions(held.transactions, seconds)
         await await_writes(self._store, self._reach_transactions, held.positions, deadline)
         if held.question:
-            await self.check_generation(held.key, seconds)
+            await self._check_replica(held.key, seconds)
         if not all(self._local.stores(key) for key in (held.key, *held.others)):
             raise Unavailable("this node doesn't hold the key", required=1, alive=0)
         states = self._states.beyond(held.question) if held.question else []

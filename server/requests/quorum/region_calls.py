@@ -24,12 +24,13 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
 
 __all__ = [
+    "CheckReplica",
     "KeyStates",
     "PassOn",
     "Reach",
     "RegionCalls",
     "StatesReply",
-    "any_generation",
+    "any_replica",
     "majorities",
     "required_regions",
 ]
@@ -38,6 +39,7 @@ __all__ = [
 ATTEMPTS_PART: Final = 0.5
 
 _Regions = Mapping[str, Sequence[str]]
+CheckReplica = Callable[[bytes, float], Awaitable[None]]
 
 
 class PassOn(Protocol):
@@ -50,8 +52,8 @@ async def _at_once(_positions: Mapping[int, int], _seconds: float) -> None:
     """For a node that follows no logs."""
 
 
-async def any_generation(_key: bytes, _seconds: float) -> None:
-    """`FenceAgent.check_replica` for a node whose keys never move."""
+async def any_replica(_key: bytes, _seconds: float) -> None:
+    """`FenceGuard.check_replica` for a node whose keys never move."""
 
 
 class Reach(NamedTuple):

@@ -28,7 +28,13 @@ from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.causes import awaits_repair
 from everwrite.server.replication.protocol.request_kinds import ACCEPTOR, OPERATE, SERIAL
 from everwrite.server.requests.quorum.error_replies import error_reply, is_from_damage
-from everwrite.server.requests.quorum.region_calls import Reach, RegionCalls, required_regions
+from everwrite.server.requests.quorum.region_calls import (
+    CheckReplica,
+    Reach,
+    RegionCalls,
+    any_replica,
+    required_regions,
+)
 from everwrite.server.requests.quorum.rpc import Server, no_answer
 from everwrite.server.requests.quorum.serial_rounds import Replicas, Reserved, Rounds
 
@@ -129,6 +135,8 @@ class Serial:
     """See the module. The arguments are those of `GlobalQuorum`; `drift_ms` is how far clocks may be apart.
 
     A reservation holds others off for `window_ms`. `chance` gives random numbers from 0 to 1.
+    `has_home` and `home_of` are `HomeTable.has_own` and `home_of`. `on_accepted` gets each accepted write: its words,
+    its reply, and whether its key existed before and after it.
     """
 
     def __init__(
@@ -140,6 +148,10 @@ class Serial:
         joined: Callable[[], object],
         patience: float,
         drift_ms: int,
+        check_replica: CheckReplica = any_replica,
+        has_home: Callable[[bytes], bool] = lambda _key: False,
+        home_of: Callable[[bytes], str | None] = lambda _key: None,
+        on_accepted: Callable[[list[bytes], bytes, bool, bool], None] = lambda *_write: None,
         window_ms: int = WINDOW_MS,
         chance: Callable[[], float] = random.random,
     ) -> None:
@@ -147,12 +159,7 @@ class Serial:
         self.operations = 0
         self.retries = 0
         self.unknown = 0
-        # Whether a key has a home, which other regions may not act for; and that home, if this region may not write it.
-        self.has_home: Callable[[bytes], bool] = lambda _key: False
-        self.home_of: Callable[[bytes], str | None] = lambda _key: None
-        # Takes an accepted write: its words, its reply, and whether its key existed before and after it.
-        self.on_accepted: Callable[[list[bytes], bytes, bool, bool], None] = lambda *_write: None
-        self._store = store
+        self._store, self._has_home, self._home_of, self._on_accepted = store, has_home, home_of, on_accepted
         self._own_region, self._regions, self._call, _, self._choice, self._tunnelled, *_ = reach
         self._voters = reach.voters
         self._patience = patience
@@ -162,7 +169,9 @@ class Serial:
         # Until when a key counts as wanted by several regions.
         self._rivals: dict[bytes, float] = {}
         self._nursery: trio.Nursery | None = None
-        self.rounds = Rounds(store, local, reach, joined=joined, drift_ms=drift_ms, window_ms=window_ms)
+        self.rounds = Rounds(
+            store, local, reach, joined=joined, drift_ms=drift_ms, window_ms=window_ms, check_replica=check_replica
+        )
         self._operating = RegionCalls(
             OPERATE, _Operations, list[_Ended], reach,
             serves=local.serves, carry_out=self._operate_for_others, once=True,
@@ -207,7 +216,7 @@ class Serial:
             raise Unavailable("this node is starting; nothing was done", required=required, alive=0)
         self.operations += 1
         key, now = words[1], trio.current_time()
-        roams = roams and not self.has_home(key)
+        roams = roams and not self._has_home(key)
         operation = _Operation(words, protocol, now + seconds * WRITE_PART, now + seconds, until, roams)
         if key in self._queues:
             self._queues[key].append(operation)
@@ -306,7 +315,7 @@ class Serial:
             if self._store.now_ms() << 16 >= operation.until:
                 operation.end(_too_late(self.rounds.required(key)))
                 continue
-            if not operation.reads and self.home_of(key) is not None:
+            if not operation.reads and self._home_of(key) is not None:
                 moved = "the home of the key has moved to another region; nothing was done: try again"
                 operation.end(Unavailable(moved, required=1, alive=0))
                 continue
@@ -341,7 +350,7 @@ class Serial:
         for operation, reply, changed in ran:
             operation.end(reply)
             if changed:
-                self.on_accepted(operation.words, reply, *operation.existence)
+                self._on_accepted(operation.words, reply, *operation.existence)
         return bool(ran)
 
     def _run(

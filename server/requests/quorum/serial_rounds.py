@@ -7,7 +7,7 @@ key's replicas in all regions; a majority is one of the regions, each with a maj
 from __future__ import annotations
 
 import enum
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -20,7 +20,7 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.commands.handlers.windowed import newest_write
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.protocol.request_kinds import ACCEPTOR, SERIAL
-from everwrite.server.requests.quorum.region_calls import KeyStates, Reach, RegionCalls, any_generation, majorities
+from everwrite.server.requests.quorum.region_calls import CheckReplica, KeyStates, Reach, RegionCalls, majorities
 from everwrite.server.requests.quorum.reservations import Reservations, Window, Written
 from everwrite.server.requests.quorum.rpc import Outcome, Quorum, Request, call_peers
 
@@ -107,12 +107,13 @@ class Rounds:
         joined: Callable[[], object],
         drift_ms: int,
         window_ms: int,
+        check_replica: CheckReplica,
     ) -> None:
         self._store = store
         self._local = local
         self._own_region, _, self._call, *_, self._reach_transactions, _ = reach
         self._voters = reach.voters
-        self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
+        self._check_replica = check_replica
         self._states = KeyStates(store, joined)
         self._drift_ms = drift_ms
         self._window_ms = window_ms
@@ -240,7 +241,7 @@ class Rounds:
         """Take a step as a replica."""
         await self._reach_transactions(asked.transactions, seconds)
         key, window = asked.key, asked.window
-        await self.check_generation(key, seconds)
+        await self._check_replica(key, seconds)
         if not self._local.vouches(key):
             raise Unavailable("this node's replica of the key does not count toward a quorum", required=1, alive=0)
         if window.end > self._newest_end():

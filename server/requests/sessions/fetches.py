@@ -82,7 +82,8 @@ class Fetches:
     """See the module. `regions` gives the other ones with their nodes that can be reached.
 
     `holders`: the nodes that are known to have any of these positions, who has most first. `timeout_seconds`: how long
-    one that is asked may take.
+    one that is asked may take. `check_owned` is that of `FenceGuard`, `allows` that of `Residency`, and `bars` that
+    of `ResidencyGate`.
     """
 
     def __init__(
@@ -95,12 +96,11 @@ class Fetches:
         regions: Callable[[], Mapping[str, Sequence[str]]],
         holders: Callable[[Mapping[int, int]], Iterable[str]],
         timeout_seconds: float,
+        check_owned: Callable[[list[bytes], float], Awaitable[object]],
+        allows: Callable[[str, bytes], bool] = lambda _region, _key: True,
+        bars: Callable[[Sequence[bytes]], bool] = lambda _keys: False,
     ) -> None:
-        # Raises `Unavailable` if the positions may cover writes to a newer generation of these keys.
-        self.check_generation: Callable[[list[bytes], float], Awaitable[object]] | None = None
-        # Whether a region may store a key.
-        self.allows: Callable[[str, bytes], bool] = lambda _region, _key: True
-        self.bars: Callable[[Sequence[bytes]], bool] = lambda _keys: False  # see `ResidencyGate`
+        self._check_owned, self._allows, self.bars = check_owned, allows, bars
         self._store = store
         self._coordination = coordination
         self._remote = remote
@@ -151,7 +151,7 @@ class Fetches:
         self._store.join_states(reply.states)
 
     def _regions_of(self, keys: Sequence[bytes]) -> dict[str, Sequence[str]]:
-        return {name: nodes for name, nodes in self._regions().items() if all(self.allows(name, key) for key in keys)}
+        return {name: nodes for name, nodes in self._regions().items() if all(self._allows(name, key) for key in keys)}
 
     def _nodes(self, keys: Sequence[bytes], positions: Mapping[int, int]) -> list[str]:
         """Who may have something, the likeliest first; then who is near, and of the regions one after the other."""
@@ -170,8 +170,8 @@ class Fetches:
             or lack_of(self._store.applied, asked.positions)
         ):
             raise Unavailable("this node doesn't have it", required=1, alive=0)
-        if self.check_generation is not None and asked.question:
-            await self.check_generation(asked.keys, seconds)
+        if asked.question:
+            await self._check_owned(asked.keys, seconds)
         states = self._store.answer(asked.question)
         return msgspec.msgpack.encode(StatesReply(states, self._store.transaction_positions(states)))
 

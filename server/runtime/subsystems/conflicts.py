@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from everwrite.server.common.settings.policies import Policies, Policy
+import trio
+
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.healing.lost_overrides import LostOverrides
 from everwrite.server.requests.conflicts.journal import Journal
@@ -24,13 +25,7 @@ class Conflicts:
     ) -> None:
         config, store = core.config, core.store
         self._frontend, self._transport = redis.frontend, messaging.transport
-        self.policies = Policies(
-            store,
-            {b.prefix.encode(): Policy(b.policy, b.resolver or "") for b in config.buckets if b.policy is not None},
-            config.resolvers,
-            regions.configuration.policies,
-        )
-        regions.standby.overview.policies = self.policies.shown
+        self.policies = regions.policies
         self.resolvers = Resolvers(
             store,
             self.policies,
@@ -47,7 +42,7 @@ class Conflicts:
             bucket_of=self.policies.bucket_of,
             names=core.origin_names,
         )
-        regions.residency.shredding.forget_conflicts = self.journal.shred
+        regions.residency.shredding.followers.append(lambda chosen: trio.to_thread.run_sync(self.journal.shred, chosen))
         self.lost_overrides = None
         if (tenures := core.replicator.tenures) is not None:
             tenures.void_writes.keep = self.journal.keep_void
@@ -59,7 +54,7 @@ class Conflicts:
 
     def follow_policies(self) -> None:
         """Apply the current policies, and every later change of them."""
-        self.policies.changed = self._policies_changed
+        self.policies.followers.append(self._policies_changed)
         self._policies_changed()
 
     def _policies_changed(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import everwrite
 from everwrite.replica.store import clock_of
@@ -59,6 +59,15 @@ class Core:
     def reachable(self) -> dict[str, list[str]]:
         """The reachable nodes of each other region."""
         return self.replicator.forwards.reachable(self.membership.rings())
+
+    def reachable_members(self) -> dict[str, list[str]]:
+        """As `reachable`, without the expelled regions."""
+        return {region: nodes for region, nodes in self.reachable().items() if region not in self.membership.left_out}
+
+    def data_nodes(self, region: str) -> Sequence[str]:
+        """The nodes of a region that store keys, unless it was expelled."""
+        ring = None if region in self.membership.left_out else self.membership.ring_of(region)
+        return () if ring is None else ring.data_nodes()
 
     def other_nodes(self) -> list[str]:
         """The other nodes in this region's ring."""

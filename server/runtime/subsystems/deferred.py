@@ -14,18 +14,18 @@ from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.multi_node import MultiNode
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
-from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.routing import Routing
 
 __all__ = ["assemble_intake"]
 
 
 def assemble_intake(
-    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, multi_node: MultiNode, regions: Regions
+    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, multi_node: MultiNode
 ) -> Intake:
     """Build the service for requests with a session token, a home region or a cross-region consistency level."""
     store, peers, seconds = core.store, core.replicator.peers, core.config.request_timeout_ms / 1000
-    frontend, coordination, remote, homes = redis.frontend, routing.coordination, routing.remote, regions.homes
+    frontend, coordination, remote, homes = redis.frontend, routing.coordination, routing.remote, routing.homes
+    gate, forwarder, guard = routing.residency, routing.forwarder, routing.fence_guard
 
     def direct() -> dict[str, list[str]]:
         linked = core.reachable()
@@ -34,12 +34,13 @@ def assemble_intake(
     fetches = Fetches(
         store, coordination, remote, messaging.arrivals, regions=core.reachable, timeout_seconds=seconds,
         holders=lambda positions: [called(core.config.region, peer) for peer in peers.holding(positions)],
+        check_owned=guard.check_owned, allows=gate.residency.allows, bars=gate.bars,
     )  # fmt: skip
     sessions = Sessions(store, messaging.arrivals, fetches, core.membership.rings, peers.ahead)
     runs = HomeRuns(store, frontend, homes, sessions)
-    writes = HomeWrites(runs, coordination, remote, direct)
-    stages = Stages(store, frontend, coordination, remote, homes, sessions, multi_node.watermarks, writes, runs)
-    stages.is_damaged = core.replicator.refetches.is_damaged
-    gate = routing.residency
-    stages.admit_quorum, fetches.allows, fetches.bars = gate.admit_quorum, gate.residency.allows, gate.bars
+    writes = HomeWrites(runs, forwarder, coordination, remote, direct)
+    stages = Stages(
+        store, frontend, coordination, remote, routing.serial, homes, forwarder, guard, sessions, multi_node.watermarks,
+        writes, runs, is_damaged=core.replicator.refetches.is_damaged, admit_quorum=gate.admit_quorum,
+    )  # fmt: skip
     return Intake(stages, seconds, Elsewhere(gate, remote, direct))

@@ -99,7 +99,7 @@ class Failover:
         if config.auto_join:
             self.auto_join = AutoJoin(routing.ring, own_ring_node(config), RingFile(config.data, "joined"))
             self.readiness.add(self.auto_join.ready_reasons)
-        replicator.leases.willing = lambda: self._may_lead() and regions.fences.may_lead()
+        replicator.leases.willing = lambda: self._may_lead() and routing.fence_guard.may_lead()
         core.healer.changed = transport.review_leases
         self.full_disks = FullDisks(store, membership, transport.local_write, transport.review_leases)
         self.failing = Failing(
@@ -107,12 +107,13 @@ class Failover:
             config.data,
             self.health,
             regions.homes,
+            regions.drain_switch,
             replicator,
             regions=core.reachable,
             positions=multi_node.watermarks.positions,
             changed=transport.local_write,
         )
-        regions.residency.shredding.forget_missed = self.failing.missed.forget
+        regions.residency.shredding.followers.append(self.failing.missed.forget)
 
     async def run(self) -> None:
         """Follow the node's bootstrap and catch-up, until cancelled."""

@@ -7,7 +7,7 @@ from functools import partial
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.planning.invariants import Conditions
 from everwrite.server.common.settings.effective_rules import ClusterState
-from everwrite.server.common.settings.policies import stored_policies
+from everwrite.server.common.settings.policies import configured_policies, stored_policies
 from everwrite.server.control.config_sync.config_agent import ConfigAgent
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.planning.measuring import measure
@@ -29,9 +29,9 @@ def assemble_planner(
     databases: RegionalDatabases,
     jobs: KeyJobs,
 ) -> Planner:
-    """Build the node's planner, and have changes of the settings, homes and drains pass it."""
+    """Build the node's planner."""
     config, membership, topology = core.config, core.membership, Topology.parse(core.config.topology)
-    configured = {each.prefix.encode(): each.policy for each in config.buckets if each.policy is not None}
+    configured = {prefix: each.name for prefix, each in configured_policies(config).items()}
 
     def state() -> ClusterState:
         regions = {config.region, *core.reachable()} - {*membership.left_out}
@@ -47,14 +47,10 @@ def assemble_planner(
             membership.residency.plan, residency.can_withdraw(), residency.stranded(), unreachable, topology
         )
 
-    planner = Planner(
+    return Planner(
         config.region,
         state,
         conditions,
         lambda: configuration.document.version,
         partial(measure, databases, jobs, config.region),
     )
-    configuration.check_change = homes.check_change = planner.check
-    homes.violation = planner.violation
-    databases.partitions = lambda: (frozenset(membership.filled), membership.ring.partitions if membership.ring else 0)
-    return planner

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 import trio
@@ -10,20 +10,22 @@ import trio
 from everwrite.crdt.clock import covers
 from everwrite.crdt.database_keys import ALL_REGIONS
 from everwrite.server.common.settings.instance_settings import instance_in
+from everwrite.server.common.settings.policies import Policies, configured_policies
+from everwrite.server.control.config_sync.config_agent import Proposal
 from everwrite.server.control.config_sync.preset_agent import PresetAgent
 from everwrite.server.control.database_moves.early_states import EarlyStates
 from everwrite.server.control.database_moves.fence_agent import FenceAgent
 from everwrite.server.control.database_moves.first_settings import FirstSettings
 from everwrite.server.control.database_moves.intents import Intents
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
-from everwrite.server.control.database_moves.seals import Seals
+from everwrite.server.control.database_moves.late_sets import LateSets
 from everwrite.server.control.database_moves.service import Standby
 from everwrite.server.control.database_moves.takeovers import Takeovers
 from everwrite.server.control.database_moves.transfers import Transfers
 from everwrite.server.control.erasure.agent import ErasureAgent
 from everwrite.server.control.erasure.service import Erasures
 from everwrite.server.control.healing.shredding import Shredding
-from everwrite.server.control.operations.registry import Operations
+from everwrite.server.control.operations.registry import LongOperation, Operations
 from everwrite.server.control.region_health.drains import Drains
 from everwrite.server.control.residency.agent import ResidencyAgent
 from everwrite.server.control.rings.convergence import Convergence
@@ -32,11 +34,13 @@ from everwrite.server.replication.protocol.request_kinds import POSITIONS, PROVE
 from everwrite.server.requests.homes.broadcast import Broadcast
 from everwrite.server.requests.homes.database_homes import move_databases
 from everwrite.server.requests.homes.drain_end import DrainEnd
-from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.requests.homes.drain_switch import DrainSwitch
 from everwrite.server.requests.homes.lease_agent import LeaseAgent
 from everwrite.server.requests.homes.move_sync import MoveSync
+from everwrite.server.requests.homes.mover import Mover
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
 from everwrite.server.requests.quorum.counter_rights import Rights
+from everwrite.server.runtime.subsystems.configuration import assemble_configuration
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.multi_node import MultiNode
@@ -56,6 +60,9 @@ class Regions:
     ) -> None:
         config, store, replicator, membership = core.config, core.store, core.replicator, core.membership
         transport, coordination, remote = messaging.transport, routing.coordination, routing.remote
+        place, self.homes = (config.region, config.node), routing.homes
+        self.configuration = configuration = assemble_configuration(core, messaging, routing)
+        self.policies = Policies(store, configured_policies(config), config.resolvers, configuration.policies)
         self.convergence = Convergence(
             store,
             region=config.region,
@@ -68,75 +75,65 @@ class Regions:
             stores=lambda: membership.stores,
             drift_ms=config.max_clock_drift_ms,
             interval=replicator.settings.anti_entropy_interval,
+            residency=membership.residency,
         )
         remote.servers.update({POSITIONS: multi_node.watermarks.serve, PROVE: self.convergence.serve})
-
-        def members() -> dict[str, list[str]]:
-            return {region: nodes for region, nodes in core.reachable().items() if region not in membership.left_out}
-
-        self.homes = Homes(
-            store,
-            messaging.arrivals,
-            coordination,
-            remote,
-            region=config.region,
-            configured={bucket.prefix.encode(): bucket.home for bucket in config.buckets if bucket.home is not None},
-            regions=core.reachable,
-            neighbours=core.other_nodes,
-            changed=redis.frontend.set_homes,
-            tunnelled=transport.is_tunnelled,
-            joined=transport.local_write,
-        )
-        broadcast = Broadcast(remote, place=(config.region, config.node), regions=members, neighbours=core.other_nodes)
-        self.move_sync = MoveSync(
-            self.homes,
-            broadcast,
-            met=lambda: {region for region, _ in core.origin_names().values()},
-            dialled=lambda: all(peer.connections or peer.errors for peer in replicator.peers if peer.address),
-            stores="data" in config.roles,
-        )
-        DrainEnd(self.homes, broadcast, multi_node.watermarks.acknowledged, lambda: membership.stores)
-        self.homes.leases_changed = redis.frontend.set_home_leases
-        self.home_leases = LeaseAgent(
-            store,
-            self.homes,
-            broadcast,
-            self.move_sync,
-            stores="data" in config.roles,
-            data_nodes=lambda: () if membership.ring is None else membership.ring.data_nodes(),
-            living=coordination.living_neighbours,
-            tunnelled=transport.is_tunnelled,
-        )
         self.rights = Rights(
             store,
             remote,
-            place=(config.region, config.node),
+            place=place,
             holders=membership.holders_of,
             names=core.origin_names,
             recovered=lambda: replicator.statistics()["reporting"] > 0,
             changed=transport.local_write,
             apart=coordination.gate.apart,
+            allows=membership.residency.allows,
         )
+        jobs, late_sets = (
+            KeyJobs(store, coordination, remote, messaging.arrivals),
+            LateSets(store, transport.local_write),
+        )
+        self.residency, self.erasures = self._residency(core, redis, messaging, routing, jobs)
+        self.databases = self._databases(core, redis, messaging, routing, late_sets)
+        self.planner = assemble_planner(core, configuration, self.homes, self.residency, self.databases, jobs)
+        self.first_settings = FirstSettings(
+            store, configuration, replicator.peers, remote.ask,
+            lambda on: redis.frontend.pause_clients(on, on, "settings"),
+            region=config.region, joins=config.join_cluster,
+        )  # fmt: skip
+        replicator.hello_checks.extend([self.first_settings.peer_greeted, self.homes.peer_greeted])
+
+        broadcast = Broadcast(remote, place=place, regions=core.reachable_members, neighbours=core.other_nodes)
+        self.move_sync, self.home_leases = self._home_agents(core, messaging, routing, broadcast)
+        self.mover = Mover(store, self.homes, electorate=self.home_leases.electorate, check_change=self.planner.check)
+        configuration.before_change.extend([self._check_settings, self._move_databases])
+        drain_end = DrainEnd(
+            self.homes, routing.forwarder, broadcast, multi_node.watermarks.acknowledged, lambda: membership.stores
+        )
+        self.drain_switch = DrainSwitch(
+            store, self.homes,
+            leave_stand_in=drain_end.leave_stand_in, violation=self.planner.violation, tunnelled=transport.is_tunnelled,
+        )  # fmt: skip
         self.drains = Drains(
-            self.homes, self.rights, remote, region=config.region, node=config.node, neighbours=core.other_nodes
+            self.homes, self.drain_switch, self.rights, remote,
+            region=config.region, node=config.node, neighbours=core.other_nodes,
+        )  # fmt: skip
+        self.control = LocalRegions(
+            store, replicator, transport, self.convergence, self.homes, self.drains, self.planner.violation
         )
-        self.control = LocalRegions(store, replicator, transport, self.convergence, self.homes, self.drains)
-        routing.serial.home_of = self.homes.home_of
-        routing.serial.has_home = self.homes.has_own
-        neighbours = coordination.living_neighbours
-        self.configuration = self.control.configuration(config, core.reachable, neighbours, remote)
         self.presets = PresetAgent(
             config.presets if "data" in config.roles else (),
             store,
-            self.configuration,
+            configuration,
             self.homes,
-            place=(config.region, config.node),
-            regions=members,
-            neighbours=neighbours,
+            self.mover,
+            place=place,
+            regions=core.reachable_members,
+            neighbours=coordination.living_neighbours,
             written=transport.local_write,
         )
-        self.residency, self.erasures = self._residency(core, redis, messaging, routing)
-        self.databases, self.standby = self._instances(core, redis, messaging, routing, members)
+        self.fences, self.standby, self.takeovers = self._takeovers(core, messaging, routing, jobs, late_sets)
+        membership.awaits_repair = routing.fence_guard.holds_horizon
         self.operations = self._operations(core)
         # The parts with a background task.
         self.agents = (
@@ -145,18 +142,26 @@ class Regions:
             self.erasures.agent, self.takeovers,
         )  # fmt: skip
 
+    async def _check_settings(self, proposal: Proposal) -> None:
+        if proposal.change is not None:
+            await self.planner.check(proposal.change)
+        await self.databases.check(proposal.before, proposal.after)
+
+    async def _move_databases(self, proposal: Proposal) -> None:
+        """The last hook, because it acts: no later check may refuse the change."""
+        await move_databases(self.homes, self.mover, proposal.before, proposal.after)
+
     def _operations(self, core: Core) -> Operations:
-        operations, cancellable = Operations(), (self.residency, self.takeovers, self.drains)
-        operations.cancellers = {each.kind: each.cancel for each in cancellable}
-        operations.sources = [
+        cancellable = self.residency, self.takeovers, self.drains
+        sources: list[Callable[[], Iterable[LongOperation]]] = [
             *(each.operations for each in cancellable), self.erasures.operations, self.fences.operations,
             partial(ring_changes, core.membership), partial(scope_changes, self.databases),
             partial(home_moves, self.homes),
         ]  # fmt: skip
-        return operations
+        return Operations(sources, {each.kind: each.cancel for each in cancellable})
 
     def _residency(
-        self, core: Core, redis: RedisServer, messaging: Messaging, routing: Routing
+        self, core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, jobs: KeyJobs
     ) -> tuple[ResidencyAgent, Erasures]:
         replicator, membership, configuration = core.replicator, core.membership, self.configuration
 
@@ -171,11 +176,8 @@ class Regions:
         shredding = Shredding(core.store, replicated, messaging.arrivals.next_progress)
         agent = ResidencyAgent(replicator, routing.residency, shredding, configuration, flush, self.rights.release)
         routing.residency.follow(configuration.document.settings)
-        configuration.followers += [routing.residency.follow, agent.wake]
+        configuration.followers.extend([routing.residency.follow, agent.wake])
         configuration.after_change.append(agent.withdraw)
-        self.rights.allows, self.homes.table.residency = membership.residency.allows, membership.residency
-        self.convergence.residency = membership.residency
-        jobs = KeyJobs(core.store, routing.coordination, routing.remote, messaging.arrivals)
         eraser = ErasureAgent(replicator, self.homes.table, shredding, jobs.run_commands, flush)
         kafka = core.config.kafka is not None
         return agent, Erasures(
@@ -183,83 +185,81 @@ class Regions:
             selected=lambda number: redis.frontend.key_map.ids[number], written=flush, kafka=kafka,
         )  # fmt: skip
 
-    def _instances(
-        self,
-        core: Core,
-        redis: RedisServer,
-        messaging: Messaging,
-        routing: Routing,
-        members: Callable[[], dict[str, list[str]]],
-    ) -> tuple[RegionalDatabases, Standby]:
-        store, membership, region = core.store, core.membership, core.config.region
-        configuration, remote, neighbours = self.configuration, routing.remote, routing.coordination.living_neighbours
+    def _databases(
+        self, core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, late_sets: LateSets
+    ) -> RegionalDatabases:
+        membership, configuration = core.membership, self.configuration
         databases = RegionalDatabases(
-            store,
+            core.store,
             redis.frontend,
-            remote,
+            routing.remote,
             self.homes,
+            routing.generations,
             messaging.arrivals,
-            place=(region, core.config.node),
-            regions=members,
+            place=(core.config.region, core.config.node),
+            regions=core.reachable_members,
             neighbours=core.other_nodes,
             version=lambda: configuration.document.version,
             stores="data" in core.config.roles,
             covers=lambda without: routing.coordination.shares(without=without) is not None,
+            has_late_writes=lambda n: bool(late_sets.of(instance_in(configuration.document.settings, n, ALL_REGIONS))),
+            partitions=lambda: (frozenset(membership.filled), membership.ring.partitions if membership.ring else 0),
         )
         databases.follow(configuration.document.settings)
         configuration.followers.append(databases.follow)
-        configuration.before_change.append(databases.check)
-        # Last, because it acts: no later check may refuse the change.
-        configuration.before_change.append(partial(move_databases, self.homes))
         configuration.after_change.append(databases.confirm)
-        self.first_settings = FirstSettings(
-            store, configuration, core.replicator.peers, remote.ask,
-            lambda on: redis.frontend.pause_clients(on, on, "settings"),
-            region=region, joins=core.config.join_cluster,
-        )  # fmt: skip
-        core.replicator.hello_checks.append(self.first_settings.peer_greeted)
         redis.control.info_fields["everwrite"].append(databases.info)
-        jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals)
-        self.planner = assemble_planner(core, configuration, self.homes, self.residency, databases, jobs)
-        self.control.violation = self.planner.violation
-        seals = Seals(store, messaging.transport.local_write)
-        databases.has_seals = lambda number: bool(
-            seals.of(instance_in(configuration.document.settings, number, ALL_REGIONS))
+        return databases
+
+    def _home_agents(
+        self, core: Core, messaging: Messaging, routing: Routing, broadcast: Broadcast
+    ) -> tuple[MoveSync, LeaseAgent]:
+        membership, stores = core.membership, "data" in core.config.roles
+        sync = MoveSync(
+            self.homes,
+            broadcast,
+            met=lambda: {region for region, _ in core.origin_names().values()},
+            dialled=lambda: all(peer.connections or peer.errors for peer in core.replicator.peers if peer.address),
+            stores=stores,
+            fetch_settings=self.first_settings.fetch,
+        )
+        return sync, LeaseAgent(
+            core.store,
+            self.homes,
+            broadcast,
+            sync,
+            stores=stores,
+            data_nodes=lambda: () if membership.ring is None else membership.ring.data_nodes(),
+            living=routing.coordination.living_neighbours,
+            tunnelled=messaging.transport.is_tunnelled,
         )
 
-        def data_nodes(name: str) -> Sequence[str]:
-            ring = None if name in membership.left_out else membership.ring_of(name)
-            return () if ring is None else ring.data_nodes()
-
-        self.homes.data_nodes = data_nodes
-        self.homes.table.is_sharded = lambda name: (ring := membership.ring_of(name)) is not None and ring.sharded
-        early = EarlyStates(store, routing.coordination, self.homes, remote.ask)
+    def _takeovers(
+        self, core: Core, messaging: Messaging, routing: Routing, jobs: KeyJobs, late_sets: LateSets
+    ) -> tuple[FenceAgent, Standby, Takeovers]:
+        store, membership, region, homes = core.store, core.membership, core.config.region, self.homes
+        configuration, databases, coordination = self.configuration, self.databases, routing.coordination
+        early = EarlyStates(store, coordination, homes, routing.forwarder, routing.remote.ask)
         intents = Intents(store, (region, core.config.node), messaging.transport.local_write)
         transfers = Transfers(
-            configuration, self.homes, databases, jobs, seals, region=region, regions=members,
+            configuration, homes, databases, jobs, late_sets, region=region, regions=core.reachable_members,
             expelled=lambda: membership.left_out, now_ms=store.now_ms, check_change=self.planner.check, intents=intents,
         )  # fmt: skip
-        self.move_sync.fetch_settings = self.first_settings.fetch
-        fences = FenceAgent(store, routing.coordination, self.homes, databases, transfers, jobs, early, seals)
-        self.fences = fences
-        core.replicator.hello_checks.append(self.homes.peer_greeted)
-        membership.awaits_repair = fences.holds_horizon
-        assert routing.coordination.across is not None
-        for reader in (self.homes, routing.coordination.across, routing.serial.rounds):
-            reader.check_generation = fences.check_replica
+        fences = FenceAgent(
+            store, coordination, homes, routing.fence_guard, databases, transfers, jobs, early, late_sets
+        )
         standby = Standby(
             configuration,
-            remote,
+            routing.remote,
             transfers,
             jobs,
-            seals,
+            late_sets,
             early,
             fences,
-            self.homes,
-            neighbours,
+            homes,
+            self.policies,
+            coordination.living_neighbours,
             lambda: membership.stores,
-            lambda: self.homes.table.confirmed and not self.first_settings.holds,
+            lambda: homes.table.confirmed and not self.first_settings.holds,
         )
-        standby.home_problems = self.home_leases.problems
-        self.takeovers = Takeovers(configuration, self.homes, standby, transfers, intents)
-        return databases, standby
+        return fences, standby, Takeovers(configuration, homes, standby, transfers, intents)

@@ -1,6 +1,8 @@
-"""Request routing: the ring, peer RPC, and the quorums within and across regions."""
+"""Request routing: the ring, peer RPC, the ownership table, and the quorums within and across regions."""
 
 from __future__ import annotations
+
+import trio
 
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.rings.ring_host import LocalRing
@@ -9,6 +11,11 @@ from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
 from everwrite.server.replication.replicator.commit_waits import CommitWaits
 from everwrite.server.replication.replicator.repair_pace import RepairPace
 from everwrite.server.replication.replicator.transport import Transport
+from everwrite.server.requests.homes.fence_guard import FenceGuard
+from everwrite.server.requests.homes.forwarding import HomeForwarder
+from everwrite.server.requests.homes.generations import Generations
+from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.homes.residency_gate import ResidencyGate
 from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
@@ -75,6 +82,9 @@ class Routing:
                 lambda: store.wall_ms() - config.max_clock_drift_ms,
             )
             self.coordination.leadership.on_roles = self.recovery.leaders_changed
+        self.homes = homes = self._homes(messaging)
+        self.generations = Generations(homes.table)
+        self.fence_guard = FenceGuard(store, self.coordination, homes, self.generations)
         tunnelled = transport.is_tunnelled
 
         def directly_reachable() -> dict[str, list[str]]:
@@ -98,6 +108,7 @@ class Routing:
             reach,
             joined=transport.local_write,
             patience=config.request_timeout_ms / 1000,
+            check_replica=self.fence_guard.check_replica,
         )
         serial = Serial(
             store,
@@ -106,10 +117,42 @@ class Routing:
             joined=transport.local_write,
             patience=config.request_timeout_ms / 1000,
             drift_ms=config.max_clock_drift_ms,
+            check_replica=self.fence_guard.check_replica,
+            has_home=homes.has_own,
+            home_of=homes.home_of,
+            on_accepted=messaging.pubsub.accepted,
         )
-        serial.on_accepted = messaging.pubsub.accepted
         self.remote.servers.update({REGION: across.serve, HOLD: across.take, **serial.servers})
-        self.coordination.across, self.coordination.serial, self.serial = across, serial, serial
+        self.coordination.across, self.serial = across, serial
+        self.coordination.ring_watchers.append(serial.ring_changed)
+        self.forwarder = HomeForwarder(
+            store, homes, messaging.arrivals, self.coordination, self.remote, across,
+            joined=transport.local_write, tunnelled=tunnelled,
+        )  # fmt: skip
+
+    def _homes(self, messaging: Messaging) -> Homes:
+        core, config, membership = self._core, self._core.config, self._core.membership
+        table = HomeTable(
+            core.store,
+            config.region,
+            {bucket.prefix.encode(): bucket.home for bucket in config.buckets if bucket.home is not None},
+            trio.current_time,
+            residency=membership.residency,
+            is_sharded=lambda name: (ring := membership.ring_of(name)) is not None and ring.sharded,
+        )
+        return Homes(
+            core.store,
+            table,
+            messaging.arrivals,
+            self.coordination,
+            self.remote,
+            regions=core.reachable,
+            neighbours=core.other_nodes,
+            data_nodes=core.data_nodes,
+            changed=self._frontend.set_homes,
+            leases_changed=self._frontend.set_home_leases,
+            joined=messaging.transport.local_write,
+        )
 
     def subscribe(self, transport: Transport) -> None:
         """Take the replicator's effects from now on."""

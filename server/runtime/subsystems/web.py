@@ -82,6 +82,7 @@ class Web:
         self.scrubber = Scrubber(config, store, core.healer, lambda: conflicts.journal.database)
         self.ring, self.repairs = routing.ring, ManualRepair(messaging.transport, core.healer, self.scrubber)
         self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
+        self.mover, self.forwarder, self.home_leases = regions.mover, routing.forwarder, regions.home_leases
         self.presets, self.planner = regions.presets, regions.planner
         self.finalize_upgrade = messaging.transport.finalize_upgrade
         self.residency_status = regions.residency.status

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from everwrite.server.replication.replicator.replication import Replicator
     from everwrite.server.requests.conflicts.lost_writes import LostWrites
     from everwrite.server.requests.conflicts.unsafe_sharing import UnsafeSharing
+    from everwrite.server.requests.homes.lease_agent import LeaseAgent
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.remote import Remote
     from everwrite.server.requests.reactor.frontend import Frontend
@@ -101,6 +102,8 @@ class InspectedNode(Protocol):
     def presets(self) -> PresetAgent: ...
     @property
     def standby(self) -> Standby: ...
+    @property
+    def home_leases(self) -> LeaseAgent: ...
     @property
     def erasures(self) -> Erasures: ...
     @property
@@ -375,7 +378,7 @@ class Inspector:
             preset_problem=node.presets.problem(),
             unsafe_sharing=[str(each) for each in node.sharing.active()],
             takeovers=node.standby.problems(),
-            failover_problems=node.standby.home_problems(),
+            failover_problems=node.home_leases.problems(),
             lost_writes=node.lost_writes.problems(),
             missing_writes=node.replicator.filling.problems(),
             missing_links=node.replicator.membership.missing_links(),

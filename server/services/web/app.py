@@ -36,7 +36,7 @@ from everwrite.server.services.web.erasure_routes import ErasingNode, erasure_ro
 from everwrite.server.services.web.error_responses import ApiError, response_to
 from everwrite.server.services.web.execution import Buckets
 from everwrite.server.services.web.feed_routes import feed_routes
-from everwrite.server.services.web.home_routes import HomesHost, home_routes
+from everwrite.server.services.web.home_routes import HomesHost, MoverHost, home_routes
 from everwrite.server.services.web.lab_routes import lab_routes
 from everwrite.server.services.web.openapi import openapi_document
 from everwrite.server.services.web.operation_routes import OperatingNode, operation_routes
@@ -57,7 +57,7 @@ class HttpCoordination(Buckets, Protocol):
     def recovering(self) -> bool: ...
 
 
-class HttpHomes(metrics.MeasuredHomes, HomesHost, Protocol):
+class HttpHomes(HomesHost, Protocol):
     """The part of `homes.Homes` that HTTP uses."""
 
     @property
@@ -106,6 +106,8 @@ class HttpNode(
     @property
     def homes(self) -> HttpHomes: ...
     @property
+    def mover(self) -> MoverHost: ...
+    @property
     def configuration(self) -> ConfigurationHost: ...
     @property
     def standby(self) -> StandbyHost: ...
@@ -149,7 +151,7 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
         *repair_routes(node.repairs),
         *ring_routes(node.ring, node.multi_key_traffic, node.pin),
         *region_routes(node.regions, node.health),
-        *home_routes(node.homes),
+        *home_routes(node.homes, node.mover),
         *database_routes(node.standby),
         *conflict_routes(node.policies, node.journal, node.configuration, lambda: node.frontend.key_map),
         *config_routes(node.configuration, lambda *entry: node.access.audit.acted(*entry)),

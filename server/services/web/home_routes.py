@@ -14,7 +14,7 @@ from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.specs import describe
 
-__all__ = ["HomesHost", "home_routes"]
+__all__ = ["HomesHost", "MoverHost", "home_routes"]
 
 
 class HomesHost(Protocol):
@@ -24,8 +24,12 @@ class HomesHost(Protocol):
         """Every bucket that has a home, see docs/reference/http.md."""
         ...
 
-    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, seal: bool) -> bool:
-        """Move a home; see `homes.Homes.move`."""
+
+class MoverHost(Protocol):
+    """The part of `mover.Mover` that HTTP uses."""
+
+    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, fenced: bool) -> bool:
+        """Move a home."""
         ...
 
 
@@ -49,7 +53,7 @@ class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
         return database_prefix(self.database or 0) + (self.prefix or "").encode()
 
 
-def home_routes(host: HomesHost) -> list[Route]:
+def home_routes(host: HomesHost, mover: MoverHost) -> list[Route]:
     """The routes of /v1/homes."""
 
     async def show(_request: Request) -> Response:
@@ -62,7 +66,7 @@ def home_routes(host: HomesHost) -> list[Route]:
         body = await json_body(request, HomeMove, '{"prefix": "orders:", "region": "apac"}')
         automatic = None if body.failover is None else body.failover == "automatic"
         prefix = body.stored_prefix
-        merged = await host.move(prefix, body.region or "", force=body.force, automatic=automatic, seal=body.seal)
+        merged = await mover.move(prefix, body.region or "", force=body.force, automatic=automatic, fenced=body.seal)
         note, name = {"merged": True} if merged else {}, prefix.decode(errors="backslashreplace")
         return json_response([each | note if each["prefix"] == name else each for each in host.shown()])
 

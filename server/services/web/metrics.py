@@ -89,8 +89,8 @@ class MeasuredHealth(Protocol):
         ...
 
 
-class MeasuredHomes(Protocol):
-    """The part of `homes.Homes` with figures."""
+class MeasuredForwarder(Protocol):
+    """The part of `forwarding.HomeForwarder` with figures."""
 
     @property
     def round_trips(self) -> Mapping[str, int]: ...
@@ -132,7 +132,7 @@ class MeasuredNode(Protocol):
     @property
     def health(self) -> MeasuredHealth: ...
     @property
-    def homes(self) -> MeasuredHomes: ...
+    def forwarder(self) -> MeasuredForwarder: ...
     @property
     def journal(self) -> MeasuredJournal: ...
     @property
@@ -596,10 +596,10 @@ class _NodeCollector(Collector):
         yield from _frontend(self.node.frontend)
         yield from _monitor(self.node.monitor)
         yield from _labelled(FORWARDED, (((name,), count) for name, count in self.node.forwarded.items()))
-        homes = self.node.homes
-        yield from _labelled(HOME_WRITES, (((name,), count) for name, count in homes.writes.items()))
-        yield from _labelled(HOME_ROUND_TRIPS, (((name,), count) for name, count in homes.round_trips.items()))
-        yield from _labelled(HOME_SECONDS, (((name,), seconds) for name, seconds in homes.seconds.items()))
+        forwarder = self.node.forwarder
+        yield from _labelled(HOME_WRITES, (((name,), count) for name, count in forwarder.writes.items()))
+        yield from _labelled(HOME_ROUND_TRIPS, (((name,), count) for name, count in forwarder.round_trips.items()))
+        yield from _labelled(HOME_SECONDS, (((name,), seconds) for name, seconds in forwarder.seconds.items()))
         yield from _labelled(REGION_STATE, (((name,), code) for name, code in self.node.health.codes().items()))
         yield from _labelled(REGION_CHANGES, self.node.health.changes.items())
         missed = self.node.health.missed_writes

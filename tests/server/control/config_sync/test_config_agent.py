@@ -421,7 +421,7 @@ def test_what_another_setting_has_become_stops_no_change() -> None:
         store = open_store(1)
         agent = alone(store, resolvers=["m:f"])
         await agent.change(Wish({"buckets.a.policy": "custom", "buckets.a.resolver": "m:f"}))
-        agent.resolvers = lambda: ()
+        agent._resolvers = ()
         assert (await agent.change(Wish({"buckets.b.policy": "siblings"}))).version == 2
         with pytest.raises(ConfigError):
             await agent.change(Wish({"buckets.b.policy": "custom", "buckets.b.resolver": "m:f"}))

@@ -19,8 +19,8 @@ from everwrite.server.common.settings.global_settings import changed
 from everwrite.server.common.settings.instance_settings import Instance, instance_in
 from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
+from everwrite.server.control.database_moves.late_sets import LateSet, LateSets
 from everwrite.server.control.database_moves.messages import Clear, Discard
-from everwrite.server.control.database_moves.seals import Seal, Seals
 from everwrite.server.control.database_moves.transfers import Transfers
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.home_table import HomeTable
@@ -40,8 +40,8 @@ class Node:
         self.key = database_prefix(instance_id(*self._name, unused)) + b"k"
         self.store[self.key] = b"late"
         self.document = SimpleNamespace(settings=changed({}, instance.changes()), leader="b", version=1)
-        self.table, self.seals, self.is_stalled = HomeTable(self.store, "b", {}), Seals(self.store, bool), False
-        self.seals.add(Seal(*self._name, unused, "a", 9, {}))
+        self.table, self.late_sets, self.is_stalled = HomeTable(self.store, "b", {}), LateSets(self.store, bool), False
+        self.late_sets.add(LateSet(*self._name, unused, "a", 9, {}))
         node: Any = self
         others: Any = SimpleNamespace(
             node="b0", shares=self._shares,
@@ -50,8 +50,8 @@ class Node:
         )  # fmt: skip
         self._jobs = KeyJobs(self.store, others, node, Arrivals(self.store))
         self.transfers = Transfers(
-            node, others, others, self._jobs, self.seals, region="b", regions=lambda: {"a": ["a/a0"]}, expelled=list,
-            check_change=AsyncMock(), intents=Mock(), now_ms=int,
+            node, others, others, self._jobs, self.late_sets, region="b", regions=lambda: {"a": ["a/a0"]},
+            expelled=list, check_change=AsyncMock(), intents=Mock(), now_ms=int,
         )  # fmt: skip
 
     def _shares(self, partitions=(0,), without=()):
@@ -94,7 +94,7 @@ def play(main: Callable[[], Awaitable[object]]) -> object:
 def test_a_discard_needs_no_majority_of_the_regions(instance: Instance) -> None:
     node = Node(instance, 0)
     assert (play(node.discard), node.document.version) == (1, 1)
-    assert (node.key in node.store, node.seals.of(instance)) == (False, [])
+    assert (node.key in node.store, node.late_sets.of(instance)) == (False, [])
 
 
 def test_an_interrupted_copy_is_deleted() -> None:
@@ -109,4 +109,4 @@ def test_a_blocked_discard_ends_with_what_it_waited_for() -> None:
     node.is_stalled = True
     with pytest.raises(Unavailable, match=r"b0: waited 3\d s for the leaders .* DEL: UNAVAILABLE the key is blocked"):
         play(node.discard)
-    assert (len(node.seals.of(SEALED)), node.instance) == (1, SEALED)
+    assert (len(node.late_sets.of(SEALED)), node.instance) == (1, SEALED)

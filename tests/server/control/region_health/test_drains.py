@@ -16,8 +16,6 @@ from everwrite.errors import EverwriteError, ServerError, Unavailable, Unreachab
 from everwrite.server.commands.handlers.lattice_commands import quota_shares, rights_wanted
 from everwrite.server.control.region_health import drains as drains_module
 from everwrite.server.control.region_health.drains import SILENCE_SECONDS, Drains
-from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.quorum import counter_rights as rights_module
 from everwrite.server.requests.quorum.counter_rights import Rights
 from everwrite.server.requests.quorum.rpc import Outcome, Server
@@ -25,6 +23,7 @@ from everwrite.server.tools.cmdline import cli
 from everwrite.server.tools.cmdline import region as region_command
 from tests.server.services.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode
+from tests.support.homes import HomeParts
 from tests.support.node_calls import answer_with
 from tests.support.stores import exchange, open_store
 
@@ -44,16 +43,19 @@ class Node:
         def neighbours() -> list[str]:
             return [other for where, other in PLACES if where == region and other != name]
 
-        self.homes = Homes(
-            self.store, Arrivals(self.store), coordination, remote, region=region, configured={},
+        parts = HomeParts(
+            self.store, region, {}, coordination, remote, neighbours=neighbours,
             regions=lambda: {where: world.there(where) for where, _ in PLACES if where != region},
-            neighbours=neighbours, changed=lambda _numbers: None, joined=lambda: None,
         )  # fmt: skip
+        self.homes, self.switch = parts.homes, parts.switch
         self.rights = Rights(
             self.store, remote, place=(region, name), holders=lambda _key: PLACES,
             names=world.names, recovered=lambda: True, changed=lambda: None, apart=lambda function: function,
+            allows=lambda *_: True,
         )  # fmt: skip
-        self.drains = Drains(self.homes, self.rights, remote, region=region, node=name, neighbours=neighbours)
+        self.drains = Drains(
+            self.homes, self.switch, self.rights, remote, region=region, node=name, neighbours=neighbours
+        )
 
 
 class World:
@@ -136,12 +138,12 @@ def test_what_may_be_taken_from_counters_goes_to_the_other_region(world: World) 
 
 def test_the_node_that_was_asked_knows_at_once(world: World) -> None:
     """Its answer to `everwrite region restore` called the region drained still, until the log had brought the news."""
-    homes = world.nodes["us-0"].homes
+    homes, switch = world.nodes["us-0"].homes, world.nodes["us-0"].switch
 
     async def main() -> None:
-        await homes.drain("ap", "eu")
+        await switch.drain("ap", "eu")
         assert homes.drained() == {"ap": "eu"}
-        await homes.drain("ap", None)
+        await switch.drain("ap", None)
         assert homes.drained() == {}
 
     world.play(main)
@@ -240,7 +242,7 @@ def test_a_region_gives_rights_away_only_while_it_is_drained(
             await trio.sleep(0.001)
         # By another node, which knows nothing of the first one.
         other = world.nodes["eu-0"]
-        await other.homes.drain("ap", then)
+        await other.switch.drain("ap", then)
         given = node.rights.given
         assert given < 300
         if then is not None:
@@ -321,7 +323,7 @@ def test_a_region_that_is_restored_meanwhile_isnt_drained(
         drains = world.nodes["us-0"].drains
         drains.start("ap", "eu", force=True)
         await trio.sleep(1.0)
-        await world.nodes["us-0"].homes.drain("ap", None)
+        await world.nodes["us-0"].switch.drain("ap", None)
         if heard:
             exchange(*(node.store for node in world.nodes.values()))
         await trio.sleep(1.0 if heard else SILENCE_SECONDS + 1.0)

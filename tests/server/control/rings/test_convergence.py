@@ -15,6 +15,7 @@ from everwrite.errors import EverwriteError, ServerError
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.control.rings.convergence import Convergence
 from everwrite.server.replication.protocol.request_kinds import PROVE
+from everwrite.server.replication.protocol.residency import Residency
 from everwrite.server.requests.quorum.rpc import Outcome
 from everwrite.server.tools.cmdline import cli
 from tests.server.replication.replicator.test_reconciliations import add_states, equal, pair
@@ -49,7 +50,7 @@ class Region:
         self.convergence = Convergence(
             self.store, region="eu", node="eu-0", regions=lambda: there,
             positions=self.far, comparing=self, call=self.call, rings=lambda: self.rings, stores=lambda: True,
-            drift_ms=DRIFT_MS, interval=1e6, chance=lambda: 0.5,
+            drift_ms=DRIFT_MS, interval=1e6, residency=Residency.without_rules("eu"), chance=lambda: 0.5,
         )  # fmt: skip
 
     async def far(self, region: str) -> dict[int, int] | None:

@@ -121,7 +121,7 @@ def test_a_node_that_goes_on_in_another_region_is_not_expelled_with_its_old_one(
     assert stores_of(eu.store, "asia") == {1: "us-a-0"}
     transport: Any = SimpleNamespace(prove=None, local_write=lambda: eu.call("local_write"))
     others: Any = SimpleNamespace(start=None, status=None, drop_drain=str, drained=dict, shown=list, by_name=None)
-    regions = LocalRegions(eu.store, eu.replicator, transport, others, others, others)
+    regions = LocalRegions(eu.store, eu.replicator, transport, others, others, others, lambda _change: "")
     assert regions.expel("us", force=True, dry_run=True) is None
     assert not expelled_stores(eu.store)
     assert regions.expel("us", force=True) is None

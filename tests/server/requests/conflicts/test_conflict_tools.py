@@ -104,7 +104,8 @@ def test_a_policy_holds_for_the_longest_prefix_until_another_one_is_told() -> No
     changes: list[int] = []
     told: dict[bytes, Policy] = {}
     configured = {b"a": Policy("siblings"), b"ab": Policy("custom", "shop:merge")}
-    policies = Policies(open_store(1), configured, ["shop:other"], lambda: dict(told), lambda: changes.append(1))
+    policies = Policies(open_store(1), configured, ["shop:other"], lambda: dict(told))
+    policies.followers.append(lambda: changes.append(1))
     assert [policies.policy_of(key).name for key in (b"", b"a1", b"ab1")] == ["lww", "siblings", "custom"]
     assert policies.resolves
     told |= {b"ab": Policy("lww"), b"c": Policy("custom", "shop:other"), b"d": Policy("custom", "os:system")}
@@ -118,7 +119,7 @@ def test_a_policy_holds_for_the_longest_prefix_until_another_one_is_told() -> No
     policies.refresh()
     policies.refresh()
     assert [each["prefix"] for each in policies.shown()] == ["a"]
-    assert len(changes) == 4
+    assert len(changes) == 3
 
 
 def longest(siblings: Sequence[Sibling]) -> bytes:

@@ -26,6 +26,7 @@ from everwrite.server.replication.protocol.reports import announce_origin
 from everwrite.server.replication.protocol.system_entries import FilledEntry, filled_name
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
+from everwrite.server.requests.homes.generations import Generations
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
@@ -55,10 +56,12 @@ class Region:
             store=store, arrivals=Arrivals(store), servers={}, ask=self._ask, key_map=KeyMap(),
             clients=list, table=HomeTable(store, "b", {database_prefix(2): home}), refresh=bool,
         )  # fmt: skip
+        node.generations = Generations(node.table)
         node.subject = RegionalDatabases(
-            store, node, node, node, node.arrivals, place=("b", name), regions=dict,
+            store, node, node, node, node.generations, node.arrivals, place=("b", name), regions=dict,
             neighbours=lambda: [other for other in self.nodes if other != name], version=lambda: version,
             stores=name in DATA_NODES, covers=lambda without: bool({*DATA_NODES} - {*without}),
+            has_late_writes=lambda _number: False, partitions=tuple,
         )  # fmt: skip
         node.subject.follow(settings)
         self.nodes[name] = node
@@ -196,22 +199,22 @@ def test_a_replica_vouches_for_no_generation_that_may_be_superseded() -> None:
     async def main() -> None:
         region = Region("a")
         node, old, new = region.nodes["n1"], database_prefix(2) + b"k", database_prefix(region.sealed.id) + b"k"
-        await node.subject.check_generation(old, 1)
+        await node.generations.check(old, 1)
         node.table.learn([Move(database_prefix(2), 1, 1, "c", seal_ms=region.sealed.sealed_ms)])
         with pytest.raises(Unavailable, match="database 2 has moved"):
-            await node.subject.check_generation(old, 1)
+            await node.generations.check(old, 1)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(node.subject.check_generation, new, 1)
+            nursery.start_soon(node.generations.check, new, 1)
             await trio.sleep(0.1)
             node.subject.follow(region.settings)
         assert region.switched() == []
         with pytest.raises(Unavailable, match="database 2 has moved"):
-            await node.subject.check_generation(old, 1)
+            await node.generations.check(old, 1)
 
         taken = Instance(1, "a", generation=1, holder="b", alias=5)
         node.subject.follow(changed({"databases.1.scope": "regional"}, taken.changes()))
-        await node.subject.check_generation(database_prefix(taken.id) + b"k", 1)
+        await node.generations.check(database_prefix(taken.id) + b"k", 1)
         with pytest.raises(Unavailable, match="database 1 has moved"):
-            await node.subject.check_generation(database_prefix(Instance(1, "a").id) + b"k", 1)
+            await node.generations.check(database_prefix(Instance(1, "a").id) + b"k", 1)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

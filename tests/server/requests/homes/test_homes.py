@@ -11,7 +11,6 @@ import pytest
 
 from everwrite.crdt.database_keys import database_prefix, instance_id
 from everwrite.errors import Unavailable
-from everwrite.server.replication.protocol.request_kinds import HOME
 from everwrite.server.requests.homes.home_table import ARRIVING, HERE, HomeTable
 from everwrite.server.requests.homes.moves import Move
 from everwrite.server.tools.cmdline import cli
@@ -194,6 +193,6 @@ def test_the_command_shows_the_homes(
 def test_a_forwarded_write_of_a_retired_kind_is_refused() -> None:
     async def main(world: homes_world.World) -> None:
         with pytest.raises(Unavailable, match="a does not execute forwarded writes of kind 1"):
-            await world.nodes["a0"].servers[HOME](msgspec.msgpack.encode(["a", [homes_world.KEY], 1, b""]), 1.0)
+            await world.nodes["a0"].forwarder.serve(None, msgspec.msgpack.encode(["a", [homes_world.KEY], 1, b""]), 1.0)
 
     homes_world.play("a0", main)

@@ -9,7 +9,6 @@ from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import check
-from everwrite.server.replication.protocol.request_kinds import SESSION
 from everwrite.server.requests.homes.database_homes import move_databases
 from everwrite.server.requests.quorum.rpc import Outcome
 from tests.server.requests.homes.world import KEY, World, play
@@ -24,18 +23,18 @@ async def settle(world: World, seconds: int) -> None:
 def test_automatic_failover_is_refused_with_its_cause() -> None:
     async def two_regions(world: World) -> None:
         with pytest.raises(ConfigError, match=r"needs at least 3 regions.*there are only a, b"):
-            await world.nodes["a0"].homes.move(b"jobs:", "a", automatic=True)
+            await world.nodes["a0"].mover.move(b"jobs:", "a", automatic=True)
 
     async def three_regions(world: World) -> None:
-        homes = world.nodes["a0"].homes
+        node = world.nodes["a0"]
         with pytest.raises(ConfigError, match="needs a home region"):
-            await homes.move(b"jobs:", "", automatic=True)
+            await node.mover.move(b"jobs:", "", automatic=True)
         with pytest.raises(ConfigError, match="leave out --force"):
-            await homes.move(b"jobs:", "a", automatic=True, force=True)
+            await node.mover.move(b"jobs:", "a", automatic=True, force=True)
         world.kill("c1")
         with pytest.raises(Unavailable, match="c/c1 is unreachable"):
-            await homes.move(b"jobs:", "a", automatic=True)
-        assert (world.writers(), homes.table.known()) == (["a0"], [])
+            await node.mover.move(b"jobs:", "a", automatic=True)
+        assert (world.writers(), node.homes.table.known()) == (["a0"], [])
 
     play("a0 b0", two_regions)
     play("a0 b0 c0 c1", three_regions)
@@ -45,17 +44,17 @@ def test_automatic_failover_is_refused_with_its_cause() -> None:
 
 def test_a_home_without_a_majority_stops_until_it_is_forced_to_be_manual() -> None:
     async def main(world: World) -> None:
-        homes = world.nodes["a0"].homes
-        await homes.move(b"jobs:", "a", automatic=True)
+        node = world.nodes["a0"]
+        await node.mover.move(b"jobs:", "a", automatic=True)
         await settle(world, 6)
         assert world.writers() == ["a0"]
         world.kill("b0", "c0")
         await trio.sleep(4.5)
         with pytest.raises(Unavailable, match="a, the home of the key, has no lease from a majority"):
-            await homes.write([KEY], SESSION, b"", Level.ONE, 1.0)
-        await homes.move(b"jobs:", "a", force=True)
+            await node.forwarder.write([KEY], b"", Level.ONE, 1.0, None)
+        await node.mover.move(b"jobs:", "a", force=True)
         await world.never_writes("a0", 1)
-        await homes.move(b"jobs:", "a", force=True, automatic=False)
+        await node.mover.move(b"jobs:", "a", force=True, automatic=False)
         world.replicate()
         assert world.writers() == ["a0"]
 
@@ -64,9 +63,9 @@ def test_a_home_without_a_majority_stops_until_it_is_forced_to_be_manual() -> No
 
 def test_a_home_that_loses_its_local_majority_moves_and_the_settings_leave_it_there() -> None:
     async def main(world: World) -> None:
-        key, homes = database_prefix(2) + b"q", world.nodes["c0"].homes
+        key, homes, mover = database_prefix(2) + b"q", world.nodes["c0"].homes, world.nodes["c0"].mover
         settings = {"databases.2.home": "a", "databases.2.failover": "automatic"}
-        await move_databases(homes, {}, settings)
+        await move_databases(homes, mover, {}, settings)
         await settle(world, 6)
         assert world.writers(key) == ["a0", "a1", "a2"]
         world.kill("a1", "a2")
@@ -76,7 +75,7 @@ def test_a_home_that_loses_its_local_majority_moves_and_the_settings_leave_it_th
         world.start("a1", "a2")
         await settle(world, 1)
         assert world.writers(key) == ["b0"]
-        await move_databases(homes, settings, {"databases.2.home": "a"})
+        await move_databases(homes, mover, settings, {"databases.2.home": "a"})
         await settle(world, 2)
         assert (world.writers(key), homes.shown()[0]["failover"]) == (["b0"], "manual")
 
@@ -88,7 +87,7 @@ def test_the_voters_follow_expelled_and_added_regions_one_at_a_time() -> None:
         world.kill("d0")
         world.regions = {*"abc"}
         home = world.nodes["a0"]
-        await home.homes.move(b"jobs:", "a", automatic=True)
+        await home.mover.move(b"jobs:", "a", automatic=True)
         await settle(world, 6)
         assert home.leases.problems() == []
         world.kill("c0")
@@ -113,11 +112,11 @@ def test_the_voters_follow_expelled_and_added_regions_one_at_a_time() -> None:
 def test_the_status_reports_a_home_whose_successors_are_all_drained():
     async def main(world):
         home = world.nodes["a0"]
-        await home.homes.move(b"jobs:", "a", automatic=True)
+        await home.mover.move(b"jobs:", "a", automatic=True)
         await settle(world, 6)
-        await home.homes.drain("b", "a")
+        await home.switch.drain("b", "a")
         assert home.leases.problems() == []
-        await home.homes.drain("c", "a")
+        await home.switch.drain("c", "a")
         (problem,) = home.leases.problems()
         assert "jobs: cannot fail over: every other region that may store it is drained" in problem
 
@@ -136,7 +135,7 @@ def test_a_home_that_sends_but_does_not_receive_is_replaced_in_time(monkeypatch:
         return Outcome(None)
 
     async def main(world: World) -> None:
-        await world.nodes["a0"].homes.move(b"jobs:", "a", automatic=True)
+        await world.nodes["a0"].mover.move(b"jobs:", "a", automatic=True)
         await settle(world, 6)
         deaf.add("a0")
         await settle(world, 3)

@@ -9,7 +9,6 @@ from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import Unavailable
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.instance_settings import Instance
-from everwrite.server.replication.protocol.request_kinds import SESSION
 from everwrite.server.requests.homes.home_table import Layout
 from tests.server.requests.homes.world import KEY, World, play
 
@@ -19,7 +18,7 @@ def test_a_former_home_never_writes_although_stale_nodes_answer_first(missed: li
     async def main(world: World) -> None:
         assert world.writers() == ["a0", "a1"]
         world.kill(*missed)
-        await world.nodes["b0"].homes.move(b"jobs:", "b", force=True)
+        await world.nodes["b0"].mover.move(b"jobs:", "b", force=True)
         world.isolated = {"b"}
         world.start(*missed)
         await world.never_writes("a0", 2)
@@ -33,19 +32,19 @@ def test_a_former_home_never_writes_although_stale_nodes_answer_first(missed: li
 def test_the_isolated_home_of_a_database_waits_after_a_restart_until_it_is_forced() -> None:
     async def main(world: World) -> None:
         prefix = database_prefix(2)
-        await world.nodes["a0"].homes.move(prefix, "a")
+        await world.nodes["a0"].mover.move(prefix, "a")
         world.kill("a0", "b0")
         world.dialled = True
         world.start("a0")
-        homes = world.nodes["a0"].homes
+        homes, mover = world.nodes["a0"].homes, world.nodes["a0"].mover
         known = homes.table.known()
         with pytest.raises(Unavailable, match="a has restarted, and too few regions have confirmed"):
-            await homes.write([prefix + KEY], SESSION, b"", Level.ONE, 10.0)
+            await world.nodes["a0"].forwarder.write([prefix + KEY], b"", Level.ONE, 10.0, None)
         assert world.writers(b"cart") == ["a0"]
         with pytest.raises(Unavailable, match="region b can't be reached"):
-            await homes.move(prefix, "a")
+            await mover.move(prefix, "a")
         assert (world.writers(prefix + KEY), homes.table.known()) == ([], known)
-        await homes.move(prefix, "a", force=True)
+        await mover.move(prefix, "a", force=True)
         assert world.writers(prefix + KEY) == ["a0"]
 
     play("a0 b0", main)
@@ -73,7 +72,7 @@ def test_the_home_of_a_bucket_resumes_while_all_other_regions_are_down(
 def test_a_former_home_of_a_bucket_asks_every_reachable_node_before_it_resumes(down: str) -> None:
     async def main(world: World) -> None:
         world.kill("a0")
-        await world.nodes["b0"].homes.move(b"jobs:", "b", force=True)
+        await world.nodes["b0"].mover.move(b"jobs:", "b", force=True)
         world.kill(down, "c0")
         world.dialled = True
         world.start("a0")
@@ -110,7 +109,7 @@ def test_regions_that_never_ran_do_not_block_a_home() -> None:
 def test_a_region_that_reconnects_learns_a_forced_move_without_the_log() -> None:
     async def main(world: World) -> None:
         world.isolated = {"a"}
-        await world.nodes["b0"].homes.move(b"jobs:", "b", force=True)
+        await world.nodes["b0"].mover.move(b"jobs:", "b", force=True)
         await trio.sleep(2)
         world.isolated = set()
         await trio.sleep(1.2)
@@ -122,7 +121,7 @@ def test_a_region_that_reconnects_learns_a_forced_move_without_the_log() -> None
 def test_a_region_that_answers_slowly_gets_more_time() -> None:
     async def main(world: World) -> None:
         world.kill("a0")
-        await world.nodes["b0"].homes.move(b"jobs:", "b", force=True)
+        await world.nodes["b0"].mover.move(b"jobs:", "b", force=True)
         world.latency_seconds = 5
         world.start("a0")
         await trio.sleep(20)
@@ -142,7 +141,7 @@ def test_a_node_with_regional_keys_asks_for_takeovers_that_only_the_configuratio
         async def fetch(nodes, _seconds) -> None:
             asked.append((nodes, node.homes.table.confirmed))
 
-        node.sync.fetch_settings = fetch
+        node.sync._fetch_settings = fetch
         await trio.sleep(1)
         assert ((["b0"], False) in asked, node.homes.table.confirmed) == (bool(instances), True)
 

@@ -26,8 +26,9 @@ def test_only_the_keeper_writes_a_prefix_during_its_conversion(keeper):
 
     async def main():
         databases = RegionalDatabases(
-            store, Mock(), remote, homes, Arrivals(store), place=("near", "0"), regions=lambda: {"far": linked},
-            neighbours=list, version=int, stores=True, covers=bool,
+            store, Mock(), remote, homes, Mock(), Arrivals(store), place=("near", "0"),
+            regions=lambda: {"far": linked}, neighbours=list, version=int, stores=True, covers=bool,
+            has_late_writes=bool, partitions=tuple,
         )  # fmt: skip
         await databases.check({}, after)
         assert (table.home_of(b"q:1") is None, table.home_of(b"login")) == (keeper == "near", None)

@@ -6,17 +6,18 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import trio
 import trio.testing
 
 from everwrite.errors import EverwriteError
-from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.broadcast import Broadcast
-from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.homes.lease_agent import LeaseAgent
 from everwrite.server.requests.homes.move_sync import MoveSync
+from everwrite.server.requests.homes.mover import Mover
 from everwrite.server.requests.quorum.rpc import Outcome, Server
+from tests.support.homes import HomeParts
 from tests.support.stores import exchange, open_store
 
 KEY = b"jobs:1"
@@ -39,21 +40,27 @@ class Node:
         def neighbours() -> list[str]:
             return [other for other in world.stores if other[0] == region and other != name]
 
-        self.homes = Homes(
-            store, Arrivals(store), coordination, remote, region=region, configured={b"jobs:": "a"},
-            regions=regions, neighbours=neighbours, changed=lambda _numbers: None, joined=lambda: None,
+        parts = HomeParts(
+            store, region, {b"jobs:": "a"}, coordination, remote, regions=regions, neighbours=neighbours,
+            data_nodes=lambda its: [other for other in world.stores if other[0] == its],
         )  # fmt: skip
+        self.homes, self.forwarder, self.switch = parts.homes, parts.forwarder, parts.switch
         coordination.living_neighbours = lambda: [other for other in neighbours() if other in world.nodes]
-        self.homes.data_nodes = lambda its: [other for other in world.stores if other[0] == its]
         self.homes.table.greeted = {each.store_id: (other[0], other) for other, each in world.stores.items()}
         self.broadcast = Broadcast(remote, place=(region, name), regions=regions, neighbours=neighbours)
         self.sync = MoveSync(
-            self.homes, self.broadcast, met=lambda: world.met, dialled=lambda: world.dialled, stores=True
+            self.homes,
+            self.broadcast,
+            met=lambda: world.met,
+            dialled=lambda: world.dialled,
+            stores=True,
+            fetch_settings=AsyncMock(),
         )
         self.leases = LeaseAgent(
             store, self.homes, self.broadcast, self.sync, stores=True, data_nodes=lambda: [name, *neighbours()],
             living=coordination.living_neighbours, tunnelled=lambda _region: False,
         )  # fmt: skip
+        self.mover = Mover(store, self.homes, electorate=self.leases.electorate, check_change=AsyncMock())
 
     async def run(self) -> None:
         with self.scope:
@@ -68,7 +75,7 @@ class Node:
                         if self.homes.table.end_fences(move, move.fences):
                             self.homes.refresh()
                     for move in self.homes.table.served() if self.adopts else ():
-                        for fence in move.fences if self.homes.table.lacks_seal(move) else ():
+                        for fence in move.fences if self.homes.table.lacks_adoption(move) else ():
                             self.homes.table.mark(move, fence, "adopted", {})
                             self.homes.refresh()
 

@@ -97,7 +97,7 @@ def test_events_of_commands(both: Both, listener: Both, family: str) -> None:
 
 def test_writes_at_serial_have_their_events(both: Both, listener: Both, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(both.host.intake, "_timeout_seconds", 30.0)
-    monkeypatch.setattr(both.host.coordination.serial, "_patience", 30.0)
+    monkeypatch.setattr(both.host.intake._stages.serial, "_patience", 30.0)
     both.compare("config", "set", "notify-keyspace-events", "KEAn")
     writer = both.another()
     assert writer.ours.ask("ew.consistency", "serial") == b"+OK\r\n"

@@ -18,9 +18,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.effects import ForwardAnswered
 from everwrite.server.replication.protocol.failure_detector import SILENT_SECONDS
 from everwrite.server.replication.protocol.messages import Forward, Forwarded
-from everwrite.server.replication.protocol.request_kinds import HEALTH, HOME, REGION, SESSION
-from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.replication.protocol.request_kinds import HEALTH, HOME, REGION
 from everwrite.server.requests.quorum.node_choice import (
     AGAIN_SECONDS,
     ANSWERS_MIN,
@@ -31,6 +29,7 @@ from everwrite.server.requests.quorum.node_choice import (
     NodeChoice,
 )
 from everwrite.server.requests.quorum.region_calls import Reach, RegionCalls
+from tests.support.homes import HomeParts
 from tests.support.links import Links
 from tests.support.quorum_peers import run_in_virtual_time
 from tests.support.stores import open_store
@@ -144,14 +143,11 @@ def test_writes_go_to_the_home_region_while_one_of_its_nodes_stands_still() -> N
     async def main(links: Links) -> None:
         coordination: Any = SimpleNamespace(admit=lambda *_, **__: None)
         store = open_store(1)
-        homes = Homes(
-            store, Arrivals(store), coordination, links.remote, region="eu", configured={b"": "us"},
-            regions=lambda: {"us": NODES}, neighbours=list, changed=lambda _: None, joined=lambda: None,
-        )  # fmt: skip
+        parts = HomeParts(store, "eu", {b"": "us"}, coordination, links.remote, regions=lambda: {"us": NODES})
         failed = 0
         for key in KEYS:
             try:
-                assert await homes.write([key], SESSION, b"", Level.LOCAL_QUORUM, 2.0) == DONE
+                assert await parts.forwarder.write([key], b"", Level.LOCAL_QUORUM, 2.0, None) == DONE
             except WriteTimeout:
                 failed += 1
         # The one that shows it: it may have been done, and isn't repeated.

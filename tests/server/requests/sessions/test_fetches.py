@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -45,7 +46,7 @@ class World:
         )
         fetches = Fetches(
             self.here, coordination, self.remote, self.arrivals,
-            timeout_seconds=SECONDS, regions=lambda: REGIONS, holders=self.holders,
+            timeout_seconds=SECONDS, regions=lambda: REGIONS, holders=self.holders, check_owned=AsyncMock(),
         )  # fmt: skip
         self.sessions = Sessions(self.here, self.arrivals, fetches)
 

@@ -84,7 +84,7 @@ def test_a_generation_that_release_0_3_has_replaced_loses_its_owner(is_fenced, i
             node.adopts = False
             lay_out(node.homes.table, taken)
             node.homes.accept(move)
-        agent = FenceAgent(world.stores["c0"], SimpleNamespace(node="api"), homes, *[None] * 5)
+        agent = FenceAgent(world.stores["c0"], SimpleNamespace(node="api"), homes, Mock(), *[None] * 5)
         world.nursery.start_soon(agent.run)
         await trio.sleep(5)
         assert homes.table.newest(move.prefix) == move
@@ -138,7 +138,7 @@ def test_an_elected_home_adopts_the_states_of_a_majority(links: list[str], compl
     store, regions = open_store(1), {node[0] for node in ("b0", *links)}
     node = SimpleNamespace(table=HomeTable(store, "b", {}), ask_region=ask, reachable=lambda: regions, data_nodes=list)
     node.table.take(move := Move(b"x", 1, 1, "b", {}, voters=("a", "b", "c"), fences=(Fence("a", 1, {}),)))
-    early = EarlyStates(store, node, node, None)
+    early = EarlyStates(store, node, node, None, None)
     with nullcontext() if links and complete else pytest.raises(Unavailable, match="no majority"):
         assert trio.run(early.fetch, move) == {b"b0", b"c0"}
 
@@ -146,10 +146,10 @@ def test_an_elected_home_adopts_the_states_of_a_majority(links: list[str], compl
 def test_a_fence_keeps_its_cut_through_later_moves() -> None:
     a, b = 1 << 16, 2 << 16
     first = complete(begin(Move(b"x", 0, 0, "a", {}), "b", 10, 2, (), "a", fenced=True), {a: 5, b: 1})
-    # The fenced region claims the keys, and loses the election, or wins it and fails again.
-    claim = begin(first, "a", 20, 1, first.fences, "b", fenced=True)
-    lost = complete(begin(claim, "c", 30, 3, claim.fences, "a", fenced=True), {a: 9, b: 7})
-    won = complete(claim, {a: 9, b: 7})
+    # The fenced region stands for election, and loses it, or wins it and fails again.
+    candidacy = begin(first, "a", 20, 1, first.fences, "b", fenced=True)
+    lost = complete(begin(candidacy, "c", 30, 3, candidacy.fences, "a", fenced=True), {a: 9, b: 7})
+    won = complete(candidacy, {a: 9, b: 7})
     assert lost.fences == won.fences == (Fence("a", 10, {a: 5, b: 1}), Fence("b", 20, {a: 9, b: 7}))
     assert begin(won, "c", 30, 3, won.fences, "a", fenced=True).fences[2:] == (Fence("a", 30),)
 
@@ -162,7 +162,7 @@ def test_fences_outrank_the_copy_that_release_0_3_has_stored() -> None:
 
 def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
     async def main(world: World) -> None:
-        homes = world.nodes["b0"].homes
+        homes, mover = world.nodes["b0"].homes, world.nodes["b0"].mover
         for node in world.nodes.values():
             node.adopts = False
 
@@ -172,23 +172,23 @@ def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
             return world.writers()
 
         with pytest.raises(ConfigError, match="from one home to another"):
-            await homes.move(PREFIX, "b", force=True, seal=True)
-        await homes.move(b"jobs:", "b", force=True, seal=True)
-        await homes.move(b"jobs:", "c")
+            await mover.move(PREFIX, "b", force=True, fenced=True)
+        await mover.move(b"jobs:", "b", force=True, fenced=True)
+        await mover.move(b"jobs:", "c")
         (fence,) = (move := homes.table.newest(b"jobs:")).fences
         assert (await writers(), fence.region) == ([], "a")
         homes.table.mark(move, fence, "adopted", {})
         assert await writers() == ["c0"]
         for region, force in product(("a", ""), (False, True)):
             with pytest.raises(Unavailable, match="a/a0 may still have late writes to jobs:"):
-                await homes.move(b"jobs:", region, force=force)
+                await mover.move(b"jobs:", region, force=force)
         with pytest.raises(Unavailable, match="may still have late writes"):
-            await homes.move(b"jobs:urgent:", "b")
+            await mover.move(b"jobs:urgent:", "b")
         world.kill("a2")
         for name in ("a0", "a1"):
             world.nodes[name].homes.table.end_fences(move, [fence])
         await writers()
-        assert not await homes.move(b"jobs:", "a", force=True)
+        assert not await mover.move(b"jobs:", "a", force=True)
         world.start("a2")
         world.nodes["a2"].adopts = False
         assert await writers() == ["a0", "a1"]
@@ -199,13 +199,13 @@ def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
 
 def test_late_writes_take_effect_only_in_the_last_reachable_copy() -> None:
     async def main(world: World) -> None:
-        homes, world.nodes["a0"].adopts = world.nodes["a0"].homes, False
-        await homes.move(b"jobs:", "b", force=True, seal=True)
+        mover, world.nodes["a0"].adopts = world.nodes["a0"].mover, False
+        await mover.move(b"jobs:", "b", force=True, fenced=True)
         world.kill("b0")
         with pytest.raises(Unavailable, match="wait for b, or move the keys to c first"):
-            await homes.move(b"jobs:", "a", force=True)
+            await mover.move(b"jobs:", "a", force=True)
         world.kill("c0")
-        assert await homes.move(b"jobs:", "a", force=True)
+        assert await mover.move(b"jobs:", "a", force=True)
 
     play("a0 b0 c0", main)
 

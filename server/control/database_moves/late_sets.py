@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.settings.instance_settings import Instance
 
-__all__ = ["Seal", "Seals"]
+__all__ = ["LateSet", "LateSets"]
 
 _GENERATIONS: Final = b"sealed/"
 _FENCES: Final = b"late/"
 
 
-class Seal(msgspec.Struct, array_like=True, frozen=True):
+class LateSet(msgspec.Struct, array_like=True, frozen=True):
     """The writes of the region `writer` beyond `positions`.
 
     They are in the late records of the fence `epoch` on `prefix`. Release 0.3 has left them in a whole `generation` of
@@ -45,8 +45,8 @@ class Seal(msgspec.Struct, array_like=True, frozen=True):
     epoch: int = 0
 
     @classmethod
-    def of(cls, move: Move, fence: Fence) -> Seal:
-        """The seal of a complete fence."""
+    def of(cls, move: Move, fence: Fence) -> LateSet:
+        """The late set of a complete fence."""
         return cls(0, ALL_REGIONS, 0, fence.region, fence.epoch >> 16, fence.cut or {}, move.prefix, fence.epoch)
 
     @property
@@ -64,41 +64,47 @@ class Seal(msgspec.Struct, array_like=True, frozen=True):
         return LATE_MARK + hashlib.sha256(b"%016x" % self.epoch + self.prefix).digest()[:5]
 
 
-class Seals:
+class LateSets:
     """`written` tells replication of a write to the store. Changes raise `StorageError`."""
 
     def __init__(self, store: Database, written: Callable[[], object]) -> None:
         self._store, self._written = store, written
 
-    def of(self, instance: Instance) -> list[Seal]:
-        """The seals of an instance, oldest first. Those of all buckets belong to the global database 0."""
-        own = (seal for seal in self._all() if without_generation(seal.id) == without_generation(instance.id))
-        # A copy that failed at its last step has left a seal of the current generation.
-        return [seal for seal in own if seal.epoch or seal.id != instance.id]
+    def of(self, instance: Instance) -> list[LateSet]:
+        """The late sets of an instance, oldest first. Those of all buckets belong to the global database 0."""
+        own = (
+            late_set for late_set in self._all() if without_generation(late_set.id) == without_generation(instance.id)
+        )
+        # A copy that failed at its last step has left a late set of the current generation.
+        return [late_set for late_set in own if late_set.epoch or late_set.id != instance.id]
 
     def ids(self) -> set[int]:
-        """The ids, in generation 0, of the databases that have seals."""
-        return {without_generation(seal.id) for seal in self._all()}
+        """The ids, in generation 0, of the databases that have late sets."""
+        return {without_generation(late_set.id) for late_set in self._all()}
 
-    def _all(self) -> list[Seal]:
+    def _all(self) -> list[LateSet]:
         entries = [*self._store.system_items(_GENERATIONS), *self._store.system_items(_FENCES)]
-        return [msgspec.msgpack.decode(entry, type=Seal) for _, entry in entries if entry]
+        return [msgspec.msgpack.decode(entry, type=LateSet) for _, entry in entries if entry]
 
-    def add(self, seal: Seal) -> bool:
-        """Record a seal durably, unless it is known. False: it was discarded."""
-        if (entry := self._store.system_get(_name_of(seal))) is None:
-            self._set(seal, msgspec.msgpack.encode(seal))
+    def add(self, late_set: LateSet) -> bool:
+        """Record a late set durably, unless it is known. False: it was discarded."""
+        if (entry := self._store.system_get(_name_of(late_set))) is None:
+            self._set(late_set, msgspec.msgpack.encode(late_set))
         return entry != b""
 
-    def remove(self, seal: Seal) -> None:
-        """Forget a seal whose keys were deleted."""
-        self._set(seal, b"")
+    def remove(self, late_set: LateSet) -> None:
+        """Forget a late set whose keys were deleted."""
+        self._set(late_set, b"")
 
-    def _set(self, seal: Seal, entry: bytes) -> None:
-        self._store.system_set(_name_of(seal), entry)
+    def _set(self, late_set: LateSet, entry: bytes) -> None:
+        self._store.system_set(_name_of(late_set), entry)
         self._store.commit()
         self._written()
 
 
-def _name_of(seal: Seal) -> bytes:
-    return _FENCES + b"%016x/" % seal.epoch + seal.prefix if seal.epoch else _GENERATIONS + b"%08x" % seal.id
+def _name_of(late_set: LateSet) -> bytes:
+    return (
+        _FENCES + b"%016x/" % late_set.epoch + late_set.prefix
+        if late_set.epoch
+        else _GENERATIONS + b"%08x" % late_set.id
+    )

@@ -1,0 +1,108 @@
+"""Moves the home of a bucket or database on an operator's request; moves.py has the steps."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+import trio
+from msgspec.structs import replace
+
+from everwrite.errors import ConfigError, EverwriteError
+from everwrite.replica.store import take_timestamp
+from everwrite.server.common.planning.changes import Change
+from everwrite.server.common.settings.effective_rules import Home
+from everwrite.server.requests.homes.homes import UNDO_SECONDS, Homes, refused
+from everwrite.server.requests.homes.moves import complete, database_with, name_of
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+
+__all__ = ["Mover"]
+
+
+class Mover:
+    """`electorate` is that of `LeaseAgent`, and `check_change` is `Planner.check`."""
+
+    def __init__(
+        self,
+        store: Database,
+        homes: Homes,
+        *,
+        electorate: Callable[[bytes], Awaitable[tuple[str, ...]]],
+        check_change: Callable[[Change], Awaitable[None]],
+    ) -> None:
+        self._store, self._homes, self._table, self._region = store, homes, homes.table, homes.region
+        self._electorate, self._check_change = electorate, check_change
+
+    async def move(
+        self,
+        prefix: bytes,
+        region: str,
+        *,
+        force: bool = False,
+        automatic: bool | None = None,
+        fenced: bool = False,
+        planned: bool = False,
+    ) -> bool:
+        """Make a region the home of the keys that begin with `prefix`; an empty one: all are.
+
+        Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
+        then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
+        `automatic`: whether the home fails over by itself; None: as before. `fenced`: keep the old home's late writes
+        apart, instead of merging them. Raises `ConfigError` if either is impossible, or if the planner refuses a
+        move that is not `planned` as part of a larger change. Returns the result of `await_repair`.
+        """
+        known = sorted({self._region, *self._homes.regions()})
+        self._homes.refresh()
+        if region:
+            self._homes.check_region(region)
+        if not planned:
+            home = self._homes.current().get(prefix, Home("")).moved(region, automatic)
+            await self._check_change(Change(homes={prefix: home}, force=force))
+        # Undoing a move renews the old home, so a node that may have missed a forced move must not begin one.
+        if not force and (away := [name for name in known if not self._homes.regions().get(name, [name])]):
+            raise refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
+        voters = await self._voters(prefix, region, force=force, automatic=automatic)
+        if fenced and not (force and region and self._table.newest(prefix).region):
+            raise ConfigError("only a forced move from one home to another can be sealed")
+        # A new row takes its keys out of the fences of the row around it.
+        if (outer := self._table.moves_of([prefix])[0]) is not None and outer.prefix != prefix:
+            await self._homes.await_repair(outer.prefix, "", every_node=True)
+        merged = await self._homes.await_repair(
+            prefix, region, every_node=not (force and region), force=force and bool(region)
+        )
+        before = self._table.newest(prefix)
+        if not region and self._table.lacks_copy(before):
+            raise refused(f"{name_of(prefix)} is being copied after its last move: try again")
+        # In a database without a home, the homes of buckets apply again.
+        owner = region or (None if database_with(prefix) else "")
+        move = self._table.begin(prefix, owner, take_timestamp(self._store), fenced=fenced)
+        try:
+            cut = await self._homes.tell_all(move, known, force=force)
+        except EverwriteError:
+            # Who can't be reached has heard of nothing, and goes on as it was. So may the others: no region but the
+            # old home has written these keys. That isn't known when somebody else's move wasn't finished.
+            if before.cut is not None:
+                undone = replace(before, epoch=move.epoch, by=move.by, acknowledged=False)
+                with trio.move_on_after(UNDO_SECONDS, shield=True):
+                    await self._homes.tell_all(undone, known, force=True)
+            raise
+        # Only this step has voters: no election may begin while a node can still write under a manual move.
+        await self._homes.announce(replace(complete(move, cut), voters=voters, acknowledged=not force))
+        return merged
+
+    async def _voters(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> tuple[str, ...]:
+        voters = self._table.newest(prefix).voters
+        if not (bool(voters and region) if automatic is None else automatic):
+            return ()
+        if not region:
+            raise ConfigError("automatic failover needs a home region")
+        if not force:
+            return await self._electorate(prefix)
+        if region not in voters:
+            raise ConfigError(
+                f"{region} does not vote on this home yet, and every node must acknowledge new voters: leave out "
+                "--force, or choose manual failover"
+            )
+        return voters

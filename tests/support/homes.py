@@ -1,0 +1,31 @@
+"""The parts of the home subsystem for a node that a test puts together."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock
+
+import trio
+
+from everwrite.server.replication.replicator.arrivals import Arrivals
+from everwrite.server.requests.homes.drain_switch import DrainSwitch
+from everwrite.server.requests.homes.forwarding import HomeForwarder
+from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.homes import Homes
+
+
+class HomeParts:
+    """`homes`, its `forwarder`, and a `switch` that waits for no stand-in. `options` are arguments of `Homes`."""
+
+    def __init__(self, store, region, configured, coordination, remote, *, arrivals=None, across=None, **options):
+        self.arrivals = arrivals = arrivals or Arrivals(store)
+        direct = {"tunnelled": lambda _region: False}
+        defaults = {
+            "regions": dict, "neighbours": list, "data_nodes": lambda _region: (),
+            "changed": bool, "leases_changed": lambda *_: None, "joined": bool,
+        }  # fmt: skip
+        table = HomeTable(store, region, configured, trio.current_time)
+        self.homes = homes = Homes(store, table, arrivals, coordination, remote, **defaults | options)
+        self.forwarder = HomeForwarder(store, homes, arrivals, coordination, remote, across, joined=bool, **direct)
+        self.switch = DrainSwitch(
+            store, homes, leave_stand_in=AsyncMock(return_value=""), violation=lambda _change: "", **direct
+        )
