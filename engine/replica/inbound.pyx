@@ -218,6 +218,9 @@ cdef class Receiver:
             for span in envelope.bounds[: envelope.span_count]:
                 held = vector_get(&self.keys.applied, span.origin)
                 if span.upto > held:
+                    # Resuming it would only repeat the claim.
+                    if envelope.count == len(self.staging.resync.get(envelope.resync, ())):
+                        self.staging.resync.pop(envelope.resync, None)
                     raise GapError(span.origin, held, span.upto)
         status = self.keys.clock.observe(newest)
         if status < 0:

@@ -2,6 +2,8 @@
 
 from libc.stdint cimport uint8_t, uint64_t
 
+import itertools
+
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_load,
 )
@@ -21,103 +23,136 @@ from everwrite.crdt.batch import CLAIM, SELECTED_CLAIM, STATES, encode_batch
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ProtocolError, shown_key
+from everwrite.replica.resync_cursor import ResyncCursor, ResyncPosition
+
+RESYNC_BATCH_BYTES = 1 << 20
 
 cdef enum ResyncTuning:
-    RESYNC_BATCH = 1 << 20       # bytes of states a resync batch
     RESYNC_KEYS = 2048           # keys that are looked at for one: others wait for the lock meanwhile
 
 
-def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progress, withheld):
-    """The generator behind `Store.resync_batches`."""
-    cdef PartitionSet scope = None
-    cdef Vector held
-    cdef Vector only
-    cdef uint64_t count
-    cdef size_t batches = 0
-    cdef uint64_t looked_at = 0
-    cdef Buffer states
-    cdef int status
-    claim, horizon = _applied_and_horizon(keys)
-    behind = horizon.without(withheld).highest
-    partitions, bits = wanted_partitions(keys, store_ids, partitions, bits)
-    if partitions is not None:
-        unfilled = unfilled_partitions(keys, bits)
-        filled = bytes([each & ~lacks for each, lacks in zip(partitions, unfilled, strict=True)])
-        scope = PartitionSet(filled, bits, keys.placement)
-        if store_ids is not None:
-            claim = {origin: upto for origin, upto in claim.items() if origin >> 16 in store_ids}
-            behind = {origin: stamp for origin, stamp in behind.items() if origin >> 16 in store_ids}
-    settled = covers(since, behind)
-    # Of a key that was collected nothing is sent: whoever lacks what the horizon covers gets all others.
-    sent = since if settled else {}
-    resync = _name_resync(keys)
-    start = bytes([SPACE_SYSTEM])
-    # What is claimed must be durable before it leaves, and so must states, which may carry what was written since.
-    with nogil:
-        status = keys.write_log(True)
-    keys.errors.check(status)
-    while start is not None:
+cdef class _ResyncPlan:
+    """What a resync sends and claims, as decided at its start."""
+
+    cdef tuple request, epoch
+    cdef dict since, claim
+    cdef object horizon, withheld
+    cdef PartitionSet scope             # None: all partitions
+    cdef bint settled, by_stores
+
+    def __cinit__(self, Keyspace keys not None, since, tuple request not None):
+        store_ids, partitions, bits, self.withheld = self.request = request
+        self.since, self.by_stores = dict(since), store_ids is not None
+        self.epoch = keys.rolled_back_end, keys.marked_at
+        self.claim, self.horizon = _applied_and_horizon(keys)
+        behind = self.horizon.without(self.withheld).highest
+        partitions, bits = wanted_partitions(keys, store_ids, partitions, bits)
+        if partitions is not None:
+            unfilled = unfilled_partitions(keys, bits)
+            filled = bytes([each & ~lacks for each, lacks in zip(partitions, unfilled, strict=True)])
+            self.scope = PartitionSet(filled, bits, keys.placement)
+            if store_ids is not None:
+                self.claim = {origin: upto for origin, upto in self.claim.items() if origin >> 16 in store_ids}
+                behind = {origin: stamp for origin, stamp in behind.items() if origin >> 16 in store_ids}
+        self.settled = covers(since, behind)
+
+    cdef bint is_outdated(self, Keyspace keys) except -1:
+        """Whether keys were collected or purged since. The receiver would take their absence for what it was before."""
+        return _applied_and_horizon(keys)[1] != self.horizon or (self.by_stores and _lets_go(keys, self.scope))
+
+    cdef bint can_resume(self, Keyspace keys, tuple request) except -1:
+        """`keys` may be another view of the store than the one that the resync began with."""
+        return (
+            request == self.request and self.epoch == (keys.rolled_back_end, keys.marked_at)
+            and covers(_applied_and_horizon(keys)[0], self.claim) and not self.is_outdated(keys)
+        )
+
+    cdef tuple collect(self, Keyspace keys, bytes start):
+        """As `_collect_states`."""
+        cdef bint selected = self.scope is not None and self.settled
+        cdef Vector held, only
         vector_init(&held)
         vector_init(&only)
-        buffer_init(&states)
         try:
-            vector_load(&held, sent)
-            if scope is not None and settled:
-                vector_load(&only, claim)
-            start, count, large, looked = _collect_states(
-                keys, start, bytes([SPACE_USER + 1]), &held, settled, &only if scope is not None and settled else NULL,
-                scope, &states,
+            # Of a key that was collected nothing is sent: whoever lacks what the horizon covers gets all others.
+            vector_load(&held, self.since if self.settled else {})
+            vector_load(&only, self.claim if selected else {})
+            return _collect_states(
+                keys, start, bytes([SPACE_USER + 1]), &held, self.settled, &only if selected else NULL, self.scope
             )
-            data = states.data[: states.size] if states.size else b""
         finally:
             vector_free(&held)
             vector_free(&only)
-            buffer_free(&states)
-        if _applied_and_horizon(keys)[1] != horizon or (store_ids is not None and _lets_go(keys, scope)):
-            # Keys that were collected meanwhile must not be taken for ones that the old horizon speaks of, nor
-            # those that were purged for deleted ones.
-            yield from resync_batches(keys, since, store_ids, partitions, bits, progress, withheld)
+
+    cdef bytes encode_claim(self, resync, count):
+        # Only for whoever holds `since`: states that it covers weren't sent.
+        spans = [(origin, min(self.since.get(origin, 0), upto), upto) for origin, upto in self.claim.items()]
+        body = b"" if self.settled else self.horizon.without(self.withheld).encode()
+        if self.scope is not None:
+            body = bytes([self.scope.bits]) + self.scope.bitmap + body
+        kind = CLAIM if self.scope is None else SELECTED_CLAIM
+        return encode_batch(kind, spans, count, body, resync=resync, index=count)
+
+
+def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progress, withheld, cursor):
+    """The generator behind `Store.resync_batches`."""
+    cdef _ResyncPlan plan
+    cdef bint rewinds = cursor is not None
+    request = None if store_ids is None else frozenset(store_ids), partitions, bits, withheld
+    cursor = cursor or ResyncCursor()
+    if (plan := cursor.plan) is None or not plan.can_resume(keys, request):
+        plan = _begin_resync(keys, since, request, cursor)
+    while True:
+        at = cursor.position
+        if not rewinds:
+            cursor.release(cursor.id, at.batch)
+        if at.part < len(at.parts):
+            count, body = 1, as_body([at.parts[at.part]])
+            following = at._replace(batch=at.batch + 1, part=at.part + 1)
+        elif at.start is not None:
+            start, count, body, parts, looked = plan.collect(keys, at.start)
+            if plan.is_outdated(keys):
+                plan = _begin_resync(keys, since, request, cursor)
+                continue
+            if count or parts:
+                _make_durable(keys)
+            is_sent = count > 0 or (start is not None and not parts)
+            following = ResyncPosition(at.batch + is_sent, start, at.looked_at + looked, parts)
+        else:
+            yield plan.encode_claim(cursor.id, at.batch)
             return
-        looked_at += looked
+        cursor.advance(following)
         if progress is not None:
-            progress(looked_at)
-        if count or large is not None:
-            with nogil:
-                status = keys.write_log(True)
-            keys.errors.check(status)
-        if count or (start is not None and large is None):
-            yield encode_batch(STATES, [], count, data, resync=resync, index=batches)
-            batches += 1
-        if large is not None:
-            for part in split_state(large):
-                yield encode_batch(STATES, [], 1, as_body([part]), resync=resync, index=batches)
-                batches += 1
-    # Only for whoever holds `since`: states that it covers weren't sent.
-    spans = [(origin, min(since.get(origin, 0), upto), upto) for origin, upto in claim.items()]
-    body = b"" if settled else horizon.without(withheld).encode()
-    if scope is not None:
-        body = bytes([bits]) + scope.bitmap + body
-    kind = CLAIM if scope is None else SELECTED_CLAIM
-    yield encode_batch(kind, spans, batches, body, resync=resync, index=batches)
+            progress(following.looked_at)
+        if following.batch > at.batch:
+            yield encode_batch(STATES, [], count, body, resync=cursor.id, index=at.batch)
+
+
+cdef _ResyncPlan _begin_resync(Keyspace keys, since, tuple request, cursor):
+    plan = _ResyncPlan(keys, since, request)
+    cursor.begin(_name_resync(keys), plan, bytes([SPACE_SYSTEM]))
+    _make_durable(keys)
+    return plan
+
+
+cdef int _make_durable(Keyspace keys) except -1:
+    """What is claimed must be durable before it leaves, and so must states, which may carry what was written since."""
+    cdef int status
+    with nogil:
+        status = keys.write_log(True)
+    keys.errors.check(status)
+    return 0
 
 
 def range_batches(Keyspace keys, bytes start, bytes stop, bytes leaves):
     """Yield batches of the states of all heads with entry keys in [start, stop), of user keys only in `leaves`."""
     cdef PartitionSet scope = PartitionSet(leaves, LEAF_BITS, keys.placement)
-    cdef Buffer states
-    resync, index, stop = _name_resync(keys), 0, min(stop, bytes([SPACE_USER + 1]))
+    resync, index, stop = _name_resync(keys), itertools.count(), min(stop, bytes([SPACE_USER + 1]))
     while start is not None:
-        buffer_init(&states)
-        try:
-            start, count, large, _ = _collect_states(keys, start, stop, &keys.nothing, False, NULL, scope, &states)
-            bodies = [(count, states.data[: states.size] if states.size else b"")]
-        finally:
-            buffer_free(&states)
-        if large is not None:
-            bodies += [(1, as_body([part])) for part in split_state(large)]
-        for count, body in bodies:
-            yield encode_batch(STATES, [], count, body, resync=resync, index=index)
-            index += 1
+        start, count, body, parts, _ = _collect_states(keys, start, stop, &keys.nothing, False, NULL, scope)
+        yield encode_batch(STATES, [], count, body, resync=resync, index=next(index))
+        for part in parts:
+            yield encode_batch(STATES, [], 1, as_body([part]), resync=resync, index=next(index))
 
 
 cdef object wanted_partitions(Keyspace keys, store_ids, partitions, int bits):
@@ -156,13 +191,12 @@ def _name_resync(Keyspace keys):
     return (moment * 0x9E3779B97F4A7C15 ^ keys.own_origin) & 0xFFFFFFFFFFFFFFFF
 
 
-cdef object _collect_states(
-    Keyspace keys, bytes start, bytes stop, const Vector* held, bint settled, const Vector* only, PartitionSet scope,
-    Buffer* body,
+cdef tuple _collect_states(
+    Keyspace keys, bytes start, bytes stop, const Vector* held, bint settled, const Vector* only, PartitionSet scope
 ):
-    """States of the next RESYNC_KEYS keys with entry keys in [start, stop), or RESYNC_BATCH bytes of them.
+    """States of the next RESYNC_KEYS keys with entry keys in [start, stop), or RESYNC_BATCH_BYTES of them.
 
-    Returns (next start or None, count, large one, keys looked at).
+    Returns (next start or None, count, their body, the parts of a large state behind them, keys looked at).
 
     Of those in `scope` (None: all) that have updates, by origins in
     `only` (NULL: any), which `held` doesn't cover. It covers the horizon if `settled`: else that speaks for some
@@ -170,9 +204,9 @@ cdef object _collect_states(
     """
     cdef LsmIterator* it
     cdef Slice stored
-    cdef Buffer state
+    cdef Buffer state, body
     cdef uint64_t count = 0
-    cdef size_t looked = 0
+    cdef size_t looked = 0, batch_bytes = RESYNC_BATCH_BYTES
     cdef bint large = False
     cdef bint lacks
     cdef Dot none
@@ -181,15 +215,16 @@ cdef object _collect_states(
     cdef size_t i
     none.origin = 0
     none.timestamp = 0
-    following = whole = None
+    following, parts = None, ()
     buffer_init(&state)
+    buffer_init(&body)
     with nogil:
         keys.lock()
         it = keys.lsm.iterator()
         status = Status.ERR_MEMORY if it == NULL else keys.lsm.seek(it, first)
         while status == 1:
             stored = keys.lsm.key(it)
-            if slice_compare(stored, end) >= 0 or body.size >= RESYNC_BATCH or looked == RESYNC_KEYS:
+            if slice_compare(stored, end) >= 0 or body.size >= batch_bytes or looked == RESYNC_KEYS:
                 break
             looked += 1
             if scope is not None and not scope.has_entry(stored):
@@ -210,10 +245,10 @@ cdef object _collect_states(
                 status = encode_state(keys, &state, none)
                 if status < 0:
                     break
-                if state.size > RESYNC_BATCH:
+                if state.size > batch_bytes:
                     large = True
                 else:
-                    status = put_slice(body, buffer_slice(&state))
+                    status = put_slice(&body, buffer_slice(&state))
                     count += 1
             if status >= 0:
                 status = keys.lsm.next(it)
@@ -222,17 +257,18 @@ cdef object _collect_states(
     try:
         keys.errors.check(status)
         if large:
-            whole = state.data[: state.size]
+            parts = split_state(state.data[: state.size])
         if status == 1:
             stored = keys.lsm.key(it)
             if slice_compare(stored, end) < 0:
                 following = stored.data[: stored.size]
+        return following, count, body.data[: body.size] if body.size else b"", parts, looked
     finally:
         if it != NULL:
             keys.lsm.iterator_free(it)
         keys.unlock()
         buffer_free(&state)
-    return following, count, whole, looked
+        buffer_free(&body)
 
 
 cdef object key_state(Keyspace keys, bytes key):

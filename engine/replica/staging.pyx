@@ -35,6 +35,15 @@ cdef class Staging:
         self.kept = {}
         self.parts = PartStore()
 
+    def unfinished(self):
+        """As `Store.unfinished_transfers`. Needs the lock."""
+        self.forget_idle()
+        # Negative entries are refusals of a fence, after which the sender has to start again.
+        return {
+            resync: len(received) for resync, received in self.resync.items()
+            if resync and min(received) == 0 and max(received) == len(received) - 1
+        }
+
     def kept_for(self, bytes key, origin):
         """The item of `kept` for a change of `origin`, or None. Without its own, that of another link may do."""
         if (states := self.kept.get(key)) is None:

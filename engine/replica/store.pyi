@@ -15,6 +15,7 @@ from everwrite.fs.files import Files
 from everwrite.replica.disk_budget import DiskBudget
 from everwrite.replica.expiry_conflicts import ExpiryConflicts
 from everwrite.replica.identity import Identity, PlacementState
+from everwrite.replica.resync_cursor import ResyncCursor
 from everwrite.replica.stream import Stream
 
 @disjoint_base
@@ -101,7 +102,9 @@ class Store:
         bits: int = 0,
         progress: Callable[[int], object] | None = None,
         withheld: KeyFilter | None = None,
+        cursor: ResyncCursor | None = None,
     ) -> Iterator[bytes]: ...
+    def unfinished_transfers(self) -> dict[int, int]: ...
     def select_changes(
         self, batch: bytes, partitions: bytes, bits: int, passed: bytes | None = None
     ) -> tuple[bytes, int]: ...

@@ -696,7 +696,9 @@ cdef class Store:
             self.maintenance.bypass_log_damage(best, error)
             raise
 
-    def resync_batches(self, since, store_ids=None, partitions=None, int bits=0, progress=None, withheld=None):
+    def resync_batches(
+        self, since, store_ids=None, partitions=None, int bits=0, progress=None, withheld=None, cursor=None
+    ):
         """Yield batches of the full states of all keys that `since` doesn't cover, and a claim at the end.
 
         For a receiver that the log no longer serves. Applied in order by `apply`, they bring it to
@@ -709,9 +711,18 @@ cdef class Store:
         names `store_ids`, while this store has yet to fill some.
 
         `progress` is called with the number of keys looked at so far, deleted ones among them. `withheld` is as in
-        `open_stream`.
+        `open_stream`. A `ResyncCursor` that an earlier call has used continues that resync, if it is still valid.
         """
-        yield from resync_batches(self.keyspace, since, store_ids, partitions, bits, progress, withheld)
+        yield from resync_batches(self.keyspace, since, store_ids, partitions, bits, progress, withheld, cursor)
+
+    def unfinished_transfers(self):
+        """By the id of each resync that this store is receiving, the number of its batches that have arrived."""
+        with nogil:
+            self.lock()
+        try:
+            return self.receiver.staging.unfinished()
+        finally:
+            self.unlock()
 
     def select_changes(self, bytes batch not None, bytes partitions not None, int bits, bytes passed=None):
         """Of a batch of another store's changes those in some partitions: see `selection.select_changes`."""

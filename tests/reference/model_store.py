@@ -488,7 +488,12 @@ class ModelStore(OrderedOperations):
         self.supplied[need.namespace_key, Dot(need.timestamp, need.origin)] = pulled
         return True
 
-    def resync_batches(self, since: Vector, store_ids: Collection[int] | None = None, *_: object) -> Iterator[bytes]:
+    def unfinished_transfers(self) -> dict[int, int]:
+        return {}
+
+    def resync_batches(
+        self, since: Vector, store_ids: Collection[int] | None = None, *_: object, cursor: object = None
+    ) -> Iterator[bytes]:
         """The model never cuts its log."""
         raise NotImplementedError
 

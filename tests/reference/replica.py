@@ -202,11 +202,12 @@ class Replica(Observer):
         partitions: bytes | None = None,
         bits: int = 0,
         progress: Callable[[int], object] | None = None,
+        cursor: object = None,
     ) -> Iterator[bytes]:
         # To whoever lacks what lies behind the horizon all keys are sent, those that it has, too.
         settled = all(since.get(origin, 0) >= stamp for origin, stamp in getattr(self.store, "horizon", {}).items())
         covered = dict(since) if settled else {}
-        for batch in self.store.resync_batches(since, store_ids, partitions, bits, progress):
+        for batch in self.store.resync_batches(since, store_ids, partitions, bits, progress, cursor=cursor):
             # Of keys that were collected nothing is sent: what has become of them, the claim says.
             claims = decode_batch(batch).kind == CLAIM
             keys = [key for key in self.history.effects if claims is not bool(self.store.kept_context(key))]

@@ -197,6 +197,7 @@ class FakeStore:
         partitions: bytes | None = None,
         bits: int = 0,
         progress: Callable[[int], object] | None = None,
+        cursor: object = None,
     ) -> Iterator[bytes]:
         self.resyncs += 1
         whole = store_ids is None or partitions is None
@@ -207,6 +208,9 @@ class FakeStore:
             whole = (entry.timestamp, entry.origin, entry.value, dict(entry.context))
             yield msgspec.msgpack.encode(Envelope([], {key: whole}, {}))
         yield msgspec.msgpack.encode(Envelope([], {}, claim))
+
+    def unfinished_transfers(self) -> dict[int, int]:
+        return {}
 
     def settle(self, batch: bytes) -> bool:
         """As a store that has `portions` to do before it can apply a claim."""

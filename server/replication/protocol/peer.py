@@ -18,6 +18,7 @@ from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.transfers import Transfers
 
 __all__ = ["Peer", "PeerAddress", "PeerTable", "called"]
 
@@ -60,6 +61,7 @@ class Peer:
         self.retry_soon = True
         self.receiver: Receiver | None = None
         self.sender: Sender | None = None
+        self.transfers = Transfers()
         # The high watermark is the entry of this node's origin.
         self.acked: dict[int, int] = {}
         self.origin: int | None = None

@@ -10,6 +10,7 @@ from typing import Protocol
 
 from everwrite.crdt.need import Dependency, Need
 from everwrite.replica.read_repair import Conversation
+from everwrite.replica.resync_cursor import ResyncCursor
 
 __all__ = ["ReplicatedStore", "Stream", "has_kept_log"]
 
@@ -82,7 +83,10 @@ class ReplicatedStore(Protocol):
         partitions: bytes | None = None,
         bits: int = 0,
         progress: Callable[[int], object] | None = None,
+        *,
+        cursor: ResyncCursor | None = None,
     ) -> Iterator[bytes]: ...
+    def unfinished_transfers(self) -> dict[int, int]: ...
     def settle(self, batch: bytes) -> bool: ...
     def apply_batch(self, batch: bytes) -> Need | None: ...
     def apply_in_order(self, batch: bytes, waived: Collection[int]) -> Dependency | Need | None: ...

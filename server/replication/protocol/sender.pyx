@@ -58,6 +58,7 @@ cdef class _Sent:
     cdef int64_t size, changes
     cdef double since  # when the oldest change in it waited already
     cdef double at
+    cdef tuple resync  # its id, and the number of its batches up to this one; None for a batch of the log
 
 
 cdef bint _is_spaced(Sender link) except -1:
@@ -141,8 +142,10 @@ cdef class Sender:
 
     # -- what the replicator drives ---------------------------------------------------------------
 
-    def greeted(self, hello):
-        """The peer's hello was accepted."""
+    def greeted(self, hello, transfers):
+        """The peer's hello was accepted. `transfers` are the `Transfers` to that peer."""
+        self._transfers = transfers
+        transfers.connected(hello.transfers)
         self.acked = dict(hello.applied)
         self.wanted = hello.partitions
         self.route = hello.route
@@ -355,6 +358,8 @@ cdef class Sender:
             self._acked_sequence += 1
             self.unacked_bytes -= sent.size
             self.unacked_changes -= sent.changes
+            if sent.resync is not None and self._transfers.resync is not None:
+                self._transfers.resync.release(*sent.resync)
         for origin, timestamp in (<dict?>ack.applied).items():
             if timestamp > self.acked.get(origin, 0):
                 self.acked[origin] = timestamp
@@ -500,7 +505,7 @@ cdef class Sender:
             self._backlog.begin(now if since is None else since, left + self.unacked_changes)
         if content is None:
             self._relay_stalls = Stalls(self.settings.stalled_after)
-            self.flush_at = INFINITY
+            self.flush_at, self._transfers.resync = INFINITY, None
             return frames
         self._waiting_since = INFINITY if since is None else since
         try:
@@ -511,7 +516,10 @@ cdef class Sender:
             frames += self._resync_after(now, error)
             self._log_may_do = True
             return frames
-        return frames + self.flush(now)
+        frames += self.flush(now)
+        if not self.resyncing:
+            self._transfers.resync = None
+        return frames
 
     cdef bint _overwritten(self, double now) except -1:
         """Whether most of what the peer lacks was overwritten since, so that whole states are much less to send."""
@@ -553,7 +561,7 @@ cdef class Sender:
             source = self.committed_states.new_view(self._selection.partitions)
         self._resync = source.resync_batches(
             self._since(), self._selection.store_ids, *_filter(self._selection.partitions), progress=self._looked_at,
-            **self._screened(),
+            cursor=self._transfers.begin_resync(), **self._screened(),
         )
         self._resync_keys = 0
         self.flush_at = now
@@ -584,6 +592,8 @@ cdef class Sender:
             return self._once_committed(now, end, unchanged) + self._continue_after_resync(now)
         replies_sent = self._replies_sent
         frames = [self._batch(now, data, 0, 0)] if data else []
+        if data and (cursor := self._transfers.resync).id:
+            (<_Sent>self._unacked[len(self._unacked) - 1]).resync = cursor.id, cursor.position.batch
         if self.unacked_bytes < self.settings.window_bytes:
             self.flush_at = now
         if self.committed_states is None:

@@ -130,7 +130,7 @@ cdef class Session:
             dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms, features=features,
             placement=placement[0], provisional=placement[1], address=address, ordered_pins=placement[2],
             scoped=scoped,
-            residency=residency, release=versions[0], version=versions[1],
+            residency=residency, release=versions[0], version=versions[1], transfers=store.unfinished_transfers(),
         )
         return self.encode(hello)
 

@@ -196,7 +196,7 @@ class Collection:
                     self.uncommitted = True
 
     def _look(self, now: float, database: Database) -> None:
-        if any(peer.sender is not None and peer.sender.resyncing for peer in self._peers):
+        if any(peer.transfers.resync is not None for peer in self._peers):
             # Whole states are under way, and would have to be sent anew.
             return
         seen = dict(self._store.applied), self._durable

@@ -114,7 +114,7 @@ class Handshake:
             self._send_hello(link)
             self._introduce(now, link, peer, hello)
             self.on_positions(now, peer, hello)
-            link.greeted(hello)
+            link.greeted(hello, peer.transfers)
             link.set_eager(self.gateways.is_eager(link))
             selection, behind = self.gateways.selection(now, link), peer.behind(self.links.local_changes()) or 0
             self.driver.drive(link, link.begin, now, selection, peer.behind_since, behind)

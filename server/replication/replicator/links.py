@@ -60,6 +60,8 @@ class Links:
     def check_dials(self, now: float) -> None:
         """Time out pending dials, and start those that are due."""
         self.peers.forget_former()
+        for peer in self.peers:
+            peer.transfers.expire(now)
         for peer, close in self.dialler.expire(now):
             self.path.effects.append(close)
             self.unreachable(now, peer, f"no answer within {self.dialler.timeout(peer):g} s")
@@ -132,6 +134,7 @@ class Links:
         if isinstance(link, Sender):
             if peer is not None and peer.sender is link:
                 peer.retire_sender(self.local_changes())
+                peer.transfers.disconnected(now)
             else:
                 link.close()
         elif peer is not None and peer.receiver is link:

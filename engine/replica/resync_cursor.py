@@ -1,0 +1,62 @@
+"""The position of a resync, from which it can resume after a lost connection."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+__all__ = ["ResyncCursor", "ResyncPosition"]
+
+
+class ResyncPosition(NamedTuple):
+    """What the batch with the index `batch` begins with.
+
+    That is `parts[part]` while a large state has parts left, then the key `start`, and the claim if that is None.
+    """
+
+    batch: int
+    start: bytes | None
+    looked_at: int = 0
+    parts: Sequence[bytes] = ()
+    part: int = 0
+
+
+class ResyncCursor:
+    """Passed to `Store.resync_batches`, which starts or continues the resync that it describes.
+
+    It keeps the position of every batch that is not released, so that these can be made again.
+    """
+
+    def __init__(self) -> None:
+        self.id = 0  # of the resync, as in its batches; 0: none has begun
+        self.plan: Any = None
+        self._positions: deque[ResyncPosition] = deque()
+
+    @property
+    def position(self) -> ResyncPosition:
+        """The position of the next batch."""
+        return self._positions[-1]
+
+    def begin(self, resync_id: int, plan: object, start: bytes) -> None:
+        """Start a new resync at the entry key `start`."""
+        self.id, self.plan, self._positions = resync_id, plan, deque([ResyncPosition(0, start)])
+
+    def advance(self, position: ResyncPosition) -> None:
+        """Move on, to the next batch or within the current one."""
+        if position.batch == self.position.batch:
+            self._positions.pop()
+        self._positions.append(position)
+
+    def release(self, resync_id: int, count: int) -> None:
+        """Forget the positions of a resync's first `count` batches, which the receiver has."""
+        while resync_id == self.id and len(self._positions) > 1 and self._positions[0].batch < count:
+            self._positions.popleft()
+
+    def rewind(self, count: int) -> bool:
+        """Continue behind the first `count` batches. Returns False if that position is not known."""
+        if not (self._positions and self._positions[0].batch <= count <= self.position.batch):
+            return False
+        while self.position.batch > count:
+            self._positions.pop()
+        return True
