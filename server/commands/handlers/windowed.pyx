@@ -13,7 +13,7 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport (
     KEY_BYTES_MAX, Call, Command, command_of, reply_unknown, run_command,
 )
-from everwrite.server.commands.resp.replies cimport damage_in, reply_status
+from everwrite.server.commands.resp.replies cimport forget_damage, reply_status, reported_damage
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Reply
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes
@@ -145,6 +145,7 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
     call.scratch = &scratch
     try:
         with nogil:
+            forget_damage()
             store.lock()
             before = store.keyspace.last_timestamp()
             command = command_of(args, call.count)
@@ -174,7 +175,7 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
                     output.size = 0
                     reply_status(&reply, status)
             store.unlock()
-        store.errors.check(damage_in(buffer_slice(&output)))
+        store.errors.check(reported_damage())
         store.committer.checked_commit(Status.OK)
         if late:
             return None

@@ -7,7 +7,9 @@ from everwrite.util.coding cimport Slice
 
 
 cdef void reply_status(Reply* reply, int status) noexcept nogil          # for a negative Status
-cdef int damage_in(Slice reply) noexcept nogil  # the Status of a reply about a failed read, or else OK
+# The Status of the failed read that this thread has written an error for since `forget_damage`, or else OK.
+cdef int reported_damage() noexcept nogil
+cdef void forget_damage() noexcept nogil
 
 cdef inline void reply_count(Reply* reply, int status, int64_t count) noexcept nogil:
     """An integer, or, for a negative Status, its error."""

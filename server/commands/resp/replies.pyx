@@ -1,7 +1,7 @@
 """Error replies that more than one command gives, in Redis's words."""
 
 from libc.stdio cimport snprintf
-from libc.string cimport memcmp, strerror, strlen
+from libc.string cimport strerror, strlen
 
 from everwrite.keys.growth_guard cimport growth_was_refused
 from everwrite.server.commands.resp.resp cimport Reply, reply_error, reply_raw, reply_room
@@ -9,12 +9,21 @@ from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Fault, Status, last_fault
 
 
+cdef extern from *:
+    """
+    static __thread int everwrite_reported_damage;
+    """
+    int _reported_damage "everwrite_reported_damage"
+
+
 cdef void _reply_fault(Reply* reply, int status) noexcept nogil:
     """What was read from a file can't be trusted, or wasn't there: say which file and where."""
     cdef char text[900]
     cdef Fault* fault = last_fault()
     cdef size_t i
+    global _reported_damage
     fault.refused = status  # for `run_checked`
+    _reported_damage = status
     if status == Status.ERR_CORRUPT:
         snprintf(text, sizeof(text), b"ERR stored data is damaged: %s at byte offset %llu: %s; "
                  b"`everwrite status` shows its repair from a replica",
@@ -28,14 +37,13 @@ cdef void _reply_fault(Reply* reply, int status) noexcept nogil:
     reply_error(reply, text)
 
 
-cdef inline bint _is_reply(Slice reply, const char* start) noexcept nogil:
-    return reply.size >= strlen(start) and memcmp(reply.data, start, strlen(start)) == 0
+cdef void forget_damage() noexcept nogil:
+    global _reported_damage
+    _reported_damage = Status.OK
 
 
-cdef int damage_in(Slice reply) noexcept nogil:
-    if _is_reply(reply, b"-ERR stored data is damaged"):
-        return Status.ERR_CORRUPT
-    return Status.ERR_IO if _is_reply(reply, b"-ERR can't read stored data") else Status.OK
+cdef int reported_damage() noexcept nogil:
+    return _reported_damage
 
 
 cdef void reply_status(Reply* reply, int status) noexcept nogil:

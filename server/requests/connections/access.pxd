@@ -3,8 +3,9 @@
 from everwrite.server.commands.auth.policy cimport ALLOWED, Denial, Policy
 from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
-from everwrite.server.requests.connections.connection cimport Connection, output_waiting
-from everwrite.util.coding cimport buffer_slice, put_bytes
+from everwrite.server.requests.connections.client cimport session_log_in, session_set_user
+from everwrite.server.requests.connections.connection cimport Connection, has_socket, output_waiting
+from everwrite.util.coding cimport buffer_slice, slice_of
 
 cdef enum:
     ANONYMOUS_ARGUMENTS_MAX = 10
@@ -17,16 +18,18 @@ cdef inline Denial judge_command(Policy policy, Connection* c, const Command* co
     cdef Denial denial
     cdef int database
     denial.verdict = ALLOWED
-    if c.source.descriptor < 0 or command == NULL:
+    if not has_socket(c) or command == NULL:
         return denial
-    if c.anonymous_ns and not policy.requires_login:
-        c.anonymous_ns = 0
+    if c.session.anonymous_ns and not policy.requires_login:
+        session_log_in(c)
     # An empty name stands for all rights, and saves forwarded commands their context.
-    if c.user.size == 0 and policy.restricts_default and put_bytes(&c.user, b"default", 7) < 0:
-        return policy.judge_client(True, buffer_slice(&c.user), 0, command, p.args, p.count)
-    if c.anonymous_ns or c.user.size or policy.audited[command.index]:
-        database = c.transaction.database if c.transaction.open else c.database
-        return policy.judge_client(c.anonymous_ns != 0, buffer_slice(&c.user), database, command, p.args, p.count)
+    if c.session.user.size == 0 and policy.restricts_default and not session_set_user(c, slice_of(b"default", 7)):
+        return policy.judge_client(True, buffer_slice(&c.session.user), 0, command, p.args, p.count)
+    if c.session.anonymous_ns or c.session.user.size or policy.audited[command.index]:
+        database = c.transaction.database if c.transaction.open else c.session.database
+        return policy.judge_client(
+            c.session.anonymous_ns != 0, buffer_slice(&c.session.user), database, command, p.args, p.count
+        )
     return denial
 
 

@@ -1,16 +1,38 @@
-"""A connected client as Python sees it."""
+"""The session of a connection; see client.pxd."""
 
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.clock cimport vector_dict, vector_load
+from everwrite.crdt.clock cimport Vector, vector_covers, vector_dict, vector_load, vector_merge
 from everwrite.crdt.databases cimport is_database_id
 from everwrite.server.requests.connections.connection cimport (
-    BYPASS_NONE, BYPASS_ONCE, ConnectionState, Muting, capped_wait, monotonic_ns,
+    Connection, Muting, capped_wait, is_blocked, is_dead, is_deferred, monotonic_ns,
 )
-from everwrite.util.coding cimport put_bytes
+from everwrite.server.requests.connections.pending cimport pending_limit
+from everwrite.server.requests.connections.sockets cimport close_after_output
+from everwrite.util.arguments cimport bytes_slice
 
 from everwrite.server.commands.handlers.command_table import TABLE as _TABLE
+
+cdef enum:
+    INCARNATION_BITS = 16
+
+
+cdef bint session_learn(Connection* c, const Vector* seen, const Vector* stable) noexcept nogil:
+    cdef Vector* token = &c.session.seen
+    cdef size_t i, kept = 0
+    if vector_merge(token, seen) < 0:
+        return False
+    for i in range(token.size):
+        if not (
+            i + 1 < token.size
+            and token.dots[i + 1].origin >> INCARNATION_BITS == token.dots[i].origin >> INCARNATION_BITS
+            and vector_covers(stable, token.dots[i].origin, token.dots[i].timestamp)
+        ):
+            token.dots[kept] = token.dots[i]
+            kept += 1
+    token.size = kept
+    return True
 
 
 @cython.final
@@ -30,111 +52,111 @@ cdef class Client:
     @property
     def closed(self):
         """Whether the connection is gone; its other properties keep their last sense or are zero."""
-        return self.connection == NULL or self.connection.state == ConnectionState.CONNECTION_DEAD
+        return self.connection == NULL or is_dead(self.connection)
 
     @property
     def protocol(self):
         """The RESP version that replies are written in: 2 or 3."""
-        return self.connection.protocol if self.connection != NULL else 2
+        return self.connection.session.protocol if self.connection != NULL else 2
 
     @protocol.setter
     def protocol(self, int version):
         if version not in (2, 3):
             raise ValueError(f"RESP version {version}: 2 and 3 are known")
         if self.connection != NULL:
-            self.connection.protocol = version
+            self.connection.session.protocol = version
 
     @property
     def last_write_timestamp(self):
         """The store's timestamp after this connection's newest write, 0 before the first."""
-        return self.connection.last_write_timestamp if self.connection != NULL else 0
+        return self.connection.session.last_write_timestamp if self.connection != NULL else 0
 
     @property
     def wrote_at(self):
         """A bit mask of the members (0: this node) that ran writes of this connection which were forwarded."""
-        return self.connection.wrote_at if self.connection != NULL else 0
+        return self.connection.session.wrote_at if self.connection != NULL else 0
 
     @wrote_at.setter
     def wrote_at(self, uint64_t members):
         if self.connection != NULL:
-            self.connection.wrote_at = members
+            self.connection.session.wrote_at = members
 
     @property
     def positions(self):
         """What the connection's session has seen: timestamp by origin. None: it has no session."""
-        return vector_dict(&self.connection.seen) if self.connection != NULL and self.connection.in_session else None
+        if self.connection == NULL or not self.connection.session.causal:
+            return None
+        return vector_dict(&self.connection.session.seen)
 
     @positions.setter
     def positions(self, dict positions):
         if self.connection != NULL:
-            vector_load(&self.connection.seen, positions or {})
-            self.connection.in_session = positions is not None
+            vector_load(&self.connection.session.seen, positions or {})
+            self.connection.session.causal = positions is not None
 
     @property
     def database(self):
         """The id of the selected database. It goes along with forwarded commands."""
-        return self.connection.database if self.connection != NULL else 0
+        return self.connection.session.database if self.connection != NULL else 0
 
     @database.setter
     def database(self, int database):
         if not is_database_id(database):
             raise ValueError(f"{database} is neither a database number from 0 to 15 nor the id of an instance")
         if self.connection != NULL:
-            self.connection.database = database
+            self.connection.session.database = database
 
     @property
     def user(self):
         """The name of the connection's user, empty for the default one. It goes along with forwarded commands."""
-        if self.connection == NULL or self.connection.user.size == 0:
+        if self.connection == NULL or self.connection.session.user.size == 0:
             return b""
-        return self.connection.user.data[: self.connection.user.size]
+        return self.connection.session.user.data[: self.connection.session.user.size]
 
     @user.setter
     def user(self, bytes user not None):
-        if self.connection != NULL:
-            self.connection.user.size = 0
-            if put_bytes(&self.connection.user, <const char*>user, len(user)) < 0:
-                raise MemoryError("out of memory")
+        if self.connection != NULL and not session_set_user(self.connection, bytes_slice(user)):
+            raise MemoryError("out of memory")
 
     @property
     def anonymous(self):
         """Whether it has not logged in. Where no password is required, its first command logs it in."""
-        return self.connection == NULL or self.connection.anonymous_ns != 0
+        return self.connection == NULL or self.connection.session.anonymous_ns != 0
 
     @anonymous.setter
     def anonymous(self, bint anonymous):
         if self.connection != NULL:
-            self.connection.anonymous_ns = monotonic_ns() if anonymous else 0
+            self.connection.session.anonymous_ns = monotonic_ns() if anonymous else 0
 
     @property
     def clustered(self):
         """Whether it has connected to the cluster port, and so knows the region's shards."""
-        return self.connection != NULL and self.connection.clustered
+        return self.connection != NULL and self.connection.socket.clustered
 
     @property
     def sentinel(self):
         """Whether it has connected to the sentinel port."""
-        return self.connection != NULL and self.connection.sentinel
+        return self.connection != NULL and self.connection.socket.sentinel
 
     @property
     def unserved(self):
         """Whether it has been sent UNAVAILABLE, READTIMEOUT or WRITETIMEOUT since this was last cleared."""
-        return self.connection != NULL and self.connection.unserved
+        return self.connection != NULL and self.connection.session.unserved
 
     @unserved.setter
     def unserved(self, bint unserved):
         if self.connection != NULL:
-            self.connection.unserved = unserved
+            self.connection.session.unserved = unserved
 
     @property
     def reads_replicas(self):
         """Whether it has sent READONLY, so that a replica does not redirect its reads."""
-        return self.connection != NULL and self.connection.reads_replicas
+        return self.connection != NULL and self.connection.session.reads_replicas
 
     @reads_replicas.setter
     def reads_replicas(self, bint reads_replicas):
         if self.connection != NULL:
-            self.connection.reads_replicas = reads_replicas
+            self.connection.session.reads_replicas = reads_replicas
 
     @property
     def across(self):
@@ -145,42 +167,42 @@ cdef class Client:
     def across(self, int regions):
         self.regions = regions
         if self.connection != NULL:
-            self.connection.across = regions != 0
+            self.connection.session.across = regions != 0
 
     @property
     def level(self):
         """The consistency level that the connection asked for (a number of `consistency.Level`), 0: none."""
-        return self.connection.level if self.connection != NULL else 0
+        return self.connection.session.level if self.connection != NULL else 0
 
     @level.setter
     def level(self, int level):
         if self.connection != NULL:
-            self.connection.level = level
+            self.connection.session.level = level
 
     @property
     def bypass(self):
         """Whether the connection's reads go past the cache: 0 no, 1 all of them, 2 that of its next command."""
-        return self.connection.bypass if self.connection != NULL else 0
+        return self.connection.session.bypass if self.connection != NULL else 0
 
     @bypass.setter
     def bypass(self, int bypass):
         if self.connection != NULL:
-            self.connection.bypass = bypass
+            self.connection.session.bypass = bypass
 
     def use_bypass(self):
         """A command with keys begins: if only the next one was to go past the cache, that was it."""
-        if self.connection != NULL and self.connection.bypass == BYPASS_ONCE:
-            self.connection.bypass = BYPASS_NONE
+        if self.connection != NULL:
+            session_take_bypass(self.connection)
 
     @property
     def limit_seconds(self):
         """How long the next command may wait for other replicas, 0: as long as any."""
-        return self.connection.limit_ns / 1e9 if self.connection != NULL else 0.0
+        return self.connection.pending.limit_ns / 1e9 if self.connection != NULL else 0.0
 
     @limit_seconds.setter
     def limit_seconds(self, double seconds):
         if self.connection != NULL:
-            self.connection.limit_ns = <int64_t>(seconds * 1e9)
+            pending_limit(self.connection, <int64_t>(seconds * 1e9))
 
     def take_patience(self, double usual):
         """How many seconds the command that begins may wait for other nodes: what was said for it alone, or at most the
@@ -188,58 +210,58 @@ cdef class Client:
         cdef double seconds = self.limit_seconds
         if self.connection == NULL:
             return usual
-        self.connection.limit_ns = 0
+        pending_limit(self.connection, 0)
         usual = capped_wait(self.connection, <int64_t>(usual * 1e9)) / 1e9
-        return seconds or min(self.connection.each_ns / 1e9 or usual, usual)
+        return seconds or min(self.connection.session.each_ns / 1e9 or usual, usual)
 
     @property
     def commands(self):
         """Number of commands that the connection has sent."""
-        return self.connection.commands if self.connection != NULL else 0
+        return self.connection.counts.commands if self.connection != NULL else 0
 
     @property
     def last_command(self):
         """Name of the newest known command, or ""."""
-        if self.connection == NULL or self.connection.last_command < 0:
+        if self.connection == NULL or self.connection.counts.last_command < 0:
             return ""
-        return _TABLE[self.connection.last_command].name
+        return _TABLE[self.connection.counts.last_command].name
 
     @property
     def idle_seconds(self):
         """Seconds since the last byte in either direction."""
         if self.connection == NULL:
             return 0.0
-        return (monotonic_ns() - self.connection.active_ns) / 1e9
+        return (monotonic_ns() - self.connection.socket.active_ns) / 1e9
 
     @property
     def deferred(self):
         """Whether a reply is owed by `Frontend.reply`."""
-        return self.connection != NULL and bool(self.connection.deferred)
+        return self.connection != NULL and is_deferred(self.connection)
 
     @property
     def subscribed(self):
         """Whether it has subscriptions, which restricts the commands of a RESP2 connection."""
-        return self.connection != NULL and self.connection.subscribed
+        return self.connection != NULL and self.connection.session.subscribed
 
     @subscribed.setter
     def subscribed(self, bint subscribed):
         if self.connection != NULL:
-            self.connection.subscribed = subscribed
+            self.connection.session.subscribed = subscribed
 
     @property
     def tracking(self):
         """Whether CLIENT TRACKING is on: its commands are reported, and its reads run at the leader."""
-        return self.connection != NULL and self.connection.tracking
+        return self.connection != NULL and self.connection.session.tracking
 
     @tracking.setter
     def tracking(self, bint tracking):
         if self.connection != NULL:
-            self.connection.tracking = tracking
+            self.connection.session.tracking = tracking
 
     @property
     def blocked(self):
         """Whether it waits in a blocking command such as BLPOP."""
-        return self.connection != NULL and bool(self.connection.blocked)
+        return self.connection != NULL and is_blocked(self.connection)
 
     @property
     def queued(self):
@@ -258,15 +280,15 @@ cdef class Client:
     @property
     def descriptor(self):
         """The socket's file descriptor, or -1."""
-        return -1 if self.closed else self.connection.source.descriptor
+        return -1 if self.closed else self.connection.socket.source.descriptor
 
     def set_replies(self, str mode):
         """Apply CLIENT REPLY: "on", "off" or "skip". The last two also drop the reply to the current command."""
         cdef Connection* c = self.connection
-        if c != NULL and not (mode == "skip" and c.muted == Muting.MUTE_ALL):
-            c.muted = {"on": Muting.MUTE_NONE, "off": Muting.MUTE_ALL, "skip": Muting.MUTE_NEXT}[mode]
+        if c != NULL and not (mode == "skip" and c.session.muted == Muting.MUTE_ALL):
+            c.session.muted = {"on": Muting.MUTE_NONE, "off": Muting.MUTE_ALL, "skip": Muting.MUTE_NEXT}[mode]
 
     def close_after_reply(self):
         """Close the connection once its output is sent, with the reply to the current command."""
-        if self.connection != NULL and self.connection.state == ConnectionState.CONNECTION_OPEN:
-            self.connection.state = ConnectionState.CONNECTION_CLOSING
+        if self.connection != NULL:
+            close_after_output(self.connection)

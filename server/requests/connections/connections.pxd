@@ -8,17 +8,15 @@ cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.server.commands.resp.resp cimport Reply
+from everwrite.server.requests.connections.buffer_budget cimport BufferBudget, budget_account, budget_exceeded
 from everwrite.server.requests.connections.client cimport Client
 from everwrite.server.requests.connections.connection cimport (
-    Connection, ConnectionList, ConnectionState, Slot, Source, list_push,
+    Connection, ConnectionList, Slot, Source, is_dead, list_push,
 )
+from everwrite.server.requests.connections.counts cimport count_round
 from everwrite.server.requests.connections.key_samples cimport KeySamples
 from everwrite.server.requests.connections.latency cimport Latency
 from everwrite.server.requests.connections.reply_counts cimport ReplyCounts
-
-
-cdef enum:
-    REPLY_BYTES_MIN = 1 << 20           # room for a reply that is left even when all buffers are full
 
 
 cdef struct Traffic:
@@ -37,8 +35,7 @@ cdef class Connections:
     cdef int wake_write
     cdef int spare                      # a descriptor to give up when there are no others, see accept
     cdef size_t clients_max
-    cdef size_t buffer_bytes_max
-    cdef size_t buffer_bytes            # of all connections' buffers
+    cdef BufferBudget budget
     cdef Connection* first
     cdef size_t connected
     cdef uint64_t newest_id
@@ -70,21 +67,40 @@ cdef class Connections:
 
     cdef inline void touch(self, Connection* c) noexcept nogil:
         """Put a connection on the round's list, and remember where its output of this round begins."""
-        if not c.touched and c.state != ConnectionState.CONNECTION_DEAD:
-            c.touched = True
-            c.mark = c.output.size
-            c.replies = 0
+        if not c.lists.touched and not is_dead(c):
+            c.lists.touched = True
+            count_round(c)
             list_push(&self.touched, c)
+
+    cdef inline Connection* take_touched(self, size_t at) noexcept nogil:
+        """An item of `touched`, which the caller is about to empty."""
+        self.touched.items[at].lists.touched = False
+        return self.touched.items[at]
+
+    cdef inline Connection* take_ready(self, size_t at) noexcept nogil:
+        """An item of `ready`, which the caller is about to remove."""
+        self.ready.items[at].lists.ready = False
+        return self.ready.items[at]
+
+    cdef inline Connection* take_served(self) noexcept nogil:
+        """Remove the last item of `served`."""
+        self.served.size -= 1
+        self.served.items[self.served.size].lists.served = False
+        return self.served.items[self.served.size]
+
+    cdef inline void account(self, Connection* c) noexcept nogil:
+        budget_account(&self.budget, c)
+
+    cdef inline bint has_room(self, const Connection* c) noexcept nogil:
+        """Whether the buffers of a connection may grow; NULL: those of a new virtual connection."""
+        return not budget_exceeded(&self.budget)
 
     # The writer of replies, set up for one of this connection.
     cdef Reply* begin_reply(self, Connection* c) noexcept nogil
-    # The replies to the commands that it has run go out at the monotonic time `now_ns`.
-    cdef void note_latency(self, Connection* c, int64_t now_ns) noexcept nogil
     cdef void accept(self, Source* listener) noexcept nogil
     cdef void make_ready(self, Connection* c) noexcept nogil
     cdef void flush(self, Connection* c) noexcept nogil
     cdef void watch(self, Connection* c, int interest) noexcept nogil
-    cdef void account(self, Connection* c) noexcept nogil
     cdef void drop(self, Connection* c) noexcept nogil
     cdef void drop_idle(self) noexcept nogil
     # Watch the sockets of the clients whose input is full again, so that a round sees how long they have stalled.
@@ -97,4 +113,4 @@ cdef class Connections:
     cdef void collect(self, Connection* c) noexcept nogil
     cdef bint make_room(self) noexcept nogil
     cdef void enlist(self, Connection* c) noexcept nogil
-    cdef void _admit(self, int descriptor) noexcept nogil
+    cdef void _admit(self, int descriptor, Source* listener) noexcept nogil

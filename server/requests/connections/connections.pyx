@@ -12,21 +12,26 @@ from posix.unistd cimport close, write
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
-from everwrite.server.commands.resp.dispatch cimport FAMILY_CONTROL
-from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Reply
-from everwrite.server.common.util.poller cimport Interest, poller_add, poller_change, poller_open, poller_remove
-from everwrite.server.requests.connections.client cimport Client
+from everwrite.server.commands.resp.resp cimport Reply
+from everwrite.server.common.util.poller cimport Interest, poller_add, poller_open, poller_remove
+from everwrite.server.requests.connections.buffer_budget cimport budget_init, budget_reply_room
+from everwrite.server.requests.connections.client cimport Client, session_end_skip
 from everwrite.server.requests.connections.connection cimport (
-    KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, ConnectionState, Muting, SourceKind, connection_bytes, connection_free,
-    connection_new, connection_send, has_sequel, is_skipped, list_free, list_reserve, listener_accept, monotonic_ns,
-    must_wait, output_waiting, reply_buffer, slots_leave, socket_addresses, socket_end_output, socket_refuse,
-    socket_tune, unix_ms,
+    KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, PENDING_HANDED, PENDING_NONE, Connection, ConnectionState, Slot, Source,
+    SourceKind, connection_free, connection_new, has_sequel, has_socket, is_blocked, is_dead, is_deferred, is_open,
+    is_parked, list_free, list_push, list_reserve, monotonic_ns, must_wait, output_waiting, reply_buffer,
 )
 from everwrite.server.requests.connections.key_samples cimport KeySamples
-from everwrite.server.requests.connections.latency cimport latency_note
+from everwrite.server.requests.connections.pending cimport pending_enter
 from everwrite.server.requests.connections.reply_counts cimport ReplyCounts
+from everwrite.server.requests.connections.slots cimport slots_leave
+from everwrite.server.requests.connections.sockets cimport (
+    close_after_output, connection_send, listener_accept, note_activity, socket_close, socket_dismiss, socket_linger,
+    socket_pause, socket_refuse, socket_start, socket_watch,
+)
 from everwrite.server.requests.connections.subscriptions cimport is_subscription, may_chain
 from everwrite.server.requests.connections.tls cimport tls_end, tls_send, tls_start, uses_tls
+from everwrite.server.requests.connections.virtual_connections cimport abandon_batch
 from everwrite.util.coding cimport buffer_free, put_bytes
 
 import os
@@ -50,9 +55,9 @@ cdef int WAIT_INDEX = [row.name for row in _TABLE].index("wait")
 
 cdef bint _takes_pushes(const Connection* c) noexcept nogil:
     """Whether pushes may go out now. They follow the replies under way, but do not wait for a blocked command."""
-    if c.state != ConnectionState.CONNECTION_OPEN or c.held or c.spans.size or has_sequel(c):
+    if not is_open(c) or c.held.active or c.held.spans.size or has_sequel(c):
         return False
-    return not must_wait(c) or c.blocked or (c.deferred and c.last_command == WAIT_INDEX)
+    return not must_wait(c) or is_blocked(c) or (is_deferred(c) and c.counts.last_command == WAIT_INDEX)
 
 
 cdef inline int _send(Connection* c) noexcept nogil:
@@ -62,7 +67,7 @@ cdef inline int _send(Connection* c) noexcept nogil:
 cdef void _close_socket(Connection* c) noexcept nogil:
     if uses_tls(c):
         tls_end(c)
-    close(c.source.descriptor)
+    socket_close(c)
 
 
 cdef bint _announce_close(Connection* c) noexcept nogil:
@@ -72,7 +77,7 @@ cdef bint _announce_close(Connection* c) noexcept nogil:
     was added to the output.
     """
     cdef const char* push = b">1\r\n$7\r\nclosing\r\n"
-    if c.state == ConnectionState.CONNECTION_OPEN and c.source.descriptor >= 0 and c.protocol == 3 and c.each_ns:
+    if is_open(c) and has_socket(c) and c.session.protocol == 3 and c.session.each_ns:
         return put_bytes(&c.output, push, strlen(push)) == 0
     return False
 
@@ -90,7 +95,7 @@ cdef class Connections:
         self.listeners_by_fd = {}
         self.departed = []
         self.clients_max = clients_max
-        self.buffer_bytes_max = buffer_bytes_max
+        budget_init(&self.budget, buffer_bytes_max)
         self.wake.kind = SourceKind.SOURCE_WAKE
         self.wake.descriptor = self.wake_write = self.poller = self.spare = -1
         self.poller = poller_open()
@@ -111,8 +116,8 @@ cdef class Connections:
             slot, self.spare_slots = self.spare_slots, self.spare_slots.next
             free(slot)
         while c != NULL:
-            after = c.next
-            if c.state != ConnectionState.CONNECTION_DEAD and c.source.descriptor >= 0:
+            after = c.lists.next
+            if not is_dead(c):
                 _close_socket(c)
             connection_free(c)
             c = after
@@ -150,11 +155,11 @@ cdef class Connections:
     def reply(self, uint64_t client_id, bytes data not None):
         """Give the answer that the handler owed to a client. False when the client is gone or is owed none."""
         cdef Client client = self.clients_by_id.get(client_id)
-        if client is None or client.closed or not client.connection.deferred:
+        if client is None or client.closed or not is_deferred(client.connection):
             return False
-        if client.connection.handed and is_subscription(client.connection.last_command):
+        if client.connection.pending.state == PENDING_HANDED and is_subscription(client.connection.counts.last_command):
             return False    # a chained command has taken over the deferral
-        client.connection.deferred = False
+        pending_enter(client.connection, PENDING_NONE)
         self.append(client.connection, data)
         self.flush(client.connection)
         self.make_ready(client.connection)
@@ -164,16 +169,16 @@ cdef class Connections:
         """Send an out-of-band message; see `Frontend.push`."""
         cdef Connection* c = client.connection
         cdef size_t unsent
-        if c == NULL or c.state != ConnectionState.CONNECTION_OPEN:
+        if c == NULL or not is_open(c):
             return 0
         if put_bytes(&c.pushes, PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data)) < 0:
             return -1
         self.account(c)
         # A round flushes the connections that it has touched.
-        if not c.touched and _takes_pushes(c):
+        if not c.lists.touched and _takes_pushes(c):
             self.flush(c)
-        unsent = 0 if c.state == ConnectionState.CONNECTION_DEAD else output_waiting(c) + c.pushes.size
-        return -1 if unsent > KEPT_BUFFER_BYTES and self.buffer_bytes > self.buffer_bytes_max else <int64_t>unsent
+        unsent = 0 if is_dead(c) else output_waiting(c) + c.pushes.size
+        return -1 if unsent > KEPT_BUFFER_BYTES and not self.has_room(c) else <int64_t>unsent
 
     def wake_up(self):
         """Make `fileno` readable, so that there is a tick."""
@@ -185,19 +190,19 @@ cdef class Connections:
         """Close a connection at once. False when there is none with this id."""
         cdef Connection* c = self.first
         while c != NULL:
-            if c.id == client_id and c.state != ConnectionState.CONNECTION_DEAD:
+            if c.id == client_id and not is_dead(c):
                 self.drop(c)
                 if not self.ticking:
                     self.reap()
                 return True
-            c = c.next
+            c = c.lists.next
         return False
 
     def dismiss(self, Client client not None):
         """Close a connection between two commands; see `Frontend.dismiss`."""
-        if not client.closed and client.connection.state == ConnectionState.CONNECTION_OPEN:
-            client.connection.dismissed = True
-            if not client.connection.touched:
+        if not client.closed and is_open(client.connection):
+            socket_dismiss(client.connection)
+            if not client.connection.lists.touched:
                 self.flush(client.connection)
 
     def drain(self):
@@ -217,7 +222,7 @@ cdef class Connections:
         self._close_listeners()
         while c != NULL:
             self.drop(c)
-            c = c.next
+            c = c.lists.next
         self.reap()
         self.closed = True
         close(self.poller)
@@ -228,35 +233,23 @@ cdef class Connections:
         cdef Connection* c = self.first
         found = []
         while c != NULL:
-            if c.state == ConnectionState.CONNECTION_OPEN and c.source.descriptor >= 0:
+            if is_open(c) and has_socket(c):
                 found.append(self.client_of(c))
-            c = c.next
+            c = c.lists.next
         return found
 
     # -- connections
 
     cdef Reply* begin_reply(self, Connection* c) noexcept nogil:
         cdef Reply* reply = &self.reply_writer
-        cdef size_t room = self.buffer_bytes_max - self.buffer_bytes if self.buffer_bytes < self.buffer_bytes_max else 0
         reply.out = &c.output
-        reply.protocol = c.protocol
+        reply.protocol = c.session.protocol
         reply.failed = 0
-        if room > REPLY_BYTES_MAX:
-            room = REPLY_BYTES_MAX
-        reply.limit = c.output.size + (room if room > REPLY_BYTES_MIN else REPLY_BYTES_MIN)
+        reply.limit = c.output.size + budget_reply_room(&self.budget)
         return reply
-
-    cdef void note_latency(self, Connection* c, int64_t now_ns) noexcept nogil:
-        cdef int family
-        for family in range(<int>FAMILY_CONTROL):
-            if c.calls[family]:
-                latency_note(&self.latencies, family, c.calls[family], now_ns - c.calls_ns)
-                c.calls[family] = 0
 
     cdef void accept(self, Source* listener) noexcept nogil:
         cdef int descriptor, _i
-        cdef size_t before
-        cdef void* tls = (<ListenerSource*>listener).tls
         if self.spare < 0:
             # Another thread took the descriptor that was given up below.
             self.spare = open_file(b"/dev/null", O_RDONLY | O_CLOEXEC)
@@ -276,13 +269,7 @@ cdef class Connections:
             if self.refuses_sentinel and (<ListenerSource*>listener).sentinel:
                 close(descriptor)
                 continue
-            before = self.connected
-            self._admit(descriptor)
-            if self.connected > before:
-                self.first.clustered = (<ListenerSource*>listener).clustered
-                self.first.sentinel = (<ListenerSource*>listener).sentinel
-                if tls != NULL and tls_start(self.first, tls) < 0:
-                    self.drop(self.first)
+            self._admit(descriptor, listener)
 
     cdef bint make_room(self) noexcept nogil:
         """Let all lists have room for one connection more. False: out of memory."""
@@ -301,15 +288,15 @@ cdef class Connections:
     cdef void enlist(self, Connection* c) noexcept nogil:
         """Make a connection one of this frontend's."""
         self.newest_id += 1
-        c.created_ms = unix_ms()
-        c.anonymous_ns = monotonic_ns() if c.source.descriptor >= 0 else 0
-        c.active_ns = self.now_ns
-        c.next = self.first
+        self.without_socket += not has_socket(c)
+        note_activity(c, self.now_ns)
+        c.lists.next = self.first
         if self.first != NULL:
-            self.first.previous = c
+            self.first.lists.previous = c
         self.first = c
 
-    cdef void _admit(self, int descriptor) noexcept nogil:
+    cdef void _admit(self, int descriptor, Source* listener) noexcept nogil:
+        cdef const ListenerSource* port = <ListenerSource*>listener
         cdef Connection* c = NULL
         if self.connected >= self.clients_max:
             self.traffic.connections_rejected += 1
@@ -317,57 +304,43 @@ cdef class Connections:
             return
         if self.make_room():
             c = connection_new(descriptor, self.newest_id + 1)
-        if c == NULL or poller_add(self.poller, descriptor, c, Interest.WATCH_READ) < 0:
+        if c == NULL or socket_start(c, self.poller, port.clustered, port.sentinel) < 0:
             self.traffic.connections_rejected += 1
             socket_refuse(descriptor, b"-ERR out of memory\r\n")
             if c != NULL:
                 connection_free(c)
             return
         self.traffic.connections_received += 1
-        c.interest = Interest.WATCH_READ
-        socket_tune(descriptor)
-        socket_addresses(descriptor, c.peer, c.local)
         self.enlist(c)
         self.connected += 1
+        if port.tls != NULL and tls_start(c, port.tls) < 0:
+            self.drop(c)
 
     cdef void make_ready(self, Connection* c) noexcept nogil:
         """Go on with what a connection has buffered, without waiting for its socket."""
-        if c.state != ConnectionState.CONNECTION_OPEN or (must_wait(c) and not may_chain(c)) or c.paused:
+        if not is_open(c) or (must_wait(c) and not may_chain(c)) or c.socket.paused:
             return
-        self.watch(c, c.interest | Interest.WATCH_READ)
-        if (c.input.size or has_sequel(c)) and not c.ready:
-            c.ready = True
+        self.watch(c, c.socket.interest | Interest.WATCH_READ)
+        if (c.input.size or has_sequel(c)) and not c.lists.ready:
+            c.lists.ready = True
             list_push(&self.ready, c)
 
     cdef void watch(self, Connection* c, int interest) noexcept nogil:
-        if c.interest != interest and c.source.descriptor >= 0:
-            if poller_change(self.poller, c.source.descriptor, c, interest) < 0:
-                self.drop(c)
-                return
-            c.interest = interest
-
-    cdef void account(self, Connection* c) noexcept nogil:
-        cdef size_t now = connection_bytes(c)
-        self.buffer_bytes += now - c.accounted
-        c.accounted = now
+        if c.socket.interest != interest and has_socket(c) and socket_watch(c, self.poller, interest) < 0:
+            self.drop(c)
 
     cdef void drop(self, Connection* c) noexcept nogil:
-        if c.state == ConnectionState.CONNECTION_DEAD:
+        if is_dead(c):
             return
-        if c.state == ConnectionState.CONNECTION_LINGERING:
+        if c.socket.state == ConnectionState.CONNECTION_LINGERING:
             self.lingering -= 1
-        c.state = ConnectionState.CONNECTION_DEAD
-        self.buffer_bytes -= c.accounted
-        c.accounted = 0
+        _close_socket(c)
+        self.account(c)
         slots_leave(c)
-        if c.source.descriptor >= 0:
-            _close_socket(c)
+        if has_socket(c):
             self.connected -= 1
         else:
-            if c.spans.size:
-                # Unconfirmed replies are not handed out; their commands' outcome is unknown, not refused.
-                c.output.size = min(c.output.size, c.held_from)
-                c.refused = False
+            abandon_batch(c)
             self.without_socket -= 1
             self.collect(c)
         list_push(&self.dead, c)
@@ -376,80 +349,78 @@ cdef class Connections:
         """While draining: close the connections that are blocked or have nothing in flight, not even partly."""
         cdef Connection* c = self.first
         while c != NULL:
-            if output_waiting(c) == 0 and (c.blocked or not (must_wait(c) or c.ready or c.input.size)):
+            if output_waiting(c) == 0 and (is_blocked(c) or not (must_wait(c) or c.lists.ready or c.input.size)):
                 if _announce_close(c):
                     _send(c)
                 self.drop(c)
-            elif c.subscribed and not must_wait(c) and not c.ready:
+            elif c.session.subscribed and not must_wait(c) and not c.lists.ready:
                 # It may never catch up with its messages.
                 self.drop(c)
-            c = c.next
+            c = c.lists.next
 
     cdef void recheck_full(self) noexcept nogil:
         cdef Connection* c = self.first
         self.recheck_ns = 0
         while c != NULL:
-            if c.full_ns and c.state == ConnectionState.CONNECTION_OPEN:
-                self.watch(c, c.interest | Interest.WATCH_READ)
-            c = c.next
+            if c.socket.full_ns and is_open(c):
+                self.watch(c, c.socket.interest | Interest.WATCH_READ)
+            c = c.lists.next
 
     cdef void flush(self, Connection* c) noexcept nogil:
         """Send what waits, and watch for what the connection's state makes of the rest."""
         cdef size_t before
         cdef int sent
-        if c.held:
-            self.watch(c, c.interest & ~Interest.WATCH_WRITE)
+        if c.held.active:
+            self.watch(c, c.socket.interest & ~Interest.WATCH_WRITE)
             return
-        if c.source.descriptor < 0:
+        if not has_socket(c):
             self.collect(c)
             return
-        if c.muted:
+        if c.session.muted:
             # What an earlier flush has counted is from before CLIENT REPLY, or a push.
-            c.output.size = c.sent + c.counted
-            if is_skipped(c) and not must_wait(c):
-                c.muted = Muting.MUTE_NONE
+            c.output.size = c.socket.sent + c.scan.counted
+            session_end_skip(c)
         if c.pushes.size and _takes_pushes(c):
             self.append_pushes(c)
-            if c.state == ConnectionState.CONNECTION_DEAD:
+            if is_dead(c):
                 return
-        if c.dismissed and c.state == ConnectionState.CONNECTION_OPEN and not (
-            must_wait(c) or c.spans.size or has_sequel(c)
+        if c.socket.dismissed and is_open(c) and not (
+            must_wait(c) or c.held.spans.size or has_sequel(c)
         ):
             _announce_close(c)
-            c.state = ConnectionState.CONNECTION_CLOSING
+            close_after_output(c)
         before = output_waiting(c)
         self.reply_counts.count(c)
         sent = _send(c)
-        c.counted = output_waiting(c)
-        if sent < 0 or (sent and c.dismissed and c.blocked):
+        self.reply_counts.note_sent(c)
+        if sent < 0 or (sent and c.socket.dismissed and is_blocked(c)):
             self.drop(c)
             return
         self.traffic.bytes_sent += before - output_waiting(c)
         if output_waiting(c) < before:
-            c.full_ns, c.active_ns = 0, monotonic_ns()
+            note_activity(c, monotonic_ns())
         self.account(c)
-        if c.paused and output_waiting(c) <= OUTPUT_SOFT_BYTES_MAX // 2:
-            c.paused = False
+        if c.socket.paused and output_waiting(c) <= OUTPUT_SOFT_BYTES_MAX // 2:
+            socket_pause(c, False)
             self.make_ready(c)
-        if sent == 0 and (c.paused or c.state == ConnectionState.CONNECTION_CLOSING):
+        if sent == 0 and (c.socket.paused or c.socket.state == ConnectionState.CONNECTION_CLOSING):
             # The client may not read before it has sent its whole pipeline.
             self.watch(c, Interest.WATCH_READ | Interest.WATCH_WRITE)
         elif sent == 0:
-            self.watch(c, c.interest | Interest.WATCH_WRITE)
-        elif c.state == ConnectionState.CONNECTION_CLOSING:
+            self.watch(c, c.socket.interest | Interest.WATCH_WRITE)
+        elif c.socket.state == ConnectionState.CONNECTION_CLOSING:
             # Closing a socket with unread input resets it, and the peer may lose the reply: shut our
             # half, and throw away what comes until the peer closes too.
             if self.lingering >= LINGERING_MAX:
                 self.drop(c)
                 return
             self.lingering += 1
-            c.state = ConnectionState.CONNECTION_LINGERING
             if uses_tls(c):
                 tls_end(c)
-            socket_end_output(c.source.descriptor)
+            socket_linger(c)
             self.watch(c, Interest.WATCH_READ)
-        elif c.interest & Interest.WATCH_WRITE:
-            self.watch(c, c.interest & ~Interest.WATCH_WRITE)
+        elif c.socket.interest & Interest.WATCH_WRITE:
+            self.watch(c, c.socket.interest & ~Interest.WATCH_WRITE)
 
     cdef void append_pushes(self, Connection* c) noexcept nogil:
         if put_bytes(&c.output, c.pushes.data, c.pushes.size) < 0:
@@ -460,8 +431,8 @@ cdef class Connections:
 
     cdef void collect(self, Connection* c) noexcept nogil:
         """Look whether replies of a connection without a socket can be handed out."""
-        if not c.served:
-            c.served = True
+        if not c.lists.served:
+            c.lists.served = True
             list_push(&self.served, c)
 
     # -- Python's part
@@ -472,9 +443,9 @@ cdef class Connections:
             client = Client.__new__(Client)
             client.connection = c
             client.id = c.id
-            client.address = (<bytes>c.peer).decode()
-            client.local_address = (<bytes>c.local).decode()
-            client.created = c.created_ms / 1000
+            client.address = (<bytes>c.socket.peer).decode()
+            client.local_address = (<bytes>c.socket.local).decode()
+            client.created = c.socket.created_ms / 1000
             client.name = client.lib_name = client.lib_version = ""
             self.clients_by_id[c.id] = client
         return client
@@ -493,13 +464,13 @@ cdef class Connections:
         if self.dead.size == 0:
             return
         for i in range(self.ready.size):
-            if self.ready.items[i].state != ConnectionState.CONNECTION_DEAD:
+            if not is_dead(self.ready.items[i]):
                 self.ready.items[kept] = self.ready.items[i]
                 kept += 1
         self.ready.size = kept
         for i in range(self.dead.size):
             c = self.dead.items[i]
-            if c.asking or c.held or c.served or c.blocked:
+            if is_parked(c) or c.held.active or c.lists.served or is_blocked(c):
                 # A list holds it until its answer comes or is given up.
                 self.dead.items[waiting] = c
                 waiting += 1
@@ -507,14 +478,14 @@ cdef class Connections:
             client = self.clients_by_id.pop(c.id, None)
             if client is not None:
                 client.connection = NULL
-                if c.subscribed or c.tracking:
+                if c.session.subscribed or c.session.tracking:
                     self.departed.append(client)
-            if c.previous != NULL:
-                c.previous.next = c.next
+            if c.lists.previous != NULL:
+                c.lists.previous.lists.next = c.lists.next
             else:
-                self.first = c.next
-            if c.next != NULL:
-                c.next.previous = c.previous
+                self.first = c.lists.next
+            if c.lists.next != NULL:
+                c.lists.next.lists.previous = c.lists.previous
             connection_free(c)
         self.dead.size = waiting
 

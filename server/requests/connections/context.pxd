@@ -15,12 +15,12 @@ from everwrite.util.coding cimport Buffer, Slice
 
 cdef inline bint has_context(const Connection* c) noexcept nogil:
     """Whether the connection's commands have to be forwarded with a context."""
-    return c.in_session or c.database or c.user.size
+    return c.session.causal or c.session.database or c.session.user.size
 
 
 cdef inline bint carries_contexts(const Connection* c) noexcept nogil:
     """Whether each of its commands comes with its own context."""
-    return c.flags & FLAG_CONTEXT
+    return c.batch.flags & FLAG_CONTEXT
 
 
 # Append the command that `parsed` holds, with the context of `c` unless that is NULL. Nonzero: out of memory.
@@ -31,5 +31,5 @@ cdef Slice strip_context(Parser* parsed) noexcept nogil
 cdef bint adopt_context(Connection* c, Slice context) noexcept nogil
 # Append a vector as origin and timestamp, 16 bytes each. Nonzero: out of memory.
 cdef int put_vector(Buffer* out, const Vector* vector) noexcept nogil
-# Raise `vector` to such an encoding. False: it is malformed, or memory is short.
-cdef bint raise_to(Vector* vector, const uint8_t* data, size_t size) noexcept nogil
+# Raise the connection's token to such an encoding. False: it is malformed, or memory is short.
+cdef bint raise_token(Connection* c, const uint8_t* data, size_t size) noexcept nogil

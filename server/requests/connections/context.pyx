@@ -3,12 +3,13 @@
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memmove
 
-from everwrite.crdt.clock cimport Vector, vector_raise
+from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.databases cimport is_database_id
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Parser, Reply, reply_array, reply_bulk
+from everwrite.server.requests.connections.client cimport session_adopt, session_raise
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_varint, load_u64, put_bytes,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_varint, load_u64,
     put_slice, put_u8, put_u64, put_varint, reader_left, reader_of, slice_of,
 )
 
@@ -27,11 +28,11 @@ cdef int put_command(Buffer* out, const Connection* c, const Parser* parsed) noe
     writer.failed = 0
     reply_array(&writer, parsed.count + (c != NULL))
     if c != NULL:
-        writer.failed |= put_varint(&context, c.database)
-        writer.failed |= put_slice(&context, slice_of(c.user.data, c.user.size))
-        if c.in_session:
+        writer.failed |= put_varint(&context, c.session.database)
+        writer.failed |= put_slice(&context, slice_of(c.session.user.data, c.session.user.size))
+        if c.session.causal:
             writer.failed |= put_u8(&context, 1)
-            writer.failed |= put_vector(&context, &c.seen)
+            writer.failed |= put_vector(&context, &c.session.seen)
         reply_bulk(&writer, buffer_slice(&context))
     for i in range(parsed.count):
         reply_bulk(&writer, parsed.args[i])
@@ -52,14 +53,10 @@ cdef bint adopt_context(Connection* c, Slice context) noexcept nogil:
     cdef Reader r = reader_of(context)
     cdef uint64_t database = get_varint(&r)
     cdef Slice user = get_slice(&r)
-    if r.failed or not is_database_id(<int64_t>database):
+    cdef bint causal = reader_left(&r) != 0
+    if r.failed or not is_database_id(<int64_t>database) or (causal and get_u8(&r) != 1):
         return False
-    c.database = <int>database
-    c.user.size = c.seen.size = 0
-    c.in_session = reader_left(&r) != 0
-    if put_bytes(&c.user, user.data, user.size) < 0 or (c.in_session and get_u8(&r) != 1):
-        return False
-    return raise_to(&c.seen, r.at, reader_left(&r))
+    return session_adopt(c, <int>database, user, causal) and raise_token(c, r.at, reader_left(&r))
 
 
 cdef int put_vector(Buffer* out, const Vector* vector) noexcept nogil:
@@ -71,10 +68,10 @@ cdef int put_vector(Buffer* out, const Vector* vector) noexcept nogil:
     return failed
 
 
-cdef bint raise_to(Vector* vector, const uint8_t* data, size_t size) noexcept nogil:
+cdef bint raise_token(Connection* c, const uint8_t* data, size_t size) noexcept nogil:
     cdef size_t at = 0
     while at + DOT_BYTES <= size:
-        if vector_raise(vector, load_u64(data + at), load_u64(data + at + 8)) < 0:
+        if not session_raise(c, load_u64(data + at), load_u64(data + at + 8)):
             return False
         at += DOT_BYTES
     return at == size

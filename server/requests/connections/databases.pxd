@@ -20,7 +20,7 @@ cdef enum:
 
 cdef inline int key_database(const Connection* c) noexcept nogil:
     """The database whose prefix the keys in the connection's input lack, or ALREADY_STORED."""
-    return c.database if c.token == 0 or c.flags & FLAG_CONTEXT else ALREADY_STORED
+    return c.session.database if c.batch.token == 0 or c.batch.flags & FLAG_CONTEXT else ALREADY_STORED
 
 
 cdef inline int database_in(Slice context) noexcept nogil:
@@ -37,10 +37,11 @@ cdef int database_of_keys(const Command* command, const Parser* parsed, const Ke
 cdef inline int call_database(const Connection* c, const Command* command, const KeyTable* table) noexcept nogil:
     """The database of the command that the connection's parser holds."""
     if key_database(c) != ALREADY_STORED or command == NULL:
-        return c.database
+        return c.session.database
     cdef int found = database_of_keys(command, &c.parser, table)
-    if c.database and not found & REGION_TAG_MASK and database_number(found) == database_number(c.database):
-        return c.database   # the `view` of `Frontend.serve_forward`
+    cdef int view = c.session.database
+    if view and not found & REGION_TAG_MASK and database_number(found) == database_number(view):
+        return view     # the `view` of `Frontend.serve_forward`
     return found
 
 

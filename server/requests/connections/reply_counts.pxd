@@ -6,7 +6,7 @@ Only there is a reply final: it may come from another node or from Python, and a
 cimport cython
 from libc.stdint cimport uint64_t
 
-from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.connections.connection cimport Connection, output_waiting
 
 
 cdef enum:
@@ -25,5 +25,9 @@ cdef class ReplyCounts:
     cdef SentCode codes[SENT_CODES_MAX]     # the first is ERR
     cdef size_t code_count
 
-    # Count the unsent output behind `c.counted`.
+    # Count the unsent output behind `c.scan.counted`.
     cdef void count(self, Connection* c) noexcept nogil
+
+    cdef inline void note_sent(self, Connection* c) noexcept nogil:
+        """After `count` and a send: what is left of the output has been counted."""
+        c.scan.counted = output_waiting(c)

@@ -4,6 +4,7 @@ cimport cython
 from libc.stdint cimport uint8_t
 from libc.string cimport memcmp, memcpy, strlen, strncasecmp
 
+from everwrite.server.requests.connections.client cimport session_note_unserved
 from everwrite.server.requests.connections.connection cimport Connection
 
 # Clients send this subcommand on every connection to detect Redis Enterprise, and expect the refusal.
@@ -20,7 +21,7 @@ cdef class ReplyCounts:
 
     cdef void count(self, Connection* c) noexcept nogil:
         cdef const uint8_t* data = c.output.data
-        cdef size_t at = c.sent + c.counted, size = c.output.size, line, length
+        cdef size_t at = c.socket.sent + c.scan.counted, size = c.output.size, line, length
         cdef uint8_t kind
         while at + 2 < size:
             kind = data[at]
@@ -29,21 +30,22 @@ cdef class ReplyCounts:
             while at < size and data[at] != c'\r':
                 length = 10 * length + (data[at] & 15)
                 at += 1
-            if c.nested:
-                c.nested -= 1
-            elif kind != c'>' and not (kind == c'*' and c.subscribed and c.protocol == 2):
+            if c.scan.nested:
+                c.scan.nested -= 1
+            elif kind != c'>' and not (kind == c'*' and c.session.subscribed and c.session.protocol == 2):
                 self.replies += 1
             if kind == c'-':
                 _count_sent_error(self, <const char*>data + line, at - line)
-                c.unserved |= _reports_missing_replicas(data + line, at - line)
+                if _reports_missing_replicas(data + line, at - line):
+                    session_note_unserved(c)
             elif data[line] == c'-':
                 pass    # a null of RESP2
             elif kind == c'$' or kind == c'=':
                 at += min(length, size) + 2
             elif kind == c'*' or kind == c'~' or kind == c'>':
-                c.nested += length
+                c.scan.nested += length
             elif kind == c'%':
-                c.nested += 2 * length
+                c.scan.nested += 2 * length
             at += 2
 
     def errors(self):

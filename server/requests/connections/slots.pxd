@@ -21,6 +21,9 @@ cdef inline void prefetch_slot(const Slot* slot) noexcept nogil:
         prefetch_line(&slot.reply)
 
 
+cdef void slot_free(Slot* slot) noexcept nogil
+# Let a connection wait for no other node any more: the slots without a reply then belong to their batches alone.
+cdef void slots_leave(Connection* c) noexcept nogil
 # How many slots the run that begins may have.
 cdef int run_begins(Connection* c) noexcept nogil
 # A slot for a command of the connection, which isn't in its run yet; NULL: out of memory.

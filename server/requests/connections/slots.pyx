@@ -1,23 +1,17 @@
 """Replies that come in any order, handed out in that of the commands; slots.pxd says how."""
 
 from libc.stdint cimport int64_t, uint8_t
-from libc.stdlib cimport malloc
+from libc.stdlib cimport free, malloc
 from libc.string cimport memset, strlen
 
 from everwrite.server.commands.handlers.once_commands cimport run_once
 from everwrite.server.commands.resp.dispatch cimport Command, Family
 from everwrite.server.requests.connections.connection cimport (
-    FLAG_CALL_WRITES,
-    KEPT_BUFFER_BYTES,
-    OUTPUT_SOFT_BYTES_MAX,
-    Connection,
-    ConnectionState,
-    Slot,
-    output_waiting,
-    reply_buffer,
-    slot_free,
+    FLAG_CALL_WRITES, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, PENDING_FORWARDED, PENDING_NONE, Connection, Slot,
+    has_socket, is_dead, output_waiting, reply_buffer,
 )
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.connections.pending cimport pending_enter
 from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
 
 cdef enum:
@@ -29,11 +23,31 @@ cdef enum:
 cdef const char* REPLY_NO_MEMORY = b"-OOM out of memory for the reply of another node; the command was run\r\n"
 
 
+cdef void slot_free(Slot* slot) noexcept nogil:
+    buffer_free(&slot.reply)
+    free(slot)
+
+
+cdef void slots_leave(Connection* c) noexcept nogil:
+    cdef Slot* slot
+    if c.run.first != NULL:
+        pending_enter(c, PENDING_NONE)
+    while c.run.first != NULL:
+        slot = c.run.first
+        c.run.first = slot.next
+        slot.connection = NULL
+        slot.next = NULL
+        if slot.done:
+            slot_free(slot)
+    c.run.last = NULL
+    c.run.bytes = 0
+
+
 cdef int run_begins(Connection* c) noexcept nogil:
-    c.run_reply_bytes = 0
-    if c.run_commands_max == 0:
-        c.run_commands_max = RUN_COMMANDS_FIRST
-    return c.run_commands_max
+    c.run.reply_bytes = 0
+    if c.run.commands_max == 0:
+        c.run.commands_max = RUN_COMMANDS_FIRST
+    return c.run.commands_max
 
 
 cdef Slot* new_slot(
@@ -51,10 +65,10 @@ cdef Slot* new_slot(
         slot.connection = c
         slot.deadline_ns = deadline_ns
         slot.level = level
-        slot.protocol = c.protocol
-        slot.flags = c.flags
+        slot.protocol = c.session.protocol
+        slot.flags = c.batch.flags
         slot.partition = partition
-        slot.writes = command.family == Family.FAMILY_WRITE or command.creates or c.flags & FLAG_CALL_WRITES != 0
+        slot.writes = command.family == Family.FAMILY_WRITE or command.creates or slot.flags & FLAG_CALL_WRITES != 0
         slot.once = command.run == run_once
         buffer_init(&slot.reply)
     return slot
@@ -71,11 +85,12 @@ cdef void _recycle(Connections connections, Slot* slot) noexcept nogil:
 
 
 cdef void add_slot(Connections connections, Connection* c, Slot* slot) noexcept nogil:
-    if c.last_slot != NULL:
-        c.last_slot.next = slot
+    if c.run.last != NULL:
+        c.run.last.next = slot
     else:
-        c.first_slot = slot
-    c.last_slot = slot
+        c.run.first = slot
+        pending_enter(c, PENDING_FORWARDED)
+    c.run.last = slot
     connections.slots_waiting += 1
 
 
@@ -85,40 +100,41 @@ cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size
     if c == NULL:
         slot_free(slot)
         return
-    if size > KEPT_BUFFER_BYTES and connections.buffer_bytes > connections.buffer_bytes_max:
+    if size > KEPT_BUFFER_BYTES and not connections.has_room(c):
         data = <const uint8_t*>REPLY_NO_MEMORY
         size = strlen(REPLY_NO_MEMORY)
     slot.done = True
-    c.run_reply_bytes += size
-    if c.first_slot != slot:
+    c.run.reply_bytes += size
+    if c.run.first != slot:
         if put_bytes(&slot.reply, data, size) < 0:
             connections.drop(c)
             return
-        c.slot_bytes += slot.reply.capacity
+        c.run.bytes += slot.reply.capacity
         connections.account(c)
         return
     if put_bytes(reply_buffer(c), data, size) < 0:
         connections.drop(c)
         return
     while True:
-        c.first_slot = slot.next
-        c.slot_bytes -= slot.reply.capacity
+        c.run.first = slot.next
+        c.run.bytes -= slot.reply.capacity
         _recycle(connections, slot)
-        slot = c.first_slot
+        slot = c.run.first
         if slot == NULL or not slot.done:
             break
         if put_bytes(&c.output, slot.reply.data, slot.reply.size) < 0:
             connections.drop(c)
             return
     if slot == NULL:
-        c.last_slot = NULL
+        c.run.last = NULL
+        pending_enter(c, PENDING_NONE)
         # As many at a time as bring about as much as may wait in one piece for the client.
-        if c.run_reply_bytes > OUTPUT_SOFT_BYTES_MAX:
-            c.run_commands_max = max(RUN_COMMANDS_MIN, c.run_commands_max // 2)
+        if c.run.reply_bytes > OUTPUT_SOFT_BYTES_MAX:
+            c.run.commands_max = max(RUN_COMMANDS_MIN, c.run.commands_max // 2)
         else:
-            c.run_commands_max = min(RUN_COMMANDS_MAX, 2 * c.run_commands_max)
+            c.run.commands_max = min(RUN_COMMANDS_MAX, 2 * c.run.commands_max)
         connections.account(c)
-        connections.returning += c.source.descriptor >= 0
+        connections.returning += has_socket(c)
         connections.flush(c)
         connections.make_ready(c)
     elif output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
@@ -133,6 +149,6 @@ cdef void answer(Connections connections, Slot* slot, const char* text) noexcept
 cdef void flush_waiting(Connections connections) noexcept nogil:
     cdef Connection* c = connections.first
     while c != NULL:
-        if c.first_slot != NULL and output_waiting(c) and c.state != ConnectionState.CONNECTION_DEAD:
+        if c.run.first != NULL and output_waiting(c) and not is_dead(c):
             connections.flush(c)
-        c = c.next
+        c = c.lists.next

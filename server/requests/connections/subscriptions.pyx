@@ -1,6 +1,6 @@
 """Chaining of subscription commands; see subscriptions.pxd."""
 
-from everwrite.server.requests.connections.connection cimport Connection, has_sequel
+from everwrite.server.requests.connections.connection cimport PENDING_DEFERRED, Connection, has_sequel
 
 from everwrite.server.commands.handlers.command_table import flag_mask
 
@@ -17,6 +17,8 @@ cdef bint is_subscription(int index) noexcept nogil:
 
 
 cdef bint may_chain(const Connection* c) noexcept nogil:
-    if not (c.deferred and c.subscribed) or c.handed or c.held or c.spans.size or has_sequel(c):
+    if c.pending.state != PENDING_DEFERRED or not c.session.subscribed:
         return False
-    return is_subscription(c.last_command) and c.pushes.size < CHAIN_BYTES_MAX and c.input.size < CHAIN_BYTES_MAX
+    if c.held.active or c.held.spans.size or has_sequel(c):
+        return False
+    return is_subscription(c.counts.last_command) and c.pushes.size < CHAIN_BYTES_MAX and c.input.size < CHAIN_BYTES_MAX

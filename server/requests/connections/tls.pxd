@@ -6,20 +6,16 @@ behind, since the poller would not report it.
 
 from libc.stdint cimport int64_t
 
-from everwrite.server.requests.connections.connection cimport Connection
-
-
-cdef enum:
-    SOURCE_TLS_CLIENT = 16      # a `Source.kind`, beside those of SourceKind
+from everwrite.server.requests.connections.connection cimport Connection, SourceKind
 
 
 cdef inline bint uses_tls(const Connection* c) noexcept nogil:
-    return c.source.kind == SOURCE_TLS_CLIENT
+    return c.socket.source.kind == SourceKind.SOURCE_TLS_CLIENT
 
 # Expect a handshake on a new connection. `provider` is a callable that returns an SSLContext. -1: failed.
 cdef int tls_start(Connection* c, void* provider) noexcept with gil
 # As connection_send and connection_receive; `size` must exceed a record's 16 KiB.
-cdef int tls_send(Connection* c) noexcept nogil
+cdef int tls_send(Connection* c) noexcept with gil
 cdef int64_t tls_receive(Connection* c, void* data, size_t size) noexcept nogil
 # Send close_notify if the socket takes it, and go on as a plain socket. Must precede the descriptor's close.
 cdef void tls_end(Connection* c) noexcept with gil

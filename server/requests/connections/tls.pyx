@@ -6,11 +6,12 @@ from cpython.bytes cimport PyBytes_AS_STRING
 from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.errno cimport EAGAIN, EINTR, errno
 from libc.stdint cimport int64_t
-from libc.string cimport memcpy, memmove
+from libc.string cimport memcpy
 
-from everwrite.server.requests.connections.connection cimport (
-    MSG_DONTWAIT, MSG_NOSIGNAL, OUTPUT_SOFT_BYTES_MAX, SHUT_RD, Connection, SourceKind, connection_receive,
-    connection_send, output_waiting, send, shutdown, socket_ended,
+from everwrite.server.requests.connections.connection cimport Connection, output_waiting
+from everwrite.server.requests.connections.sockets cimport (
+    MSG_DONTWAIT, MSG_NOSIGNAL, SHUT_RD, connection_receive, send, shutdown, socket_advance, socket_ended,
+    socket_use_tls,
 )
 
 import logging
@@ -75,16 +76,16 @@ cdef class _Session:
 
     cdef int send_output(self, Connection* c) except -2:
         cdef int flushed, _i
+        cdef size_t covered
         for _i in range(ENCRYPTS_MAX):
             if self.covered == 0 and output_waiting(c):
                 self.covered = min(output_waiting(c), <size_t>ENCRYPT_BYTES)
-                self.tls.write(PyMemoryView_FromMemory(<char*>c.output.data + c.sent, self.covered, PyBUF_READ))
-            flushed = self.flush(c.source.descriptor)
+                self.tls.write(PyMemoryView_FromMemory(<char*>c.output.data + c.socket.sent, self.covered, PyBUF_READ))
+            flushed = self.flush(c.socket.source.descriptor)
             if flushed <= 0:
                 return flushed
-            c.sent += self.covered
-            self.covered = 0
-            if output_waiting(c) == 0:
+            covered, self.covered = self.covered, 0
+            if socket_advance(c, covered):
                 return 1
         return 0
 
@@ -110,7 +111,7 @@ cdef class _Session:
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            logger.debug("TLS with %s failed: %s [event=tls_failed]", (<bytes>c.peer).decode(), error)
+            logger.debug("TLS with %s failed: %s [event=tls_failed]", (<bytes>c.socket.peer).decode(), error)
             self.ended = True
         if self.outgoing.pending > CONTROL_BYTES_MAX:
             return -1
@@ -118,7 +119,7 @@ cdef class _Session:
             if filled == 0:
                 return -1
             # The poller then reports the end, even if the client keeps its socket open.
-            shutdown(c.source.descriptor, SHUT_RD)
+            shutdown(c.socket.source.descriptor, SHUT_RD)
         return filled
 
     cdef int end(self, int descriptor) except -2:
@@ -133,37 +134,26 @@ cdef class _Session:
 
 cdef int tls_start(Connection* c, void* provider) noexcept with gil:
     try:
-        sessions[c.source.descriptor] = _Session((<object>provider)())
+        sessions[c.socket.source.descriptor] = _Session((<object>provider)())
     except Exception:   # unhandled, it would return 0 and leave the connection in plaintext
         logger.exception("cannot start TLS for a client [event=tls_failed]")
         return -1
-    c.source.kind = SOURCE_TLS_CLIENT
+    socket_use_tls(c, True)
     return 0
 
 
-cdef int _send_output(Connection* c) noexcept with gil:
+cdef int tls_send(Connection* c) noexcept with gil:
     try:
-        return (<_Session>sessions[c.source.descriptor]).send_output(c)
+        return (<_Session>sessions[c.socket.source.descriptor]).send_output(c)
     except (MemoryError, ssl.SSLError):
         return -1
 
 
 cdef int64_t _decrypt(Connection* c, char* data, size_t count, size_t size) noexcept with gil:
     try:
-        return (<_Session>sessions[c.source.descriptor]).decrypt(c, data, count, size)
+        return (<_Session>sessions[c.socket.source.descriptor]).decrypt(c, data, count, size)
     except (MemoryError, ssl.SSLError):
         return -1
-
-
-cdef int tls_send(Connection* c) noexcept nogil:
-    cdef int sent = _send_output(c)
-    if sent == 1:
-        return connection_send(c)   # nothing waits: this only resets the buffer
-    if c.sent > OUTPUT_SOFT_BYTES_MAX and c.sent > c.output.size // 2:
-        memmove(c.output.data, c.output.data + c.sent, c.output.size - c.sent)
-        c.output.size -= c.sent
-        c.sent = 0
-    return sent
 
 
 cdef int64_t tls_receive(Connection* c, void* data, size_t size) noexcept nogil:
@@ -173,20 +163,20 @@ cdef int64_t tls_receive(Connection* c, void* data, size_t size) noexcept nogil:
 
 
 cdef void tls_end(Connection* c) noexcept with gil:
-    c.source.kind = SourceKind.SOURCE_CLIENT
+    socket_use_tls(c, False)
     if sessions is not None:    # None while the interpreter exits
-        (<_Session>sessions.pop(c.source.descriptor)).end(c.source.descriptor)
+        (<_Session>sessions.pop(c.socket.source.descriptor)).end(c.socket.source.descriptor)
 
 
 cdef bint peer_closed(const Connection* c) noexcept nogil:
     cdef pollfd watched
     if not uses_tls(c):
-        return socket_ended(c.source.descriptor)
-    watched.fd = c.source.descriptor
+        return socket_ended(c.socket.source.descriptor)
+    watched.fd = c.socket.source.descriptor
     watched.events = POLLRDHUP
     watched.revents = 0
     return poll(&watched, 1, 0) > 0
 
 
 cdef bint tls_in_handshake(const Connection* c) noexcept:
-    return uses_tls(c) and not (<_Session>sessions[c.source.descriptor]).established
+    return uses_tls(c) and not (<_Session>sessions[c.socket.source.descriptor]).established

@@ -15,13 +15,18 @@ from everwrite.server.commands.resp.resp cimport (
 from everwrite.server.commands.scripting.interpreter cimport BusyHandler
 from everwrite.server.common.util.poller cimport POLL_EVENTS_MAX, PollEvent, poller_take
 from everwrite.server.requests.connections.access cimport anonymous_excess, judge_command
+from everwrite.server.requests.connections.buffer_budget cimport budget_exceeded
 from everwrite.server.requests.connections.connection cimport (
-    OUTPUT_SOFT_BYTES_MAX, RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, connection_receive,
-    has_sequel, input_drop, input_waiting, must_wait, output_waiting,
+    OUTPUT_SOFT_BYTES_MAX, RECEIVE_BYTES, Connection, Source, SourceKind, has_sequel, input_drop, input_waiting,
+    is_dead, is_open, must_wait, output_waiting,
 )
-from everwrite.server.requests.connections.tls cimport SOURCE_TLS_CLIENT, tls_receive, uses_tls
+from everwrite.server.requests.connections.pending cimport pending_end
+from everwrite.server.requests.connections.sockets cimport close_after_output, connection_receive
+from everwrite.server.requests.connections.tls cimport tls_receive, uses_tls
 from everwrite.server.requests.reactor.executor cimport Executor
-from everwrite.server.requests.routing.transactions cimport VERB_DISCARD, VERB_EXEC, VERB_MULTI, VERB_QUIT, VERB_UNWATCH
+from everwrite.server.requests.routing.transactions cimport (
+    VERB_DISCARD, VERB_EXEC, VERB_MULTI, VERB_QUIT, VERB_UNWATCH, fail_transaction,
+)
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, slice_of
 
@@ -46,7 +51,8 @@ cdef inline bint _is_named(const Command* command, const char* name) noexcept no
 cdef inline bint _is_at_rest(const Connection* c) noexcept nogil:
     """Whether the next reply of a connection is that of the next command on its socket."""
     return not (
-        c.touched or c.ready or c.paused or c.subscribed or c.muted or c.spans.size or must_wait(c) or has_sequel(c)
+        c.lists.touched or c.lists.ready or c.socket.paused or c.session.subscribed or c.session.muted
+        or c.held.spans.size or must_wait(c) or has_sequel(c)
     )
 
 
@@ -69,7 +75,7 @@ cdef class BusyReplies(BusyHandler):
             source = <Source*>events[i].owner
             if source.kind == SourceKind.SOURCE_LISTENER:
                 self.connections.accept(source)
-            elif source.kind == SourceKind.SOURCE_CLIENT or source.kind == SOURCE_TLS_CLIENT:
+            elif source.kind == SourceKind.SOURCE_CLIENT or source.kind == SourceKind.SOURCE_TLS_CLIENT:
                 self._receive(<Connection*>source)
             if self.stops:
                 break
@@ -99,9 +105,9 @@ cdef class BusyReplies(BusyHandler):
 
     cdef void _receive(self, Connection* c) noexcept nogil:
         cdef ssize_t count
-        if c.state == ConnectionState.CONNECTION_DEAD or not _is_at_rest(c):
+        if is_dead(c) or not _is_at_rest(c):
             return
-        if c.input.size and self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+        if c.input.size and budget_exceeded(&self.connections.budget):
             return
         if uses_tls(c):
             count = tls_receive(c, self.received, RECEIVE_BYTES)
@@ -109,12 +115,12 @@ cdef class BusyReplies(BusyHandler):
             count = connection_receive(c, self.received, RECEIVE_BYTES)
         if count < 0 and output_waiting(c) == 0:
             self.connections.drop(c)
-        elif count > 0 and c.state == ConnectionState.CONNECTION_OPEN:
+        elif count > 0 and is_open(c):
             if put_bytes(&c.input, self.received, count) < 0:
                 self.connections.drop(c)
             else:
                 self._answer_waiting(c)
-        if c.state != ConnectionState.CONNECTION_DEAD:
+        if not is_dead(c):
             self.connections.flush(c)
 
     cdef void _answer_waiting(self, Connection* c) noexcept nogil:
@@ -122,11 +128,11 @@ cdef class BusyReplies(BusyHandler):
         cdef size_t consumed = 0
         cdef int parsed
         cdef Reply* reply
-        while c.state == ConnectionState.CONNECTION_OPEN and c.input.size:
+        while is_open(c) and c.input.size:
             waiting = input_waiting(c)
             parsed = parser_next(&c.parser, waiting.data, waiting.size, &consumed)
             if parsed < 0 or self.stops or output_waiting(c) > OUTPUT_SOFT_BYTES_MAX or (
-                c.anonymous_ns and self.executor.policy.requires_login
+                c.session.anonymous_ns and self.executor.policy.requires_login
                 and anonymous_excess(c, waiting.size - consumed if parsed == Parsed.PARSE_MORE else 0) != NULL
             ):
                 # The executor sees to the rest after the script.
@@ -139,9 +145,8 @@ cdef class BusyReplies(BusyHandler):
             reply = self.connections.begin_reply(c)
             self._answer(c, slice_of(waiting.data, consumed), reply)
             input_drop(c, consumed)
-            self.executor.counters.commands_processed += 1
-            c.commands += 1
-            c.limit_ns = 0
+            self.executor.stats.add(c, 1)
+            pending_end(c)
             if reply.failed:
                 self.connections.drop(c)
 
@@ -154,7 +159,7 @@ cdef class BusyReplies(BusyHandler):
         cdef Call call
         call.args, call.count, call.reply = c.parser.args, c.parser.count, reply
         if denial.verdict != ALLOWED:
-            self.executor.policy.report(denial, buffer_slice(&c.user), c.id, b"toplevel", reply)
+            self.executor.policy.report(denial, buffer_slice(&c.session.user), c.id, b"toplevel", reply)
         if denial.verdict != ALLOWED and denial.verdict != AUDITED:
             pass
         elif command == NULL:
@@ -173,7 +178,7 @@ cdef class BusyReplies(BusyHandler):
             self._ask_python(c, reply)
         elif _is_named(command, b"shutdown") and call.count == 2 and is_word(call.args[1], b"NOSAVE"):
             self.stops = True
-            c.state = ConnectionState.CONNECTION_CLOSING
+            close_after_output(c)
             kill(getpid(), SIGTERM)
         elif not (_is_named(command, b"script|kill") or _is_named(command, b"function|kill")):
             self._refuse(c, command, reply)
@@ -182,13 +187,13 @@ cdef class BusyReplies(BusyHandler):
             if refusal == NULL:
                 reply_ok(reply)
             else:
-                self.executor.counters.commands_failed += 1
+                self.executor.stats.failed += 1
                 reply_error(reply, refusal)
-        c.transaction.failed |= c.transaction.open
+        fail_transaction(c)
 
     cdef void _refuse(self, Connection* c, const Command* command, Reply* reply) noexcept nogil:
         cdef const char* busy = BUSY_FUNCTION if self.is_function else BUSY_SCRIPT
-        self.executor.counters.commands_failed += 1
+        self.executor.stats.failed += 1
         if self.executor.transactions.verb_of(command) == VERB_EXEC:
             self.executor.transactions.end(c)
             reply_raw(reply, EXEC_REFUSED, strlen(EXEC_REFUSED))

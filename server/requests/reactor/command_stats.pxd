@@ -1,4 +1,4 @@
-"""Per-command statistics, and the commands that SLOWLOG and MONITOR want to see.
+"""The counts of commands and replies, per-command statistics, and the commands for SLOWLOG and MONITOR.
 
 A command is timed from the end of the one before it, so that it costs one reading of the clock.
 """
@@ -6,9 +6,10 @@ A command is timed from the end of the one before it, so that it costs one readi
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.server.commands.resp.dispatch cimport Command
-from everwrite.server.requests.connections.connection cimport Connection, ConnectionState
+from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command
+from everwrite.server.requests.connections.connection cimport Connection, is_open
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.connections.counts cimport count_commands, note_command
 from everwrite.util.coding cimport Buffer, Slice
 
 
@@ -33,6 +34,10 @@ cdef struct ErrorTally:
 @cython.final
 cdef class CommandStats:
     cdef Connections connections
+    cdef uint64_t processed
+    cdef uint64_t failed                # of those: the ones that the node has refused
+    cdef uint64_t protocol_errors
+    cdef uint64_t calls[COMMANDS_MAX]   # by command index
     cdef Tally* tallies                 # by command index
     cdef ErrorTally errors[ERROR_CODES_MAX]
     cdef size_t error_codes
@@ -44,9 +49,34 @@ cdef class CommandStats:
     cdef readonly set monitors
     cdef public object on_report
 
+    cdef inline void answer(self, Connection* c) noexcept nogil:
+        """A command has its reply in this round."""
+        self.processed += 1
+        count_commands(c, 1, 1)
+
+    cdef inline void refuse(self, Connection* c) noexcept nogil:
+        """The same for one that was not run."""
+        self.answer(c)
+        self.failed += 1
+
+    cdef inline void retract(self, Connection* c, size_t start) noexcept nogil:
+        """Undo `answer`, and remove the reply from `start` on: the command begins again."""
+        self.processed -= 1
+        count_commands(c, -1, -1)
+        c.output.size = start
+
+    cdef inline void add(self, Connection* c, size_t commands) noexcept nogil:
+        """Commands whose replies are not part of this round."""
+        self.processed += commands
+        count_commands(c, commands, 0)
+
+    cdef inline void call(self, Connection* c, const Command* command) noexcept nogil:
+        self.calls[command.index] += 1
+        note_command(c, command.index)
+
     cdef inline void show(self, Connection* c, Slice commands) noexcept nogil:
         """Pass commands that a connection has sent to the monitors."""
-        if self.monitored and commands.size and c.state == ConnectionState.CONNECTION_OPEN and not c.loops:
+        if self.monitored and commands.size and is_open(c) and not c.batch.loops:
             self.report(c, commands, -1)
 
     # A command has been dealt with; its reply, if it has one yet, begins at `start`. `ran`: it was not refused or

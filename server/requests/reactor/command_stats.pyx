@@ -7,7 +7,7 @@ from libc.string cimport memcmp, memcpy, memset, strlen
 
 from everwrite.crdt.databases cimport database_number
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command, arity_fits
-from everwrite.server.requests.connections.connection cimport Connection, ConnectionState, monotonic_ns, unix_ns
+from everwrite.server.requests.connections.connection cimport PENDING_HANDED, Connection, is_open, monotonic_ns, unix_ns
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -49,7 +49,7 @@ cdef class CommandStats:
         cdef int64_t now = monotonic_ns(), nanoseconds = now - self.since_ns
         cdef bint failed = start < c.output.size and c.output.data[start] == c'-'
         self.since_ns = now
-        if c.state != ConnectionState.CONNECTION_OPEN:
+        if not is_open(c):
             return
         if failed:
             _count_error(self, slice_of(c.output.data + start, c.output.size - start))
@@ -57,7 +57,7 @@ cdef class CommandStats:
             return
         if failed and not (ran and arity_fits(command, c.parser.count)):
             self.tallies[command.index].rejected += 1
-        elif ran and not c.handed:
+        elif ran and c.pending.state != PENDING_HANDED:
             _count_call(&self.tallies[command.index], nanoseconds, failed)
             if nanoseconds >= self.slow_ns:
                 self.report(c, text, nanoseconds)
@@ -65,8 +65,8 @@ cdef class CommandStats:
     cdef void report(self, Connection* c, Slice text, int64_t nanoseconds) noexcept nogil:
         cdef size_t mark = self.reports.size
         cdef int failed = put_slice(&self.reports, text) | put_u8(&self.reports, carries_contexts(c) != 0)
-        failed |= put_u8(&self.reports, database_number(c.database))
-        failed |= put_slice(&self.reports, slice_of(c.peer, 0 if c.token else strlen(c.peer)))
+        failed |= put_u8(&self.reports, database_number(c.session.database))
+        failed |= put_slice(&self.reports, slice_of(c.socket.peer, 0 if c.batch.token else strlen(c.socket.peer)))
         failed |= put_u64(&self.reports, c.id)
         failed |= put_u64(&self.reports, unix_ns())
         failed |= put_u64(&self.reports, nanoseconds)

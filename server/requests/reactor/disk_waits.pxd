@@ -1,7 +1,7 @@
 """Parks the connections whose next command waits for the disk, so that the other clients go on.
 
 The kernel reads the blocks into its page cache and reports no completion, so a parked command is dispatched again at
-growing intervals. Like one that waits for a quorum read, its connection is `asking`, and nothing of it has run.
+growing intervals. Its state is PENDING_DISK, and nothing of it has run.
 
 A command that meets a damaged table waits in the same way, until the node has repaired it or another node leads.
 """
@@ -20,6 +20,11 @@ from everwrite.util.coding cimport Buffer, Slice
 cdef const char* repair_refusal(const Connection* c) noexcept nogil
 
 
+cdef inline void end_disk_wait(Connection* c) noexcept nogil:
+    """The connection goes on to its next command."""
+    c.disk.since_ns, c.disk.met_damage = 0, False
+
+
 cdef struct ParkedCommand:
     Connection* connection
     int64_t due_ns                      # monotonic
@@ -36,7 +41,7 @@ cdef class DiskWaits:
 
     # Whether the parsed command has to wait. `following`: the input behind it. Needs the store's lock.
     cdef bint park(self, Connection* c, const Command* command, Slice following) noexcept nogil
-    # The same for a command that has failed with `reply`, and has had no effect.
-    cdef bint park_failed(self, Connection* c, Slice reply) noexcept nogil
+    # The same for a command that has failed without any effect, if `reported_damage` is the cause.
+    cdef bint park_failed(self, Connection* c) noexcept nogil
     # Make the connections ready that are due.
     cdef void resume(self) noexcept nogil

@@ -5,9 +5,10 @@ from libc.stdint cimport int64_t
 
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Command
-from everwrite.server.commands.resp.replies cimport damage_in
-from everwrite.server.requests.connections.connection cimport Connection, monotonic_ns
+from everwrite.server.commands.resp.replies cimport reported_damage
+from everwrite.server.requests.connections.connection cimport PENDING_DISK, PENDING_NONE, Connection, monotonic_ns
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.connections.pending cimport pending_enter
 from everwrite.server.requests.reactor.readahead cimport Readahead
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_bytes
 
@@ -27,7 +28,7 @@ cdef bint _park_until(DiskWaits waits, Connection* c, int64_t due_ns) noexcept n
     cdef ParkedCommand parked = ParkedCommand(c, due_ns)
     if put_bytes(&waits.parked, &parked, sizeof(parked)) < 0:
         return False
-    c.asking = True
+    pending_enter(c, PENDING_DISK)
     waits.due_ns = min(waits.due_ns, due_ns) if waits.due_ns else due_ns
     return True
 
@@ -38,18 +39,18 @@ cdef bint _is_being_repaired(DiskWaits waits) noexcept with gil:
 
 cdef bint _park_for_repair(DiskWaits waits, Connection* c) noexcept nogil:
     cdef int64_t now = monotonic_ns(), interval
-    c.disk_wait_ns = c.disk_wait_ns or now
+    c.disk.since_ns = c.disk.since_ns or now
     # Even if the repair has stalled, a second dispatch may send the command to another replica.
-    if not _is_being_repaired(waits) and c.met_damage:
+    if not _is_being_repaired(waits) and c.disk.met_damage:
         return False
-    c.met_damage = True
-    interval = min((now - c.disk_wait_ns) // DISK_POLL_DIVISOR, <int64_t>DAMAGE_POLL_NS_MAX)
+    c.disk.met_damage = True
+    interval = min((now - c.disk.since_ns) // DISK_POLL_DIVISOR, <int64_t>DAMAGE_POLL_NS_MAX)
     return _park_until(waits, c, now + DISK_POLL_NS_MIN + interval)
 
 
 cdef const char* repair_refusal(const Connection* c) noexcept nogil:
-    cdef int64_t patience = c.limit_ns or c.each_ns or c.timeout_ns or <int64_t>DAMAGE_WAIT_MS_MAX * 1_000_000
-    if monotonic_ns() - c.disk_wait_ns < patience:
+    cdef int64_t patience = c.pending.limit_ns or c.session.each_ns or c.batch.timeout_ns
+    if monotonic_ns() - c.disk.since_ns < (patience or <int64_t>DAMAGE_WAIT_MS_MAX * 1_000_000):
         return NULL
     return b"LOADING the node is repairing a damaged table that this command needs; nothing was done"
 
@@ -73,17 +74,17 @@ cdef class DiskWaits:
         if not self.readahead.start(command, c.parser.args, c.parser.count, reads_max):
             return self.readahead.damaged and _park_for_repair(self, c)
         now = monotonic_ns()
-        if c.disk_wait_ns == 0:
-            c.disk_wait_ns = now
+        if c.disk.since_ns == 0:
+            c.disk.since_ns = now
             self.commands_parked += 1
-            if c.database == 0:
+            if c.session.database == 0:
                 self.readahead.start_pipeline(following.data, following.size)
-        waited = now - c.disk_wait_ns
+        waited = now - c.disk.since_ns
         interval = max(waited // DISK_POLL_DIVISOR, <int64_t>others * DISK_POLL_NS_EACH, <int64_t>DISK_POLL_NS_MIN)
         return waited <= DISK_WAIT_NS_MAX and _park_until(self, c, now + interval)
 
-    cdef bint park_failed(self, Connection* c, Slice reply) noexcept nogil:
-        return damage_in(reply) < 0 and _park_for_repair(self, c)
+    cdef bint park_failed(self, Connection* c) noexcept nogil:
+        return reported_damage() < 0 and _park_for_repair(self, c)
 
     cdef void resume(self) noexcept nogil:
         cdef ParkedCommand* parked = <ParkedCommand*>self.parked.data
@@ -94,7 +95,7 @@ cdef class DiskWaits:
         self.due_ns = 0
         for i in range(self.parked.size // sizeof(ParkedCommand)):
             if parked[i].due_ns <= now:
-                parked[i].connection.asking = False
+                pending_enter(parked[i].connection, PENDING_NONE)
                 self.connections.make_ready(parked[i].connection)
                 continue
             self.due_ns = min(self.due_ns, parked[i].due_ns) if kept else parked[i].due_ns

@@ -22,7 +22,7 @@ from everwrite.server.commands.resp.dispatch cimport (
 from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_error
 from everwrite.server.requests.connections.client cimport Client
 from everwrite.server.requests.connections.connection cimport (
-    AWAITS_ATTEMPT, KEPT_BUFFER_BYTES, Connection, ConnectionState, monotonic_ns,
+    AWAITS_ATTEMPT, KEPT_BUFFER_BYTES, Connection, is_open, monotonic_ns,
 )
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
 from everwrite.server.requests.routing.leaders cimport ROLE_HOLDER, ROLE_NONE
@@ -240,8 +240,10 @@ cdef class Events:
         if not changed and (call.aborted or start >= c.output.size or c.output.data[start] == c'-'):
             return
         if call.command.family != FAMILY_CONNECTION:
-            if c.request_id and messages:
-                self.listener.staged_for(c.request_id, c.commands - 1, self.store.keyspace.last_timestamp(), messages)
+            if c.batch.request_id and messages:
+                self.listener.staged_for(
+                    c.batch.request_id, c.counts.commands - 1, self.store.keyspace.last_timestamp(), messages
+                )
             partitions = set()
             while keys_next(&walk):
                 partitions.add(self.replies.leaders.partition_of(walk.key))
@@ -353,8 +355,6 @@ cdef class Events:
         if ping and c.parser.count > 2:
             return False
         reply = self.connections.begin_reply(c)
-        c.commands += 1
-        c.replies += 1
         if ping:
             reply_array(reply, 2)
             reply_bulk(reply, slice_of(b"pong", 4))
@@ -371,7 +371,9 @@ cdef class Events:
 
     cdef void track(self, Connection* c, Slice commands) noexcept with gil:
         try:
-            self.listener.tracked(self.connections.client_of(c), slice_bytes(commands), c.awaits == AWAITS_ATTEMPT)
+            self.listener.tracked(
+                self.connections.client_of(c), slice_bytes(commands), c.pending.awaits == AWAITS_ATTEMPT
+            )
         except Exception:
             logger.exception("tracking the keys of a client failed")
             # Its cache would go stale.
@@ -379,8 +381,8 @@ cdef class Events:
 
     cdef void track_blocked(self, Connection* c, bint retried) noexcept with gil:
         try:
-            if c.state == ConnectionState.CONNECTION_OPEN:
-                self.listener.attempted(self.connections.client_of(c), retried, c.awaits == AWAITS_ATTEMPT)
+            if is_open(c):
+                self.listener.attempted(self.connections.client_of(c), retried, c.pending.awaits == AWAITS_ATTEMPT)
         except Exception:
             logger.exception("tracking the keys of a blocked client failed")
             self.connections.drop(c)

@@ -10,8 +10,8 @@ cimport cython
 from cpython.ref cimport PyObject
 from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
+from libc.string cimport memset
 
-from everwrite.crdt.clock cimport vector_load
 from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.replica.store cimport Store
@@ -22,13 +22,17 @@ from everwrite.server.common.util.alarm cimport Alarm
 from everwrite.server.common.util.poller cimport Interest, poller_add
 from everwrite.server.replication.protocol.reply_log cimport ReplyLog
 from everwrite.server.replication.replicator.watchdog cimport Watchdog
+from everwrite.server.requests.connections.client cimport session_adopt, session_raise, session_select
 from everwrite.server.requests.connections.connection cimport (
-    FLAG_BLOCKING, Connection, ConnectionState, Pausing, Source, SourceKind, monotonic_ns, must_wait,
+    BYPASS_ALWAYS, BYPASS_NONE, FLAG_BLOCKING, FLAG_RELAY, PENDING_DEFERRED, Connection, Pausing, ServedBatch, Source,
+    SourceKind, has_socket, is_dead, is_open, monotonic_ns, must_wait,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.latency cimport latency_shown, latency_sums_shown
+from everwrite.server.requests.connections.sockets cimport forget_input_age
 from everwrite.server.requests.connections.tls cimport tls_in_handshake
 from everwrite.server.requests.eviction.evictor cimport Evictor
+from everwrite.server.requests.reactor.admission cimport Admission
 from everwrite.server.requests.reactor.busy_replies cimport BusyReplies
 from everwrite.server.requests.reactor.command_stats cimport CommandStats
 from everwrite.server.requests.reactor.events cimport Events
@@ -48,7 +52,7 @@ from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_ONE, Quorums, count_bits
 from everwrite.server.requests.routing.routes cimport TARGET_GONE, TARGET_HERE, TARGET_NO_QUORUM, Routes
 from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Slice, put_bytes
+from everwrite.util.coding cimport Slice
 
 import os
 
@@ -104,6 +108,7 @@ cdef class Frontend:
     cdef Forwarder forwarder
     cdef PythonCommands python
     cdef Executor executor
+    cdef Admission admission
     cdef Rounds rounds
     cdef public object on_write         # `serve` calls it when clients have changed the store
     cdef uint64_t ticks
@@ -132,7 +137,8 @@ cdef class Frontend:
         self.executor = Executor(self.replies, self.forwarder, self.python, self.shedding)
         self.pipelined = Pipelined(self.executor)
         self.events = self.executor.events
-        self.evictor = self.executor.evictor
+        self.admission = self.executor.admission
+        self.evictor = self.executor.evictions.evictor
         self.redirects = self.executor.redirects
         self.command_stats = self.executor.stats
         self.reply_counts, self.key_samples = self.connections.reply_counts, self.connections.key_samples
@@ -310,14 +316,14 @@ cdef class Frontend:
     def has_cursor(self, uint64_t cursor):
         """Whether a scan of this node's store can go on from `cursor`."""
         cdef Slice last
-        return cursors_find(&self.executor.cursors, cursor, &last)
+        return cursors_find(&self.admission.cursors, cursor, &last)
 
     def address_of(self, uint64_t client_id):
         """The address of a client, "host:port"; empty if it is gone or has no socket."""
         cdef Connection* c = self.connections.first
         while c != NULL and c.id != client_id:
-            c = c.next
-        return c.peer.decode() if c != NULL and c.source.descriptor >= 0 else ""
+            c = c.lists.next
+        return c.socket.peer.decode() if c != NULL and has_socket(c) else ""
 
     def close_anonymous(self, double seconds, *, bint in_handshake=False):
         """Close the connections that have not logged in for so long; `in_handshake`: only those in a TLS handshake."""
@@ -325,10 +331,10 @@ cdef class Frontend:
         cdef Connection* c = self.connections.first
         overdue = []
         while c != NULL:
-            if 0 < c.anonymous_ns <= before and c.state != ConnectionState.CONNECTION_DEAD:
+            if 0 < c.session.anonymous_ns <= before and not is_dead(c):
                 if not in_handshake or tls_in_handshake(c):
                     overdue.append(self.connections.client_of(c).id)
-            c = c.next
+            c = c.lists.next
         for client_id in overdue:
             self.close_client(client_id)
 
@@ -338,11 +344,11 @@ cdef class Frontend:
         cdef Connection* c = self.connections.first
         found = []
         while c != NULL:
-            if c.active_ns <= before and c.state != ConnectionState.CONNECTION_DEAD and c.token == 0 and not (
-                must_wait(c) or c.subscribed or c.ready or (c.input.size and self.connections.pause)
+            if c.socket.active_ns <= before and not is_dead(c) and c.batch.token == 0 and not (
+                must_wait(c) or c.session.subscribed or c.lists.ready or (c.input.size and self.connections.pause)
             ):
                 found.append(self.connections.client_of(c))
-            c = c.next
+            c = c.lists.next
         return found
 
     def pause_clients(self, bint writes, bint reads, str holder=""):
@@ -352,22 +358,22 @@ cdef class Frontend:
         writes, reads = map(any, zip(*self.pauses.values()))
         self.connections.pause = Pausing.PAUSE_ALL if reads else Pausing.PAUSE_WRITES if writes else Pausing.PAUSE_NONE
         while c != NULL and not self.connections.closed:
-            if not (self.connections.pause or c.each_ns):
+            if not (self.connections.pause or c.session.each_ns):
                 # A pause is no overload. Only a deadline that the client has stated keeps counting.
-                c.arrived_ns = c.age_ns = 0
+                forget_input_age(c)
             self.connections.make_ready(c)
-            c = c.next
+            c = c.lists.next
         self.connections.wake_up()
 
     def set_loading(self, bint loading, bint holds):
         """While `loading`, no command runs on this store. With `holds`, clients and forwarding nodes wait."""
-        self.executor.loading, self.executor.loading_holds = loading, holds
+        self.admission.loading, self.admission.loading_holds = loading, holds
         self.pause_clients(holds, holds, "loading")
 
     @property
     def loading(self):
         """Whether the store is bootstrapping; see `set_loading`."""
-        return self.executor.loading
+        return self.admission.loading
 
     @property
     def connected_clients(self):
@@ -475,8 +481,8 @@ cdef class Frontend:
 
     def bar_keys(self, barred, explain, explain_record):
         """Refuse or forward commands on the keys of a `KeyFilter`; None: there are no rules. See `KeyGate`."""
-        self.executor.gate = None if barred is None else KeyGate(barred, explain, explain_record)
-        self.executor.call.gate = NULL if barred is None else <void*>self.executor.gate
+        self.admission.gate = None if barred is None else KeyGate(barred, explain, explain_record)
+        self.executor.call.gate = NULL if barred is None else <void*>self.admission.gate
         if barred:
             self.blocking.wake_barred(barred)
 
@@ -507,11 +513,10 @@ cdef class Frontend:
         self.levels.set_key_map(after)
         self.forwarder.policy.set_databases(after.ids)
         while c != NULL:
-            if c.token == 0:
-                c.database = after.successor(before, c.database)
-                c.transaction.database = after.successor(before, c.transaction.database)
+            if c.batch.token == 0:
+                session_select(c, after.successor(before, c.session.database))
                 self.forwarder.transactions.remap(c, before, after)
-            c = c.next
+            c = c.lists.next
         self.blocking.remap()
         if self.events.listener is not None:
             self.events.listener.remapped()
@@ -519,7 +524,7 @@ cdef class Frontend:
 
     def counts_by_scan(self, int database):
         """Whether DBSIZE on the database with this id has to scan it in steps."""
-        return self.executor.counts_by_scan(database)
+        return self.admission.counts_by_scan(database)
 
     def level_of_keys(self, keys):
         """The level of a command on these keys that names none: the strongest that one of them asks for."""
@@ -726,30 +731,35 @@ cdef class Frontend:
         `gate`: a `MessageGate` for the commands' messages and keyspace events.
         `after`: with a `trace`, the positions of a session, which scripts record in the keys that they change.
         """
+        cdef ServedBatch batch
+        cdef Connection* c
         if selectable and (len(selectable) != DATABASES or not all([is_database_id(each) for each in selectable])):
             raise ValueError(f"not the ids of {DATABASES} databases: {selectable[:20]}")
         if flags & FLAG_BLOCKING:
             self.blocking.serve(token, level, flags, text)
             return True
-        if not self.forwarder.serve(token, level, protocol, flags, timeout_ns, text, roams, bypass):
-            return False
+        memset(&batch, 0, sizeof(batch))
+        batch.token, batch.flags, batch.timeout_ns = token, flags, timeout_ns
+        batch.roams, batch.traced = roams or flags & FLAG_RELAY, trace is not None
         if self.executor.reply_log is not None:
-            self.connections.first.request_id, self.connections.first.tenure = request_id, tenure
-        self.connections.first.database = view if is_database_id(view) else 0
+            batch.request_id, batch.tenure = request_id, tenure
         if selectable:
-            client = self.connections.client_of(self.connections.first)
-            client.selectable = selectable
-            self.connections.first.selectable = client.selectable
-        if trace is not None:
-            self.connections.client_of(self.connections.first).trace = trace
-            self.connections.first.traced = True
-            vector_load(&self.connections.first.seen, after or {})
-        if gate is not None:
-            self.connections.client_of(self.connections.first).gate = gate
+            batch.selects, batch.selectable = True, selectable
         if expires and timeout_ns:
-            self.connections.first.expires_ns = monotonic_ns() + timeout_ns
-        if put_bytes(&self.connections.first.user, <const char*>user, len(user)) < 0:
-            self.connections.drop(self.connections.first)
+            batch.expires_ns = monotonic_ns() + timeout_ns
+        c = self.forwarder.serve(&batch, level, protocol, BYPASS_ALWAYS if bypass else BYPASS_NONE, bytes_slice(text))
+        if c == NULL:
+            return False
+        self.forwarder.queue.counters.served += not roams
+        if trace is not None or gate is not None:
+            client = self.connections.client_of(c)
+            client.trace, client.gate = trace, gate
+        cdef bint intact = session_adopt(c, view if is_database_id(view) else 0, bytes_slice(user), False)
+        if trace is not None and after:
+            for origin, timestamp in after.items():
+                intact &= session_raise(c, origin, timestamp)
+        if not intact:
+            self.connections.drop(c)
             raise MemoryError("out of memory")
         return True
 
@@ -774,12 +784,13 @@ cdef class Frontend:
         """Counters and gauges: integers by name, and `commands`, calls by command name (those called only)."""
         cdef Connections connections = self.connections
         cdef Executor executor = self.executor
+        cdef CommandStats stats = self.command_stats
         cdef Connection* c = connections.first
         blocked = len(self.blocking.clients)
         while c != NULL:
-            blocked += c.deferred and not c.handed and c.state == ConnectionState.CONNECTION_OPEN
-            c = c.next
-        calls = [(info.name, executor.counters.calls[index]) for index, info in enumerate(_TABLE)]
+            blocked += c.pending.state == PENDING_DEFERRED and is_open(c)
+            c = c.lists.next
+        calls = [(info.name, stats.calls[index]) for index, info in enumerate(_TABLE)]
         return {
             "connected_clients": connections.connected,
             "blocked_clients": blocked,
@@ -788,17 +799,17 @@ cdef class Frontend:
             "failed": int(self.replies.store_failed),
             "connections_received": connections.traffic.connections_received,
             "connections_rejected": connections.traffic.connections_rejected,
-            "commands_processed": executor.counters.commands_processed,
-            "commands_failed": executor.counters.commands_failed + self.replies.commit_failures,
-            "commands_overdue": executor.counters.commands_overdue,
-            "protocol_errors": executor.counters.protocol_errors,
+            "commands_processed": stats.processed,
+            "commands_failed": stats.failed + self.replies.commit_failures,
+            "commands_overdue": self.admission.overdue,
+            "protocol_errors": stats.protocol_errors,
             "bytes_received": self.rounds.bytes_received,
             "bytes_sent": connections.traffic.bytes_sent,
-            "buffer_bytes": connections.buffer_bytes,
+            "buffer_bytes": connections.budget.used,
             "keyspace_hits": executor.call.hits,
             "keyspace_misses": executor.call.misses,
             "expired_keys": executor.store.keyspace.expired_keys,
-            "scan_cursors": executor.cursors.used,
+            "scan_cursors": self.admission.cursors.used,
             "ticks": self.ticks,
             "rounds": self.rounds.count,
             "commits": self.rounds.commits,

@@ -11,7 +11,7 @@ from everwrite.server.commands.resp.resp cimport (
 from everwrite.server.requests.connections.access cimport judge_command
 from everwrite.server.requests.connections.client cimport Client
 from everwrite.server.requests.connections.connection cimport (
-    Connection, ConnectionState, Muting, has_sequel, input_drop, input_waiting,
+    Connection, Muting, has_sequel, input_drop, input_waiting, is_dead, is_deferred, is_open,
 )
 from everwrite.server.requests.connections.databases cimport key_database, store_keys
 from everwrite.server.requests.reactor.executor cimport Executor
@@ -42,13 +42,15 @@ cdef class Pipelined:
         cdef size_t at = 0, consumed = 0, i
         cdef Slice waiting
         cdef list found = []
-        if c == NULL or c.state != ConnectionState.CONNECTION_OPEN or not c.deferred:
+        if c == NULL or not is_open(c) or not is_deferred(c):
             return found
-        if c.token and (c.flags or c.expires_ns or not c.roams):
+        if c.batch.token and (c.batch.flags or c.batch.expires_ns or not c.batch.roams):
             return found    # not a client of this node
-        if c.awaits or has_sequel(c) or c.in_session or c.across or c.tracking or c.subscribed or c.readmitted:
+        if c.pending.awaits or c.pending.readmitted or has_sequel(c):
             return found
-        if c.muted > Muting.MUTE_ALL or self.executor.connections.pause:
+        if c.session.causal or c.session.across or c.session.tracking or c.session.subscribed:
+            return found
+        if c.session.muted > Muting.MUTE_ALL or self.executor.connections.pause:
             return found    # the executor has to see the next command
         waiting = input_waiting(c)
         waiting.size = min(waiting.size, bytes_max)
@@ -88,15 +90,14 @@ cdef class Pipelined:
     def consume(self, Client client not None, size_t count, size_t end):
         """Remove `count` commands that `peek` has returned, up to the offset `end`. The owed reply includes theirs."""
         cdef Connection* c = client.connection
-        if c == NULL or c.state == ConnectionState.CONNECTION_DEAD:
+        if c == NULL or is_dead(c):
             return
         if end > input_waiting(c).size:
             # The input was discarded, so the replies no longer match it.
             self.executor.connections.drop(c)
             return
         self.executor.stats.show(c, slice_of(input_waiting(c).data, end))
-        self.executor.counters.commands_processed += count
-        c.commands += count
+        self.executor.stats.add(c, count)
         input_drop(c, end)
 
 

@@ -7,10 +7,12 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 from everwrite.server.commands.resp.dispatch cimport Family
 from everwrite.server.commands.resp.resp cimport reply_error
 from everwrite.server.requests.connections.connection cimport (
-    KEPT_BUFFER_BYTES, Connection, ConnectionState, list_push, monotonic_ns,
+    KEPT_BUFFER_BYTES, PENDING_DEFERRED, PENDING_HANDED, PENDING_NONE, Connection, is_dead, list_push, monotonic_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.connections.counts cimport count_commands
 from everwrite.server.requests.connections.latency cimport latency_note
+from everwrite.server.requests.connections.pending cimport pending_end, pending_enter
 from everwrite.server.requests.connections.subscriptions cimport is_subscription, may_chain
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_varint, put_slice, put_u8, put_varint,
@@ -44,13 +46,14 @@ cdef class PythonCommands:
             failed |= put_slice(&self.handed_args, c.parser.args[i])
             if failed or self.handed_args.size - mark > bytes_max:
                 self.handed_args.size = mark
-                c.replies += 1
+                count_commands(c, 0, 1)
+                pending_end(c)
                 if failed:
                     reply_error(&self.connections.reply_writer, b"OOM out of memory; the command was not run")
                 else:
                     reply_error(&self.connections.reply_writer, b"ERR the arguments are longer than this command takes")
                 return
-        c.deferred = c.handed = True
+        pending_enter(c, PENDING_HANDED)
         list_push(&self.connections.handed, c)
 
     cdef int answer(self) except -1:
@@ -64,27 +67,30 @@ cdef class PythonCommands:
             for _ in range(get_varint(&reader)):
                 arg = get_slice(&reader)
                 args.append(PyBytes_FromStringAndSize(<const char*>arg.data, arg.size))
-            if c.pushes.size and not (c.muted or c.transaction.results.size or is_subscription(c.last_command)):
+            if c.pushes.size and not (
+                c.session.muted or c.transaction.results.size or is_subscription(c.counts.last_command)
+            ):
                 # The command may change the protocol or end the subscriptions. Confirmations queue as pushes.
                 self.connections.append_pushes(c)
-            if c.state == ConnectionState.CONNECTION_DEAD:
+            if is_dead(c):
                 continue
             try:
                 answer = self.handler(self.connections.client_of(c), args)
             except Exception:
                 self.log.exception("command %s failed", args[0])
                 answer = encode(Error("ERR internal error: see the node's log"))
-            c.handed = False
+            # The handler may have used `Frontend.reply`.
+            if c.pending.state == PENDING_HANDED:
+                pending_enter(c, PENDING_DEFERRED if answer is None else PENDING_NONE)
             if answer is None and may_chain(c):
                 self.connections.make_ready(c)
-            if answer is None or c.state == ConnectionState.CONNECTION_DEAD:
+            if answer is None or is_dead(c):
                 continue
             latency_note(
                 &self.connections.latencies, Family.FAMILY_CONTROL, 1, monotonic_ns() - self.connections.now_ns
             )
-            c.deferred = False
             self.connections.append(c, answer)
-            if c.state != ConnectionState.CONNECTION_DEAD:
+            if not is_dead(c):
                 self.connections.flush(c)
                 self.connections.make_ready(c)
         self.connections.handed.size = 0

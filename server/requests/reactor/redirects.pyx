@@ -44,7 +44,7 @@ cdef class Redirects:
         self.stranded = stranded
 
     cdef bint refuses(self, const Connection* c, const Command* command) noexcept nogil:
-        if not c.sentinel:
+        if not c.socket.sentinel:
             return self._moves(c, command)
         if command == NULL or self.of_sentinel[command.index]:
             return False
@@ -56,9 +56,9 @@ cdef class Redirects:
         cdef KeyWalk walk
         cdef int slot, partition, member, bits = self.routes.quorums.ring_bits
         # A database and a session belong to the connection, so another node would not have them.
-        if command == NULL or not command.keyed or c.database or c.in_session or self.partitions != 1 << bits:
+        if command == NULL or not command.keyed or c.session.database or c.session.causal:
             return False
-        if not arity_fits(command, c.parser.count):
+        if self.partitions != 1 << bits or not arity_fits(command, c.parser.count):
             return False
         walk = keys_begin(command, c.parser.args, c.parser.count)
         if not keys_next(&walk) or walk.key.size == 0:
@@ -73,7 +73,7 @@ cdef class Redirects:
                 return False
         elif not (self.routes.reachable & ~self.routes.leaders.relays) >> member & 1:
             return False
-        elif c.reads_replicas and command.family == FAMILY_READ and self.routes.quorums.coordinates(partition):
+        elif c.session.reads_replicas and command.family == FAMILY_READ and self.routes.quorums.coordinates(partition):
             return False
         while True:
             # A pin can place a key apart from its slot.

@@ -6,7 +6,9 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.server.common.util.poller cimport POLL_EVENTS_MAX, PollEvent
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.reactor.evictions cimport Evictions
 from everwrite.server.requests.reactor.executor cimport Executor
+from everwrite.server.requests.reactor.store_round cimport StoreRound
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
 
 
@@ -18,6 +20,8 @@ cdef enum:
 cdef class Rounds:
     cdef Connections connections
     cdef Executor executor
+    cdef StoreRound round
+    cdef Evictions evictions
     cdef HeldReplies replies
     cdef uint8_t* received              # RECEIVE_BYTES, shared by all connections
     cdef PollEvent events[POLL_EVENTS_MAX]

@@ -9,11 +9,15 @@ from posix.unistd cimport read
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX
 from everwrite.server.common.util.poller cimport POLL_EVENTS_MAX, Interest, poller_pause, poller_take
 from everwrite.server.requests.connections.connection cimport (
-    LINGER_BYTES_MAX, RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, connection_receive, input_waiting,
-    monotonic_ns, must_wait, output_waiting, socket_broken,
+    RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, input_waiting, is_blocked, is_dead, is_deferred,
+    is_open, monotonic_ns, must_wait, output_waiting,
+)
+from everwrite.server.requests.connections.counts cimport record_latency
+from everwrite.server.requests.connections.sockets cimport (
+    close_after_output, connection_receive, discard_input, note_activity, note_full_input, socket_broken,
 )
 from everwrite.server.requests.connections.subscriptions cimport may_chain
-from everwrite.server.requests.connections.tls cimport SOURCE_TLS_CLIENT, peer_closed, tls_receive, uses_tls
+from everwrite.server.requests.connections.tls cimport peer_closed, tls_receive, uses_tls
 from everwrite.server.requests.reactor.executor cimport Executor
 from everwrite.server.requests.routing.stopped_store cimport reply_stopped
 from everwrite.util.coding cimport buffer_reserve, put_bytes
@@ -52,6 +56,8 @@ cdef class Rounds:
         self.executor = executor
         self.connections = executor.connections
         self.replies = executor.replies
+        self.round = executor.round
+        self.evictions = executor.evictions
         self.round_ns = ROUND_NS_MAX
         self.received = <uint8_t*>malloc(RECEIVE_BYTES)
         if self.received == NULL:
@@ -120,7 +126,7 @@ cdef class Rounds:
         count = poller_take(self.connections.poller, self.events, POLL_EVENTS_MAX)
         count = max(count, 0)
         resumed = self.connections.ready.size
-        if count == 0 and resumed == 0 and not self.executor.evictor.due:
+        if count == 0 and resumed == 0 and not self.evictions.evictor.due:
             return 0
         self.count += 1
         self.connections.now_ns = monotonic_ns()
@@ -129,12 +135,11 @@ cdef class Rounds:
         )
         # Those that become ready again in this round are for a later one, behind those that it has no time for.
         for r in range(resumed):
-            if self.executor.is_over():
+            if self.round.is_over():
                 resumed = r
                 break
-            c = self.connections.ready.items[r]
-            c.ready = False
-            if c.state == ConnectionState.CONNECTION_OPEN and (not must_wait(c) or may_chain(c)):
+            c = self.connections.take_ready(r)
+            if is_open(c) and (not must_wait(c) or may_chain(c)):
                 self.executor.run_waiting(c)
         if resumed:
             for r in range(resumed, self.connections.ready.size):
@@ -142,15 +147,15 @@ cdef class Rounds:
             self.connections.ready.size -= resumed
         self._serve(count)
         # A commit costs far more than a look at the poller: let those join it that have become ready meanwhile.
-        while gathered < GATHERS_MAX and self.executor.wrote() and not self.executor.over:
+        while gathered < GATHERS_MAX and self.round.wrote() and not self.round.over:
             more = poller_take(self.connections.poller, self.events, POLL_EVENTS_MAX)
             if more <= 0:
                 break
             self._serve(more)
             count += more
             gathered += 1
-        if self.executor.evictor.due:
-            self.executor.enforce_limits()
+        if self.evictions.evictor.due:
+            self.evictions.enforce_limits()
             count += 1
         self._finish_round()
         return count + <int>resumed
@@ -163,9 +168,9 @@ cdef class Rounds:
         cdef char drained[64]
         for i in range(count):
             source = <Source*>self.events[i].owner
-            if source.kind == SourceKind.SOURCE_CLIENT or source.kind == SOURCE_TLS_CLIENT:
+            if source.kind == SourceKind.SOURCE_CLIENT or source.kind == SourceKind.SOURCE_TLS_CLIENT:
                 c = <Connection*>source
-                if self.events[i].broken and c.each_ns:
+                if self.events[i].broken and c.session.each_ns:
                     self.connections.drop(c)  # its client has given up what is left to read, and sent it elsewhere
                 if self.events[i].writable:
                     self.connections.touch(c)
@@ -182,7 +187,7 @@ cdef class Rounds:
 
     cdef int _commit(self) noexcept nogil:
         """End the round and commit what it wrote, or have the syncer do so. A Status."""
-        cdef bint wrote = self.executor.wrote()
+        cdef bint wrote = self.round.wrote()
         cdef int64_t began
         cdef int status
         if wrote and self.replies.syncer is not None:
@@ -213,26 +218,25 @@ cdef class Rounds:
         cdef int64_t now = monotonic_ns()
         cdef Connection* c
         for i in range(self.connections.touched.size):
-            c = self.connections.touched.items[i]
-            c.touched = False
-            if c.state == ConnectionState.CONNECTION_DEAD:
+            c = self.connections.take_touched(i)
+            if is_dead(c):
                 continue
-            if status < 0 and c.replies:
+            if status < 0 and c.counts.replies:
                 # Reads of this round may have seen what is not durable: none of its replies goes out.
-                c.output.size = c.mark
+                c.output.size = c.counts.mark
                 self.connections.reply_writer.out = &c.output
                 self.connections.reply_writer.failed = 0
                 self.connections.reply_writer.limit = c.output.size + REPLY_BYTES_MAX
-                self.executor.counters.commands_failed += c.replies
-                for _n in range(c.replies):
+                self.executor.stats.failed += c.counts.replies
+                for _n in range(c.counts.replies):
                     reply_stopped(&self.connections.reply_writer, self.executor.store, True)
                 self.replies.let_go(c)
                 if self.connections.reply_writer.failed:
                     self.connections.drop(c)
                     continue
             self.replies.hold(c)
-            if not c.held:
-                self.connections.note_latency(c, now)
+            if not c.held.active:
+                record_latency(c, &self.connections.latencies, now)
             self.connections.flush(c)
         self.connections.touched.size = 0
         if self.synced:
@@ -245,17 +249,17 @@ cdef class Rounds:
 
         One client gets a quarter of the memory for buffers, and none grows once half of that memory is in use.
         """
-        cdef size_t waiting = input_waiting(c).size, limit = self.connections.buffer_bytes_max // 4
+        cdef size_t waiting = input_waiting(c).size, limit = self.connections.budget.limit // 4
         cdef int64_t count = -1, now_ns = self.connections.now_ns
         cdef char error[256]
-        if waiting < limit and (waiting < BLOCKED_INPUT_BYTES_MAX or self.connections.buffer_bytes < 2 * limit or (
+        if waiting < limit and (waiting < BLOCKED_INPUT_BYTES_MAX or self.connections.budget.used < 2 * limit or (
             c.input.size + RECEIVE_BYTES <= c.input.capacity
         )):
-            c.full_ns = 0
+            note_activity(c, now_ns)
             count = _read(c, self.received)
-        elif c.full_ns == 0 or now_ns - c.full_ns < <int64_t>FULL_SECONDS_MAX * 1000000000 or must_wait(c):
+        elif now_ns - (c.socket.full_ns or now_ns) < <int64_t>FULL_SECONDS_MAX * 1000000000 or must_wait(c):
             # Back pressure is enough for a client that reads while it sends.
-            c.full_ns = c.full_ns or now_ns
+            note_full_input(c, now_ns)
             self.connections.recheck_ns = self.connections.recheck_ns or now_ns + FULL_RECHECK_NS
         else:
             snprintf(
@@ -267,7 +271,7 @@ cdef class Rounds:
             return
         if count < 0:
             # Also at the end of the stream, which shows again after the waiting commands have run.
-            self.connections.watch(c, c.interest & ~Interest.WATCH_READ)
+            self.connections.watch(c, c.socket.interest & ~Interest.WATCH_READ)
         elif put_bytes(&c.input, self.received, count) < 0:
             self.connections.drop(c)
         else:
@@ -277,11 +281,11 @@ cdef class Rounds:
     cdef void _receive_blocked(self, Connection* c) noexcept nogil:
         """Keep what a blocked client sends: the end of its stream shows only behind that."""
         cdef int64_t count
-        if c.input.size > BLOCKED_INPUT_BYTES_MAX or self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+        if c.input.size > BLOCKED_INPUT_BYTES_MAX or not self.connections.has_room(c):
             if peer_closed(c):
                 self.connections.drop(c)
             else:
-                self.connections.watch(c, c.interest & ~Interest.WATCH_READ)
+                self.connections.watch(c, c.socket.interest & ~Interest.WATCH_READ)
             return
         count = _read(c, self.received)
         if count < 0 or put_bytes(&c.input, self.received, count) < 0:
@@ -293,32 +297,34 @@ cdef class Rounds:
     cdef void _receive(self, Connection* c) noexcept nogil:
         cdef int64_t count
         cdef uint8_t* place = self.received
-        if c.state == ConnectionState.CONNECTION_DEAD or c.ready:
+        if is_dead(c) or c.lists.ready:
             return
         # A TLS client ends with a record, which has to be read. Other input must not hide that it has left either.
-        if c.blocked or (c.deferred and uses_tls(c) and not (c.brief or c.anonymous_ns or may_chain(c))):
+        if is_blocked(c) or (
+            is_deferred(c) and uses_tls(c) and not (c.pending.brief or c.session.anonymous_ns or may_chain(c))
+        ):
             self._receive_blocked(c)
             return
-        if c.deferred and not c.brief and peer_closed(c):
+        if is_deferred(c) and not c.pending.brief and peer_closed(c):
             self.connections.drop(c)
             return
         # One that has only ended its own half still gets its replies, within the time that they may wait.
-        if must_wait(c) and socket_broken(c.source.descriptor):
+        if must_wait(c) and socket_broken(c.socket.source.descriptor):
             self.connections.drop(c)
             return
-        if c.paused and c.state == ConnectionState.CONNECTION_OPEN:
+        if c.socket.paused and is_open(c):
             self._receive_paused(c)
             return
         # A client that is still sending would never get to read the last replies.
-        if c.state == ConnectionState.CONNECTION_CLOSING and _read(c, place) >= 0:
+        if c.socket.state == ConnectionState.CONNECTION_CLOSING and _read(c, place) >= 0:
             return
-        if (must_wait(c) and not may_chain(c)) or c.state == ConnectionState.CONNECTION_CLOSING:
+        if (must_wait(c) and not may_chain(c)) or c.socket.state == ConnectionState.CONNECTION_CLOSING:
             # With output waiting, a peer that is gone shows when it is written to.
-            self.connections.watch(c, c.interest & ~Interest.WATCH_READ)
+            self.connections.watch(c, c.socket.interest & ~Interest.WATCH_READ)
             return
-        if c.state == ConnectionState.CONNECTION_OPEN and c.input.size:
+        if is_open(c) and c.input.size:
             # An incomplete command goes on where its beginning lies.
-            if self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+            if not self.connections.has_room(c):
                 self.executor.break_off(c, b"ERR the node's memory for requests is used up; try again later")
                 return
             if buffer_reserve(&c.input, RECEIVE_BYTES) < 0:
@@ -331,21 +337,20 @@ cdef class Rounds:
             if uses_tls(c):
                 self.connections.touch(c)   # the handshake may have something to send
             return
-        if c.state == ConnectionState.CONNECTION_LINGERING:
-            c.discarded += <size_t>count if count > 0 else 0
-            if count < 0 or c.discarded > LINGER_BYTES_MAX:
+        if c.socket.state == ConnectionState.CONNECTION_LINGERING:
+            if count < 0 or not discard_input(c, count):
                 self.connections.drop(c)
             return
         if count < 0:
             if output_waiting(c) == 0:
                 self.connections.drop(c)
             else:
-                c.state = ConnectionState.CONNECTION_CLOSING
+                close_after_output(c)
                 self.connections.touch(c)
             return
         self.bytes_received += <uint64_t>count
         self.connections.returning -= self.connections.returning > 0
-        c.active_ns = self.connections.now_ns
+        note_activity(c, self.connections.now_ns)
         if place != self.received:
             c.input.size += <size_t>count
             self.executor.run_waiting(c)

@@ -5,7 +5,8 @@ from libc.stdint cimport INT64_MAX, int64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, command_of, keys_begin, keys_next
-from everwrite.server.requests.connections.connection cimport Connection, connection_stamp
+from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.connections.sockets cimport connection_stamp
 from everwrite.util.arguments cimport bytes_slice
 
 from everwrite.server.common.settings.priorities import LOW
@@ -91,14 +92,14 @@ cdef class Shedding:
             connection_stamp(c)
 
     cdef const char* refusal(self, const Connection* c) noexcept nogil:
-        cdef int64_t limit = c.limit_ns if c.each_ns and c.limit_ns else c.each_ns
+        cdef int64_t limit = c.pending.limit_ns if c.session.each_ns and c.pending.limit_ns else c.session.each_ns
         cdef bint overdue
         cdef const Command* command
         cdef KeyWalk walk
         if limit == 0:
             limit = self.client_ns
-        overdue = limit and c.age_ns >= limit
-        if not overdue and c.age_ns <= self.limit_ns:
+        overdue = limit and c.socket.age_ns >= limit
+        if not overdue and c.socket.age_ns <= self.limit_ns:
             return NULL
         command = command_of(c.parser.args, c.parser.count)
         if command == NULL or not command.keyed:

@@ -1,20 +1,23 @@
 """Sending batches of forwarded commands, and matching replies to them."""
 
 cimport cython
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport memcmp, memmove, memset
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Parsed, ReplyScan, reply_scan
 from everwrite.server.requests.connections.connection cimport (
-    FLAG_CALL, FLAG_RECORD_READS, FLAG_RELAY, Connection, Slot, monotonic_ns,
+    BYPASS_NONE, FLAG_CALL, FLAG_RECORD_READS, FLAG_RELAY, Connection, ServedBatch, Slot, monotonic_ns,
 )
-from everwrite.server.requests.connections.context cimport raise_to
+from everwrite.server.requests.connections.context cimport raise_token
 from everwrite.server.requests.connections.slots cimport answer, deliver, prefetch_slot
 from everwrite.server.requests.connections.virtual_connections cimport next_replies, open_virtual
 from everwrite.server.requests.routing.batches cimport BATCH_OPEN, BATCH_SENT, Batch, batch_find, batch_unlink
 from everwrite.server.requests.routing.forward_queue cimport MEMBER_GONE, NO_MEMORY, ForwardQueue
+from everwrite.server.requests.routing.peer_replies cimport (
+    OUTCOME_DEPOSED, OUTCOME_NOT_RUN, OUTCOME_READ_TIMEOUT, OUTCOME_UNROUTED, outcome_of,
+)
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM
 from everwrite.server.requests.routing.waves cimport GATHER_NS, Waves
 from everwrite.util.arguments cimport bytes_slice
@@ -29,20 +32,15 @@ cdef enum:
     SLOTS_AHEAD = 4                     # prefetch distance
 
 
-cdef bint _was_not_run(const uint8_t* reply, size_t size) noexcept nogil:
+cdef inline bint _was_not_run(Slice reply) noexcept nogil:
     """Whether a reply says that the command did not start, which tells nothing of an earlier attempt."""
-    return size > 12 and (
-        memcmp(reply, b"-UNAVAILABLE", 12) == 0 or memcmp(reply, b"-READTIMEOUT", 12) == 0
-        or memcmp(reply, b"-LOADING", 8) == 0 or memcmp(reply, b"-OVERLOADED", 11) == 0
-    )
+    return outcome_of(reply) in (OUTCOME_UNROUTED, OUTCOME_READ_TIMEOUT, OUTCOME_NOT_RUN)
 
 
 cdef inline bint _was_deposed(Slice reply, bint follows) noexcept nogil:
     """Whether a reply is the error of a deposed leader for a write, or for a read that `follows` such a write."""
-    return reply.data[0] == b"-" and reply.size > 29 and (
-        memcmp(reply.data, b"-WRITETIMEOUT the leader lost", 29) == 0
-        or (follows and memcmp(reply.data, b"-READTIMEOUT", 12) == 0)
-    )
+    cdef int outcome = outcome_of(reply)
+    return outcome == OUTCOME_DEPOSED or (follows and outcome == OUTCOME_READ_TIMEOUT)
 
 
 cdef inline bint _may_grow(const Batch* batch) noexcept nogil:
@@ -132,6 +130,7 @@ cdef class BatchExchange:
         cdef int64_t left = batch.deadline_ns - monotonic_ns()
         cdef int flags = batch.flags & ~FLAG_RELAY
         cdef Connection* c
+        cdef ServedBatch served
         if left <= 0:
             self.queue.expire_batch(batch, monotonic_ns())
             batch_unlink(&self.queue.batches, batch)
@@ -144,16 +143,16 @@ cdef class BatchExchange:
         self.queue.counters.batches += 1
         if flags & FLAG_CALL and batch.member != MEMBER_GONE:
             c = batch.slots[0].connection
-            self.send_call(batch.number, batch.member, c.token if c != NULL else 0)
+            self.send_call(batch.number, batch.member, c.batch.token if c != NULL else 0)
             return 0
         if batch.member == 0:
+            memset(&served, 0, sizeof(served))
+            served.token, served.flags, served.loops = batch.number, flags, True
+            served.timeout_ns, served.expires_ns = left, monotonic_ns() + left
             c = open_virtual(
-                self.connections, batch.number, batch.level, batch.protocol, flags, left, buffer_slice(&batch.text)
+                self.connections, &served, batch.level, batch.protocol, BYPASS_NONE, buffer_slice(&batch.text)
             )
-            if c != NULL:
-                c.loops = True
-                c.expires_ns = monotonic_ns() + left
-            else:
+            if c == NULL:
                 self.queue.refuse(batch, NO_MEMORY)
             return 0
         if batch.member == MEMBER_GONE:
@@ -294,7 +293,7 @@ cdef class BatchExchange:
         """Give a whole reply to its slot. False: it is malformed."""
         cdef Slot* slot = batch.slots[index]
         batch.slots[index] = NULL
-        if slot != NULL and slot.in_doubt and _was_not_run(reply.data, reply.size):
+        if slot != NULL and slot.in_doubt and _was_not_run(reply):
             slot.tried |= <uint64_t>1 << batch.member
             self.queue.route_again(batch, slot)
         elif slot != NULL:
@@ -315,8 +314,7 @@ cdef class BatchExchange:
             answer(self.connections, slot, b"")
             return True
         if reply.data[0] == b":":
-            slot.connection.behind = True
-            self.queue.take_back(slot, batch.text.data + slot.start)
+            self.queue.take_back(slot, batch.text.data + slot.start, True)
             return True
         memset(&scan, 0, sizeof(scan))
         if reply.size < PAIR_BYTES or memcmp(reply.data, b"*2\r\n", PAIR_BYTES) != 0:
@@ -325,8 +323,8 @@ cdef class BatchExchange:
         vector = PAIR_BYTES + scan.at
         while reply.data[vector] != b"\n":
             vector += 1
-        if vector + 3 > reply.size or not raise_to(
-            &slot.connection.seen, reply.data + vector + 1, reply.size - vector - 3
+        if vector + 3 > reply.size or not raise_token(
+            slot.connection, reply.data + vector + 1, reply.size - vector - 3
         ):
             return False
         deliver(self.connections, slot, reply.data + PAIR_BYTES, scan.at)

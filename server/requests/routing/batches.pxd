@@ -7,7 +7,7 @@ batch is in one list.
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.server.commands.resp.resp cimport ReplyScan
-from everwrite.server.requests.connections.connection cimport Slot
+from everwrite.server.requests.connections.connection cimport BufferShare, Slot
 from everwrite.util.coding cimport Buffer
 
 
@@ -37,7 +37,7 @@ cdef struct Batch:
     int64_t sent_ns
     int64_t deadline_ns             # monotonic, of its commands, within a few milliseconds
     Buffer text                     # the commands, one after the other
-    size_t accounted
+    BufferShare share
     Slot** slots                    # NULL: was given up
     size_t count
     size_t capacity

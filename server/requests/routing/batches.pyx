@@ -3,7 +3,8 @@
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 
-from everwrite.server.requests.connections.connection cimport FLAG_CALL, Slot, monotonic_ns, slot_free
+from everwrite.server.requests.connections.connection cimport FLAG_CALL, Slot, monotonic_ns
+from everwrite.server.requests.connections.slots cimport slot_free
 from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
 
 cdef enum:

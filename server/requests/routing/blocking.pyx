@@ -20,14 +20,18 @@ from everwrite.server.commands.resp.resp cimport (
     REPLY_BYTES_MAX, Parsed, Parser, Reply, parser_free, parser_init, parser_next, parser_restart, reply_raw,
 )
 from everwrite.server.requests.connections.connection cimport (
-    AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_BLOCKING, FLAG_RELAY, Connection, ConnectionState, buffer_reset, monotonic_ns,
-    unix_ns,
+    AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_BLOCKING, FLAG_RELAY, PENDING_BLOCKED, PENDING_NONE, Connection, buffer_reset,
+    is_blocked, is_dead, is_open, monotonic_ns, unix_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.connections.counts cimport count_commands
+from everwrite.server.requests.connections.pending cimport pending_await, pending_enter
+from everwrite.server.requests.connections.sockets cimport forget_input_age
 from everwrite.server.requests.connections.tls cimport peer_closed
 from everwrite.server.requests.routing.batches cimport next_batch_number
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP
 from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.peer_replies cimport OUTCOME_BLOCKS, OUTCOME_UNROUTED, outcome_of
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM
 from everwrite.server.requests.routing.routes cimport TARGET_HERE, Routes
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
@@ -77,7 +81,7 @@ cdef inline bint _begins_with(const Buffer* reply, const char* text, size_t size
 
 
 cdef bytes _timeout_reply(const Connection* c):
-    return b"_\r\n" if c.protocol == 3 else b"*-1\r\n"
+    return b"_\r\n" if c.session.protocol == 3 else b"*-1\r\n"
 
 
 cdef Slice _read_option(const Slice* args, size_t count, const char* name) noexcept nogil:
@@ -160,12 +164,12 @@ cdef class Blocking:
     # -- attempts
 
     cdef void begin(self, Connection* c, Slice text) noexcept nogil:
-        if c.awaits == AWAITS_ATTEMPT:
+        if c.pending.awaits == AWAITS_ATTEMPT:
             return
-        c.awaits = AWAITS_ATTEMPT
-        c.ticket = 0
-        buffer_reset(&c.attempt)
-        if put_bytes(&c.attempt, text.data, text.size) < 0:
+        pending_await(c, AWAITS_ATTEMPT)
+        c.blocking.ticket = 0
+        buffer_reset(&c.blocking.attempt)
+        if put_bytes(&c.blocking.attempt, text.data, text.size) < 0:
             self.connections.drop(c)
 
     cdef void reply_blocks(self, Reply* reply, int64_t timeout_ms, Slice retry) noexcept nogil:
@@ -181,22 +185,21 @@ cdef class Blocking:
         reply_raw(reply, b"\r\n", 2)
 
     cdef void resume(self, Connection* c) noexcept nogil:
+        cdef int outcome = outcome_of(buffer_slice(&c.captured))
         # A client that is already blocked outlasts an election.
-        if _begins_with(&c.captured, b"-BLOCKS ", 8) or (
-            c.ticket and _begins_with(&c.captured, b"-UNAVAILABLE no node", 20)
-        ):
+        if outcome == OUTCOME_BLOCKS or (outcome == OUTCOME_UNROUTED and c.blocking.ticket):
             self._block_remotely(c)
             return
-        c.awaits = AWAITS_NOTHING
-        c.replies += 1
+        pending_await(c, AWAITS_NOTHING)
+        count_commands(c, 0, 1)
         if put_bytes(&c.output, c.captured.data, c.captured.size) < 0:
             self.connections.drop(c)
         buffer_reset(&c.captured)
-        buffer_reset(&c.attempt)
+        buffer_reset(&c.blocking.attempt)
 
     cdef void _block_remotely(self, Connection* c) noexcept with gil:
         cdef bytes reply = slice_bytes(buffer_slice(&c.captured)), retry = b""
-        cdef int64_t ticket = c.ticket, timeout_ms = 0
+        cdef int64_t ticket = c.blocking.ticket, timeout_ms = 0
         buffer_reset(&c.captured)
         try:
             if ticket == 0:
@@ -210,29 +213,29 @@ cdef class Blocking:
     cdef void block(self, Connection* c, int64_t ticket, int64_t timeout_ms, Slice retry) noexcept with gil:
         cdef Waiter waiter = None
         cdef int64_t now = monotonic_ns()
-        if c.ticket == 0:
-            c.ticket = ticket or unix_ns()
-            c.blocked_until_ns = now + timeout_ms * 1_000_000 if 0 < timeout_ms < TIMEOUT_MS_MAX else 0
+        if c.blocking.ticket == 0:
+            c.blocking.ticket = ticket or unix_ns()
+            c.blocking.until_ns = now + timeout_ms * 1_000_000 if 0 < timeout_ms < TIMEOUT_MS_MAX else 0
             if retry.size:
-                c.attempt.size = 0
-                put_bytes(&c.attempt, retry.data, retry.size)
+                c.blocking.attempt.size = 0
+                put_bytes(&c.blocking.attempt, retry.data, retry.size)
         try:
-            waiter = self._waiter(slice_bytes(buffer_slice(&c.attempt)), c.database, c.ticket)
+            waiter = self._waiter(slice_bytes(buffer_slice(&c.blocking.attempt)), c.session.database, c.blocking.ticket)
         except MemoryError:
             pass
         if waiter is None:
             self.connections.drop(c)
             return
         waiter.connection = c
-        waiter.level = min(c.level or self.levels.level_of_keys(waiter.keys), LEVEL_LOCAL_QUORUM)
-        c.blocked = True
+        waiter.level = min(c.session.level or self.levels.level_of_keys(waiter.keys), LEVEL_LOCAL_QUORUM)
+        pending_enter(c, PENDING_BLOCKED)
         self.clients[c.id] = waiter
-        if c.blocked_until_ns:
+        if c.blocking.until_ns:
             if len(self.timeouts) > 2 * len(self.clients) + 64:
                 self.timeouts = [entry for entry in self.timeouts if not (<Waiter>entry[2]).ended]
                 heapq.heapify(self.timeouts)
-            heapq.heappush(self.timeouts, (c.blocked_until_ns, waiter.rank, waiter))
-            self._schedule(c.blocked_until_ns)
+            heapq.heappush(self.timeouts, (c.blocking.until_ns, waiter.rank, waiter))
+            self._schedule(c.blocking.until_ns)
         self._place(waiter, ticket == 0)
 
     cdef Waiter _waiter(self, bytes text, int database, int64_t ticket):
@@ -381,7 +384,7 @@ cdef class Blocking:
         """Retry the commands whose stored keys a new `KeyMap` has changed."""
         cdef Waiter waiter
         for waiter in [*self.clients.values(), *self.served.values()]:
-            database = waiter.database if waiter.connection == NULL else waiter.connection.database
+            database = waiter.database if waiter.connection == NULL else waiter.connection.session.database
             if self._waiter(waiter.text, database, 0).words != waiter.words:
                 self._wake(waiter)
 
@@ -412,9 +415,9 @@ cdef class Blocking:
             del self.served[waiter.token]
             return 0
         del self.clients[c.id]
-        c.blocked = False
+        pending_enter(c, PENDING_NONE)
         # The commands behind it have not been waiting for an overloaded node.
-        c.arrived_ns = c.age_ns = 0
+        forget_input_age(c)
         return 0
 
     cdef int _finish(self, Waiter waiter, bytes reply, str refused) except -1:
@@ -437,8 +440,8 @@ cdef class Blocking:
             return True
         self._end(waiter)
         if (
-            c.state != ConnectionState.CONNECTION_OPEN or peer_closed(c)
-            or put_bytes(&c.request, c.attempt.data, c.attempt.size) < 0
+            not is_open(c) or peer_closed(c)
+            or put_bytes(&c.request, c.blocking.attempt.data, c.blocking.attempt.size) < 0
         ):
             self.connections.drop(c)
             return False
@@ -449,7 +452,7 @@ cdef class Blocking:
     def unblock(self, uint64_t client_id, bint error):
         """End a client's wait as if it had timed out, or with an error. Returns whether it was blocked."""
         cdef Waiter waiter = self.clients.get(client_id)
-        if waiter is None or waiter.connection.state == ConnectionState.CONNECTION_DEAD:
+        if waiter is None or is_dead(waiter.connection):
             return False
         self._finish(waiter, UNBLOCKED if error else _timeout_reply(waiter.connection), "")
         return True
@@ -623,7 +626,7 @@ cdef class Blocking:
     cdef int send(self) except -1:
         cdef size_t i
         for i in range(self.connections.dead.size):
-            if self.connections.dead.items[i].blocked:
+            if is_blocked(self.connections.dead.items[i]):
                 self._end(self.clients[self.connections.dead.items[i].id])
         if self.signals.size:
             self.wake_ready()

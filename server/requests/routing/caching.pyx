@@ -9,10 +9,12 @@ from everwrite.crdt.buckets cimport Buckets
 from everwrite.keys.change_cursor cimport user_key_hash
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command, Family, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.resp cimport Parsed, Parser, parser_free, parser_init, parser_next, parser_restart
+from everwrite.server.requests.connections.client cimport session_take_bypass
 from everwrite.server.requests.connections.connection cimport (
-    BYPASS_NONE, BYPASS_ONCE, FLAG_CONTEXT, OUTPUT_SOFT_BYTES_MAX, Connection, Slot, monotonic_ns, output_waiting,
+    FLAG_CONTEXT, OUTPUT_SOFT_BYTES_MAX, Connection, Slot, monotonic_ns, output_waiting,
 )
 from everwrite.server.requests.connections.context cimport has_context
+from everwrite.server.requests.connections.counts cimport count_commands
 from everwrite.server.requests.connections.databases cimport ALREADY_STORED, stored_command
 from everwrite.server.requests.routing.batches cimport Batch
 from everwrite.server.requests.routing.hot_cache cimport Entry, HotCache
@@ -121,24 +123,23 @@ cdef class Caching:
         int* target
     ) noexcept nogil:
         cdef bint taken = self.takes(command, parsed, level)
-        cdef int before = target[0], bypass = c.bypass, age_ms
+        cdef int before = target[0], bypass, age_ms
         cdef const Entry* found
         self.lease = 0
-        if (c.token and not (c.roams or taken)) or output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
+        if (c.batch.token and not (c.batch.roams or taken)) or output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
             return CACHED_BREAK
         if command.family == Family.FAMILY_WRITE:
             # The read could be the slower one, and see this write.
             if self.run_reads_elsewhere:
                 return CACHED_BREAK
             self.run_writes = True
-        if bypass == BYPASS_ONCE:
-            c.bypass = BYPASS_NONE
+        bypass = session_take_bypass(c)
         # What the run writes is to be seen by its reads: these go the same way.
-        if bypass or self.run_writes or before == 0 or c.flags & FLAG_CONTEXT:
+        if bypass or self.run_writes or before == 0 or c.batch.flags & FLAG_CONTEXT:
             return CACHED_NOTHING
         age_ms = self._max_age_ms(c, command, parsed)
         if age_ms:
-            found = self._look_within(parsed.args[1], text, _form(c.protocol, level), reachable, age_ms)
+            found = self._look_within(parsed.args[1], text, _form(c.session.protocol, level), reachable, age_ms)
             # Without its user's context it goes in another batch than the writes.
             self.run_reads_elsewhere |= found == NULL and has_context(c)
         elif taken and not has_context(c):
@@ -149,21 +150,21 @@ cdef class Caching:
         if found == NULL:
             return CACHED_NOTHING
         self.reply = self.cache.reply_of(found)
-        if c.first_slot != NULL:
+        if c.run.first != NULL:
             return CACHED_HELD
         if put_bytes(&c.output, self.reply.data, self.reply.size) < 0:
             return CACHED_NOTHING
-        c.replies += 1
+        count_commands(c, 0, 1)
         return CACHED_REPLIED
 
     cdef int _max_age_ms(self, const Connection* c, const Command* command, const Parser* parsed) noexcept nogil:
         """How old an answer to the command may be by its bucket; 0: the bucket has no say."""
         if self.max_ages.count == 0 or not self.takes(command, parsed, LEVEL_ONE):
             return 0
-        if c.level or c.in_session or c.database:
+        if c.session.level or c.session.causal or c.session.database:
             return 0
         # A stale read would defeat WATCH, and a tracking client would keep it past the leader's invalidation.
-        if c.transaction.watched_count or c.tracking:
+        if c.transaction.watched_count or c.session.tracking:
             return 0
         return self.max_ages.level(parsed.args[1])
 
@@ -185,10 +186,10 @@ cdef class Caching:
         cdef int owner = self.owners[key_hash >> (64 - self.bits)]
         cdef const Entry* entry
         # What another node sends stays here, or two that know of different owners could send it back and forth.
-        if owner != 0 and (not c.token or c.roams) and reachable >> owner & 1:
+        if owner != 0 and (not c.batch.token or c.batch.roams) and reachable >> owner & 1:
             target[0] = owner
             return NULL
-        entry = self.cache.find(key_hash, text, c.protocol, self.watched & reachable, monotonic_ns())
+        entry = self.cache.find(key_hash, text, c.session.protocol, self.watched & reachable, monotonic_ns())
         if entry == NULL:
             self.lease = self.cache.lease(key_hash)
         return entry
@@ -199,11 +200,13 @@ cdef class Caching:
     ) noexcept nogil:
         cdef const Entry* entry = NULL
         cdef size_t consumed = 0
-        if not self.lasting or c.token or c.bypass or has_context(c) or not self.takes(command, parsed, level):
+        if not self.lasting or c.batch.token or c.session.bypass or has_context(c) or not self.takes(
+            command, parsed, level
+        ):
             return slice_of(NULL, 0)
         if parser_next(&self.reader, data, size, &consumed) == Parsed.PARSE_COMMAND:
             entry = self.cache.find_alone(
-                user_key_hash(parsed.args[1]), slice_of(data, consumed), c.protocol, monotonic_ns()
+                user_key_hash(parsed.args[1]), slice_of(data, consumed), c.session.protocol, monotonic_ns()
             )
         parser_restart(&self.reader)
         return self.cache.reply_of(entry) if entry != NULL else slice_of(NULL, 0)

@@ -37,8 +37,8 @@ cdef class Followers:
         cdef size_t i, at
         for i in range(self.replies.connections.held.size):
             c = self.replies.connections.held.items[i]
-            for at in range(c.spans_reached, c.spans.size // sizeof(Span)):
-                span = <Span*>c.spans.data + at
+            for at in range(c.held.reached, c.held.spans.size // sizeof(Span)):
+                span = <Span*>c.held.spans.data + at
                 # The session's next write may go to any other leader, which has to wait for this one.
                 if span.all_until_ns or (span.in_session and self.quorums.sharded):
                     return self.quorums.alive & ~<uint64_t>1
@@ -104,9 +104,9 @@ cdef class Followers:
             return False
         for i in range(self.replies.connections.held.size):
             c = self.replies.connections.held.items[i]
-            if now - c.calls_ns < SLOW_NS or c.spans_reached * sizeof(Span) == c.spans.size:
+            if now - c.counts.calls_ns < SLOW_NS or c.held.reached * sizeof(Span) == c.held.spans.size:
                 continue
-            span = <Span*>c.spans.data + c.spans_reached
+            span = <Span*>c.held.spans.data + c.held.reached
             placement = self.quorums.placement(max(span.partition, 0))
             owing = awaited & (placement.writes | placement.joint) if span.level > LEVEL_ONE else 0
             for member in range(1, self.quorums.members):

@@ -23,7 +23,6 @@ from everwrite.util.coding cimport Buffer
 cdef enum:
     MEMBER_GONE = -1                    # of a batch whose member is none any more
 
-cdef const char* GONE
 cdef const char* NO_MEMORY
 
 
@@ -66,7 +65,7 @@ cdef class ForwardQueue:
     cdef void note_overtaken(self, Batch* batch, size_t attempted) noexcept nogil
     cdef void requeue(self, Batch* batch, bint sent, bint elsewhere) noexcept nogil
     cdef void route_again(self, Batch* batch, Slot* slot) noexcept nogil
-    cdef void take_back(self, Slot* slot, const uint8_t* text) noexcept nogil
+    cdef void take_back(self, Slot* slot, const uint8_t* text, bint behind) noexcept nogil
     cdef bint expire_batch(self, Batch* batch, int64_t now) noexcept nogil
 
     cdef void _free_batch(self, Batch* batch) noexcept nogil

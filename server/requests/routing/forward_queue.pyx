@@ -5,18 +5,22 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.resp cimport Parsed, parser_free, parser_init, parser_next, parser_restart
+from everwrite.server.requests.connections.buffer_budget cimport budget_charge
+from everwrite.server.requests.connections.client cimport session_note_targets
 from everwrite.server.requests.connections.connection cimport (
-    FLAG_CALL, FLAG_CONTEXT, Connection, Slot, input_prepend, monotonic_ns, slots_leave,
+    FLAG_CALL, FLAG_CONTEXT, Connection, Slot, input_prepend, monotonic_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts, put_command, strip_context
 from everwrite.server.requests.connections.databases cimport ALREADY_STORED, stored_command
-from everwrite.server.requests.connections.slots cimport answer, flush_waiting
+from everwrite.server.requests.connections.pending cimport pending_retry
+from everwrite.server.requests.connections.slots cimport answer, flush_waiting, slots_leave
 from everwrite.server.requests.routing.batches cimport (
     BATCH_OPEN, BATCH_PARKED, BATCH_SENT, Batch, batch_add, batch_bytes, batch_for, batch_free, batch_unlink,
 )
 from everwrite.server.requests.routing.caching cimport Caching
 from everwrite.server.requests.routing.levels cimport Levels, is_data_command
+from everwrite.server.requests.routing.peer_replies cimport GONE, UNSERVED
 from everwrite.server.requests.routing.quorum_reads cimport REFUSAL_BYTES, REFUSAL_UNAVAILABLE, QuorumReads
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL
 from everwrite.server.requests.routing.routes cimport (
@@ -27,16 +31,9 @@ from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice
 cdef enum:
     RETRY_NS = 20_000_000               # until what nobody would run is tried again
 
-GONE = (
-    b"-UNAVAILABLE no node that serves the key can be reached; nothing was done: try again "
-    b"(required 1, alive 0)\r\n"
-)
 cdef const char* SCATTERED = (
     b"-UNAVAILABLE the command's keys are being moved to different nodes; nothing was done: try again "
     b"(required 1, alive 0)\r\n"
-)
-cdef const char* UNSERVED = (
-    b"-UNAVAILABLE no node has taken on the key yet; nothing was done: try again (required 1, alive 0)\r\n"
 )
 cdef const char* READ_EXPIRED = (
     b"-READTIMEOUT the node that serves the key didn't do so in time; nothing was done: try again "
@@ -86,7 +83,7 @@ cdef class ForwardQueue:
         cdef Batch* batch
         while c != NULL:
             slots_leave(c)
-            c = c.next
+            c = c.lists.next
         while self.batches != NULL:
             batch = self.batches
             self.batches = batch.next
@@ -103,17 +100,15 @@ cdef class ForwardQueue:
         if member < 0 and not self.retry_ns:
             self.retry_ns = monotonic_ns() + RETRY_NS
         if slot.writes and slot.connection != NULL and member >= 0:
-            slot.connection.wrote_at |= <uint64_t>1 << member
+            session_note_targets(slot.connection, slot.connection.session.wrote_at | <uint64_t>1 << member)
         self.account(batch)
         return True
 
     cdef void account(self, Batch* batch) noexcept nogil:
-        cdef size_t now = batch_bytes(batch)
-        self.connections.buffer_bytes += now - batch.accounted
-        batch.accounted = now
+        budget_charge(&self.connections.budget, &batch.share, batch_bytes(batch))
 
     cdef void _free_batch(self, Batch* batch) noexcept nogil:
-        self.connections.buffer_bytes -= batch.accounted
+        budget_charge(&self.connections.budget, &batch.share, 0)
         batch_free(batch)
 
     cdef void refuse(self, Batch* batch, const char* text) noexcept nogil:
@@ -252,7 +247,7 @@ cdef class ForwardQueue:
         """Whether a write that may have been applied can be sent again: it has a request id, and is not pipelined."""
         return (
             slot.once and self.leaders.governs(slot.level, slot.flags) and slot.connection != NULL
-            and slot.connection.first_slot == slot == slot.connection.last_slot and not slot.in_session
+            and slot.connection.run.first == slot == slot.connection.run.last and not slot.in_session
         )
 
     cdef void route_again(self, Batch* batch, Slot* slot) noexcept nogil:
@@ -281,9 +276,9 @@ cdef class ForwardQueue:
             self.reads.describe(REFUSAL_UNAVAILABLE, self.routes.lack, refusal)
             answer(self.connections, slot, refusal)
             return
-        if target == TARGET_SPLIT and slot.connection.first_slot == slot == slot.connection.last_slot:
+        if target == TARGET_SPLIT and slot.connection.run.first == slot == slot.connection.run.last:
             # It is a run of its own, so it can begin again and be divided.
-            self.take_back(slot, text)
+            self.take_back(slot, text, False)
             return
         if target == TARGET_GONE or target == TARGET_SPLIT:
             self.counters.unreachable += 1
@@ -298,8 +293,8 @@ cdef class ForwardQueue:
         if not self.enter(slot, text, slot.size, target):
             answer(self.connections, slot, NO_MEMORY)
 
-    cdef void take_back(self, Slot* slot, const uint8_t* text) noexcept nogil:
-        """Put the command of a connection's only slot back into its input."""
+    cdef void take_back(self, Slot* slot, const uint8_t* text, bint behind) noexcept nogil:
+        """Put the command of a connection's only slot back into its input. `behind`: see PendingCommand."""
         cdef Connection* c = slot.connection
         cdef Slice command = slice_of(text, slot.size)
         cdef size_t consumed = 0
@@ -313,10 +308,9 @@ cdef class ForwardQueue:
             parser_restart(&self.rereader)
             command = buffer_slice(&self.unwrapped)
         if failed or input_prepend(c, command) < 0:
-            c.behind = False
             answer(self.connections, slot, NO_MEMORY)
             return
-        c.limit_ns = max(slot.deadline_ns - monotonic_ns(), 1)
+        pending_retry(c, max(slot.deadline_ns - monotonic_ns(), 1), behind)
         answer(self.connections, slot, b"")
 
     cdef void _move_reads(self) noexcept nogil:
@@ -358,8 +352,8 @@ cdef class ForwardQueue:
         cdef Batch* batch = self.batches
         cdef size_t i
         while c != NULL:
-            c.wrote_at = _moved_mask(moved, c.wrote_at)
-            c = c.next
+            session_note_targets(c, _moved_mask(moved, c.session.wrote_at))
+            c = c.lists.next
         self.routes.reachable = _moved_mask(moved, self.routes.reachable)
         while batch != NULL:
             if batch.member > 0:

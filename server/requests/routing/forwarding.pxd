@@ -18,7 +18,7 @@ from libc.stdint cimport uint8_t
 from everwrite.server.commands.auth.policy cimport Policy
 from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
-from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.connections.connection cimport Connection, ServedBatch
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.routing.batch_exchange cimport BatchExchange
 from everwrite.server.requests.routing.blocking cimport Blocking
@@ -55,11 +55,14 @@ cdef class Forwarder:
     cdef Buffer built                   # the command for an EXEC
     cdef Buffer queued                  # the replies to the commands before it
     cdef Slice following                # the input behind a connection's `request`, while that is dispatched
+    cdef size_t ahead                   # bytes behind its first command that the last `gather` has taken
 
+    # A virtual connection for a batch; see `Frontend.serve_forward`. NULL: nothing can be taken on now.
+    cdef Connection* serve(self, const ServedBatch* batch, int level, int protocol, int bypass, Slice text) noexcept
     # What is to become of the command that the connection's parser holds, which begins at `data`.
     cdef int detour(self, Connection* c, const Command* command, const uint8_t* data, size_t size) noexcept nogil
     # Enter the run of commands that begins at `data` and may go out at once: those of keys elsewhere and, behind or
-    # before them, of this node's own. The connection's `ahead` says how far it goes behind the first command.
+    # before them, of this node's own.
     cdef void gather(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil
 
     cdef bint _joins_wave(self, const Connection* c, const Command* command, int level) noexcept nogil

@@ -1,7 +1,7 @@
 """Commands of keys that other nodes of the region answer for; forwarding.pxd says how."""
 
 cimport cython
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t
 from libc.stdlib cimport free
 from libc.string cimport strlen
 
@@ -11,28 +11,34 @@ from everwrite.server.commands.resp.resp cimport (
     REPLY_BYTES_MAX, Parsed, Reply, parser_free, parser_init, parser_next, parser_restart,
 )
 from everwrite.server.requests.connections.access cimport judge_command
+from everwrite.server.requests.connections.buffer_budget cimport budget_exceeded
 from everwrite.server.requests.connections.connection cimport (
-    BYPASS_ALWAYS, FLAG_CONTEXT, FLAG_RELAY, Connection, ConnectionState, Muting, Slot, buffer_reset, monotonic_ns,
+    BATCH_NOT_SERVED, FLAG_CONTEXT, Connection, Muting, ServedBatch, Slot, buffer_reset, is_bound, is_dead,
+    monotonic_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts, has_context, put_command, strip_context
+from everwrite.server.requests.connections.counts cimport count_commands, note_command
 from everwrite.server.requests.connections.databases cimport database_in, key_database, store_keys
+from everwrite.server.requests.connections.pending cimport pending_end
 from everwrite.server.requests.connections.slots cimport add_slot, deliver, new_slot, run_begins
-from everwrite.server.requests.connections.virtual_connections cimport open_virtual
+from everwrite.server.requests.connections.virtual_connections cimport open_virtual, return_batch
 from everwrite.server.requests.routing.batch_exchange cimport BatchExchange
 from everwrite.server.requests.routing.blocking cimport Blocking
 from everwrite.server.requests.routing.caching cimport (
     CACHED_BREAK, CACHED_HELD, CACHED_NOTHING, CACHED_REPLIED, Caching,
 )
-from everwrite.server.requests.routing.forward_queue cimport GONE, NO_MEMORY, ForwardCounters, ForwardQueue
+from everwrite.server.requests.routing.forward_queue cimport NO_MEMORY, ForwardCounters, ForwardQueue
 from everwrite.server.requests.routing.levels cimport Levels, is_data_command
-from everwrite.server.requests.routing.quorum_reads cimport REFUSAL_BYTES, REFUSAL_UNAVAILABLE, QuorumReads
+from everwrite.server.requests.routing.peer_replies cimport GONE
+from everwrite.server.requests.routing.quorum_reads cimport (
+    REFUSAL_BYTES, REFUSAL_UNAVAILABLE, QuorumReads, cancel_repeat, repeat_question,
+)
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, PARTITION_ANY
 from everwrite.server.requests.routing.routes cimport (
     TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT, Routes,
 )
 from everwrite.server.requests.routing.transactions cimport Transactions
-from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 
 cdef enum:
@@ -76,20 +82,10 @@ cdef class Forwarder:
 
     # -- for the frontend
 
-    def serve(self, uint64_t token, int level, int protocol, int flags, int64_t timeout_ns, bytes text, bint roams,
-              bint bypass):
-        """Run commands on a connection without a socket; see `Frontend.serve_forward`."""
-        cdef Connection* c
-        if self.connections.closed or self.connections.buffer_bytes > self.connections.buffer_bytes_max:
-            return False
-        c = open_virtual(self.connections, token, level, protocol, flags, timeout_ns, bytes_slice(text))
-        if c == NULL:
-            return False
-        c.roams = roams or flags & FLAG_RELAY
-        if bypass:
-            c.bypass = BYPASS_ALWAYS
-        self.queue.counters.served += not roams
-        return True
+    cdef Connection* serve(self, const ServedBatch* batch, int level, int protocol, int bypass, Slice text) noexcept:
+        if self.connections.closed or not self.connections.has_room(NULL):
+            return NULL
+        return open_virtual(self.connections, batch, level, protocol, bypass, text)
 
     def statistics(self):
         """Counters and gauges of forwarding, by name."""
@@ -114,31 +110,29 @@ cdef class Forwarder:
         cdef char text[REFUSAL_BYTES]
         cdef Slice known
         cdef int level = self.levels.level_of(c, command, &c.parser)
-        cdef int target = self.routes.route(command, &c.parser, level, c.flags, 0)
+        cdef int target = self.routes.route(command, &c.parser, level, c.batch.flags, 0)
         if target == TARGET_HERE:
             if not self._joins_wave(c, command, level):
                 return DETOUR_NONE
             self.gather(c, data, size)
             return DETOUR_TAKEN
-        if c.token and not c.roams and not command.keyed:
+        if is_bound(c) and not command.keyed:
             return DETOUR_NONE
-        if c.credit:
+        if c.read.credit:
             # The lease has lapsed since the quorum read.
-            c.credit = 0
-            c.anew = True
+            repeat_question(c)
         if target == TARGET_NO_QUORUM:
             self.reads.describe(REFUSAL_UNAVAILABLE, self.routes.lack, text)
             self._refuse_now(c, text)
-        elif c.token and not c.roams and not self.caching.takes(command, &c.parser, level):
-            c.refused = True
-            c.state = ConnectionState.CONNECTION_CLOSING
+        elif is_bound(c) and not self.caching.takes(command, &c.parser, level):
+            return_batch(c, BATCH_NOT_SERVED)
         elif target == TARGET_SPLIT and self.routes.divisible[command.index]:
             return DETOUR_SPLIT
         elif target == TARGET_GONE:
             known = self.caching.last_known(c, command, &c.parser, data, size, level)
             self.queue.counters.unreachable += known.size == 0
             self._reply_now(c, known if known.size else slice_of(<const uint8_t*>GONE, strlen(GONE)))
-        elif self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+        elif not self.connections.has_room(c):
             self._refuse_now(c, b"-ERR the node's memory for requests is used up; try again later\r\n")
         else:
             self.gather(c, data, size)
@@ -149,9 +143,9 @@ cdef class Forwarder:
         return (
             self.connections.now_ns < self.exchange.waves.until_ns and command != NULL
             and command.family == FAMILY_WRITE and self.routes.key_count == 1
-            and level == LEVEL_LOCAL_QUORUM and self.leaders.governs(level, c.flags)
-            and not (c.token or c.credit or c.in_session or self._goes_alone(c, command, level))
-            and self.connections.buffer_bytes <= self.connections.buffer_bytes_max
+            and level == LEVEL_LOCAL_QUORUM and self.leaders.governs(level, c.batch.flags)
+            and not (c.batch.token or c.read.credit or c.session.causal or self._goes_alone(c, command, level))
+            and not budget_exceeded(&self.connections.budget)
         )
 
     cdef void _refuse_now(self, Connection* c, const char* text) noexcept nogil:
@@ -159,21 +153,20 @@ cdef class Forwarder:
 
     cdef void _reply_now(self, Connection* c, Slice reply) noexcept nogil:
         """Answer the command that the connection's parser holds."""
-        c.limit_ns = 0
-        c.anew = False
-        c.commands += 1
-        c.replies += 1
+        pending_end(c)
+        cancel_repeat(c)
+        count_commands(c, 1, 1)
         if put_bytes(&c.output, reply.data, reply.size) < 0:
             self.connections.drop(c)
 
     cdef void gather(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil:
         """Enter the run of commands that begins at `data` and may go out at once, or refuse the first one."""
         cdef size_t at = 0, consumed = 0, first = 0
-        cdef int64_t deadline_ns = c.deadline_ns if c.anew and c.deadline_ns else (
-            monotonic_ns() + (c.limit_ns if c.limit_ns else self.levels.patience(c))
+        cdef int64_t deadline_ns = c.read.deadline_ns if c.read.anew and c.read.deadline_ns else (
+            monotonic_ns() + (c.pending.limit_ns or self.levels.patience(c))
         )
         # A sender that has set a timeout of its own may report the commands as failed after it.
-        cdef bint firm = c.expires_ns or 0 < c.timeout_ns < self.levels.timeout_ns
+        cdef bint firm = c.batch.expires_ns or 0 < c.batch.timeout_ns < self.levels.timeout_ns
         cdef int64_t latest_ns = deadline_ns if firm else self.levels.latest_deadline(c)
         cdef const Command* command
         cdef Slot* slot
@@ -181,7 +174,7 @@ cdef class Forwarder:
         cdef int database, commands_max = run_begins(c)
         cdef bint wraps = has_context(c) and not carries_contexts(c), executes, alone
         cdef Slice text
-        if c.muted > Muting.MUTE_ALL or self.connections.pause:
+        if c.session.muted > Muting.MUTE_ALL or self.connections.pause:
             commands_max = 1    # the executor has to see the next one
         self.caching.begin_run()
         while commands < commands_max and at < size:
@@ -228,7 +221,7 @@ cdef class Forwarder:
             if commands and self.levels.home_count and self.levels.writes_away(command, &self.scout):
                 break
             level = self.levels.level_of(c, command, &self.scout)
-            target = self.routes.route(command, &self.scout, level, c.flags, 0)
+            target = self.routes.route(command, &self.scout, level, c.batch.flags, 0)
             partition = self.routes.partition
             alone = self._goes_alone(c, command, level)
             if alone and commands:
@@ -246,7 +239,7 @@ cdef class Forwarder:
                 break
             level = min(level, LEVEL_ALL)   # the first one Python runs, at its own level, or it is refused
             self._answer_queued(c)
-            if c.state == ConnectionState.CONNECTION_DEAD:
+            if is_dead(c):
                 break
             begun = self.caching.begin_command(c, command, &self.scout, text, level, self.routes.reachable, &target)
             if begun == CACHED_BREAK:
@@ -255,7 +248,7 @@ cdef class Forwarder:
                 slot = new_slot(self.connections, c, command, level, partition, deadline_ns)
                 if slot != NULL and wraps and not self.caching.lease:
                     slot.flags |= FLAG_CONTEXT
-                    slot.in_session = c.in_session and is_data_command(command, &self.scout)
+                    slot.in_session = c.session.causal and is_data_command(command, &self.scout)
                     text = buffer_slice(&self.wrapped)
                 if slot == NULL or (begun != CACHED_HELD and not self.queue.enter(slot, text.data, text.size, target)):
                     free(slot)
@@ -264,7 +257,7 @@ cdef class Forwarder:
                 add_slot(self.connections, c, slot)
                 if begun == CACHED_HELD:
                     deliver(self.connections, slot, self.caching.reply.data, self.caching.reply.size)
-            c.last_command = command.index
+            note_command(c, command.index)
             if executes:
                 self.transactions.end(c)
             if commands == 0:
@@ -273,7 +266,7 @@ cdef class Forwarder:
             elsewhere += begun == CACHED_NOTHING and target > 0
             at += consumed
             # A session's next command carries what this one has seen.
-            if alone or (wraps and c.in_session):
+            if alone or (wraps and c.session.causal):
                 break
             if data == c.request.data:
                 data, size, at, first = self.following.data, self.following.size, 0, 0
@@ -285,20 +278,18 @@ cdef class Forwarder:
         if commands == 0:
             self._refuse_now(c, NO_MEMORY)
             return
-        if c.anew:
-            c.anew = False
-            c.deadline_ns = 0
-        c.limit_ns = 0
-        c.ahead = at - first
-        c.commands += commands
-        self.exchange.waves.gathered += c.last_slot != NULL and c.last_slot.writes
+        pending_end(c)
+        cancel_repeat(c)
+        count_commands(c, commands, 0)
+        self.ahead = at - first
+        self.exchange.waves.gathered += c.run.last != NULL and c.run.last.writes
         self.queue.counters.commands += elsewhere
 
     cdef bint _goes_alone(self, const Connection* c, const Command* command, int level) noexcept nogil:
         """Whether the command that was routed last has to be a run of its own."""
-        if self.routes.key_count == 0 or command.run == NULL or c.awaits:
+        if self.routes.key_count == 0 or command.run == NULL or c.pending.awaits:
             return True
-        if self.blocking.may_block[command.index] and c.token == 0:
+        if self.blocking.may_block[command.index] and c.batch.token == 0:
             return True
         # It may have another target, or level, than a command that names only one of its keys.
         if self.routes.partition != PARTITION_ANY:
@@ -308,9 +299,9 @@ cdef class Forwarder:
     cdef bint _queue(self, Connection* c, const Command* command, Slice text) noexcept nogil:
         """Answer a command of a transaction within a run, so that its EXEC can join that. False: it ends the run."""
         cdef Reply writer
-        if c.first_slot == NULL or not self.transactions.answers_at_once(command):
+        if c.run.first == NULL or not self.transactions.answers_at_once(command):
             return False
-        writer.out, writer.protocol, writer.failed, writer.limit = &self.queued, c.protocol, 0, REPLY_BYTES_MAX
+        writer.out, writer.protocol, writer.failed, writer.limit = &self.queued, c.session.protocol, 0, REPLY_BYTES_MAX
         self.transactions.take(c, command, &self.scout, text, &writer)
         if writer.failed:
             self.connections.drop(c)
@@ -319,7 +310,7 @@ cdef class Forwarder:
     cdef void _answer_queued(self, Connection* c) noexcept nogil:
         """Give the replies of `_queue` their place in the run."""
         cdef Slot* slot
-        if self.queued.size and c.state != ConnectionState.CONNECTION_DEAD:
+        if self.queued.size and not is_dead(c):
             slot = new_slot(self.connections, c, command_at(0), 0, PARTITION_ANY, 0)
             if slot == NULL:
                 self.connections.drop(c)

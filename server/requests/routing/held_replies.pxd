@@ -1,6 +1,6 @@
 """Replies that wait until the writes that they tell of are durable: here, and on as many replicas as the level needs.
 
-Invariant: a connection is in `Connections.held` while `c.held`; nothing is sent to it and none of its commands runs.
+Invariant: a connection is in `Connections.held` while `c.held.active`.
 """
 
 cimport cython

@@ -6,7 +6,6 @@ from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport memset, strlen
 
-from everwrite.crdt.clock cimport vector_raise
 from everwrite.crdt.state cimport SPACE_USER, head_context
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.once_commands cimport run_once
@@ -16,12 +15,18 @@ from everwrite.server.commands.resp.dispatch cimport (
 from everwrite.server.commands.resp.resp cimport Reply
 from everwrite.server.common.util.poller cimport Interest, poller_add
 from everwrite.server.replication.replicator.syncer cimport Syncer
+from everwrite.server.requests.connections.client cimport session_raise
 from everwrite.server.requests.connections.connection cimport (
-    KEPT_BUFFER_BYTES, Connection, ConnectionState, SourceKind, input_prepend, list_push, monotonic_ns,
+    BATCH_NOT_SERVED, KEPT_BUFFER_BYTES, Connection, SourceKind, has_socket, input_prepend, is_dead, is_deferred,
+    is_open, list_push, monotonic_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.connections.counts cimport record_latency
+from everwrite.server.requests.connections.virtual_connections cimport return_batch
 from everwrite.server.requests.routing.leaders cimport ROLE_HOLDER, ROLE_NONE, Leaders
 from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.peer_replies cimport LEASE_LOST
+from everwrite.server.requests.routing.quorum_reads cimport end_question
 from everwrite.server.requests.routing.quorums cimport (
     LEVEL_LOCAL_QUORUM, LEVEL_ONE, PARTITION_ANY, Quorums, required_of,
 )
@@ -37,11 +42,11 @@ cdef enum:
 
 
 cdef inline Span* _spans(const Connection* c) noexcept nogil:
-    return <Span*>c.spans.data
+    return <Span*>c.held.spans.data
 
 
 cdef inline size_t _span_count(const Connection* c) noexcept nogil:
-    return c.spans.size // sizeof(Span)
+    return c.held.spans.size // sizeof(Span)
 
 
 @cython.final
@@ -69,20 +74,20 @@ cdef class HeldReplies:
         self, Connection* c, const Command* command, Slice text, size_t start, int level, bint changed
     ) noexcept nogil:
         cdef uint64_t newest = self.store.keyspace.last_timestamp()
-        cdef size_t before = c.spans.size
+        cdef size_t before = c.held.spans.size
         cdef KeyWalk walk
         cdef int failed = 0
         cdef bint by_key, follows, whole
         cdef Span span
         if command.family != FAMILY_WRITE and newest <= self.synced and not (
-            self.quorums.sharded or c.repeatable.size or command.everywhere or newest > self.quorums.quorum_held
+            self.quorums.sharded or c.held.repeatable.size or command.everywhere or newest > self.quorums.quorum_held
         ):
             return  # the usual read: every write so far is durable
         memset(&span, 0, sizeof(span))
-        span.leased = self.leaders.governs(level, c.flags)
+        span.leased = self.leaders.governs(level, c.batch.flags)
         span.writes = command.family == FAMILY_WRITE
         span.changed = changed
-        span.in_session = c.in_session and changed
+        span.in_session = c.session.causal and changed
         span.level = LEVEL_LOCAL_QUORUM if span.leased else LEVEL_ONE
         # "It is there already" promises as much as "it is there now"; an error promises nothing.
         if level and span.writes and (changed or (c.output.size > start and c.output.data[start] != b"-")):
@@ -94,7 +99,7 @@ cdef class HeldReplies:
         # EW.ONCE may reply from its record, and a routed command may read keys that it does not name.
         by_key = not (changed or command.routed or command.run == run_once) and (span.leased or span.level == LEVEL_ONE)
         # Behind a reply that may have to be repeated, this one has to be repeated too.
-        follows = span.leased and c.repeatable.size
+        follows = span.leased and c.held.repeatable.size
         if not follows and (span.level == LEVEL_ONE or not self.quorums.sharded) and self._is_durable(&span):
             return
         if newest > max(self.synced, self.sync_wanted):
@@ -102,28 +107,30 @@ cdef class HeldReplies:
             self.sync_wanted, self.wants_sync = newest, True
         span.start = start
         span.end = c.output.size
-        span.text = c.repeatable.size
+        span.text = c.held.repeatable.size
         whole = not command.keyed or (span.level == LEVEL_ONE and not by_key)
         if whole:
-            failed = put_bytes(&c.spans, &span, sizeof(span))
+            failed = put_bytes(&c.held.spans, &span, sizeof(span))
         walk = keys_begin(command, c.parser.args, c.parser.count)
         while not whole and keys_next(&walk):
             if span.level > LEVEL_ONE:
                 span.partition = self.leaders.partition_of(walk.key)
             span.timestamp = self._newest_write(walk.key) if by_key else newest
-            if c.spans.size > before and _spans(c)[_span_count(c) - 1].partition == span.partition:
+            if c.held.spans.size > before and _spans(c)[_span_count(c) - 1].partition == span.partition:
                 _spans(c)[_span_count(c) - 1].timestamp = max(_spans(c)[_span_count(c) - 1].timestamp, span.timestamp)
             elif follows or not self._is_durable(&span):
-                failed |= put_bytes(&c.spans, &span, sizeof(span))
-        if c.spans.size > before:
+                failed |= put_bytes(&c.held.spans, &span, sizeof(span))
+        if c.held.spans.size > before:
             self.wants_sync |= newest > self.synced
             if span.leased and not changed:
-                failed |= put_bytes(&c.repeatable, text.data, text.size)
+                failed |= put_bytes(&c.held.repeatable, text.data, text.size)
             if before == 0:
-                c.held_from = start
-                c.latest_ns = self.levels.latest_deadline(c)
+                c.held.start = start
+                c.held.latest_ns = self.levels.latest_deadline(c)
                 # The deadline of the question that was before it, or its own.
-                c.held_deadline_ns = monotonic_ns() + c.limit_ns if c.limit_ns and not c.deadline_ns else c.deadline_ns
+                c.held.deadline_ns = c.read.deadline_ns
+                if c.pending.limit_ns and not c.read.deadline_ns:
+                    c.held.deadline_ns = monotonic_ns() + c.pending.limit_ns
         if failed:
             # Its reply must not go out unacknowledged.
             c.output.size = start
@@ -146,29 +153,28 @@ cdef class HeldReplies:
 
     cdef void hold(self, Connection* c) noexcept nogil:
         cdef int64_t now
-        if c.held:
+        if c.held.active:
             return  # its client has gone, which shows as a socket that can be written to
-        if c.spans.size == 0:
+        if c.held.spans.size == 0:
             self.let_go(c)
             return
         now = monotonic_ns()
-        if c.held_deadline_ns == 0:
-            c.held_deadline_ns = now + self.levels.patience(c)
+        if c.held.deadline_ns == 0:
+            c.held.deadline_ns = now + self.levels.patience(c)
         # However patient its client: a replica that is filled anew counts on it that no write that it has acknowledged
         # before is still under way after that time.
-        c.held_deadline_ns = min(c.held_deadline_ns, now + self.levels.timeout_ns)
-        c.held = True
+        c.held.deadline_ns = min(c.held.deadline_ns, now + self.levels.timeout_ns)
+        c.held.active = True
         self.replies_held += not self.quorums.alone
         list_push(&self.connections.held, c)
 
     cdef void let_go(self, Connection* c) noexcept nogil:
-        c.held = False
-        c.held_deadline_ns = 0
-        c.spans.size = c.spans_reached = c.repeatable.size = 0
-        if c.repeatable.capacity > KEPT_BUFFER_BYTES:
-            buffer_free(&c.repeatable)
-        if not c.asking and not c.credit and not c.anew:
-            c.deadline_ns = 0
+        c.held.active = False
+        c.held.deadline_ns = 0
+        c.held.spans.size = c.held.reached = c.held.repeatable.size = 0
+        if c.held.repeatable.capacity > KEPT_BUFFER_BYTES:
+            buffer_free(&c.held.repeatable)
+        end_question(c)
 
     # -- between rounds
 
@@ -180,22 +186,22 @@ cdef class HeldReplies:
         cdef bint live = now < self.leaders.until_ns, intact
         for i in range(self.connections.held.size):
             c = self.connections.held.items[i]
-            if c.state != ConnectionState.CONNECTION_DEAD and self._waits(c, live):
+            if not is_dead(c) and self._waits(c, live):
                 self.connections.held.items[kept] = c
                 kept += 1
                 continue
-            intact = c.state != ConnectionState.CONNECTION_DEAD and self._rewind(c) and self._replace_failed(c)
-            if intact and c.in_session:
+            intact = not is_dead(c) and self._rewind(c) and self._replace_failed(c)
+            if intact and c.session.causal:
                 intact = self._learn(c)
             if not intact:
                 self.connections.drop(c)
             self.let_go(c)
-            self.connections.note_latency(c, now)
+            record_latency(c, &self.connections.latencies, now)
             if intact:
-                self.connections.returning += c.source.descriptor >= 0
+                self.connections.returning += has_socket(c)
                 self.connections.flush(c)
                 self.connections.make_ready(c)
-            elif c.token:
+            elif c.batch.token:
                 self.connections.collect(c)
         self.connections.held.size = kept
 
@@ -207,11 +213,11 @@ cdef class HeldReplies:
 
     cdef bint _waits(self, Connection* c, bint live) noexcept nogil:
         cdef const Span* span
-        while c.spans_reached < _span_count(c):
-            span = _spans(c) + c.spans_reached
+        while c.held.reached < _span_count(c):
+            span = _spans(c) + c.held.reached
             if span.failure == FAILURE_NONE and not self._is_due(span, live):
                 return True
-            c.spans_reached += 1
+            c.held.reached += 1
         return False
 
     cdef bint _learn(self, Connection* c) noexcept nogil:
@@ -221,7 +227,7 @@ cdef class HeldReplies:
         for i in range(_span_count(c)):
             if _spans(c)[i].failure == FAILURE_NONE:
                 newest = max(newest, _spans(c)[i].timestamp)
-        return vector_raise(&c.seen, self.store.keyspace.own_origin, newest) == 0
+        return session_raise(c, self.store.keyspace.own_origin, newest)
 
     cdef void take_sync(self) noexcept nogil:
         cdef uint64_t timestamp = 0
@@ -237,7 +243,7 @@ cdef class HeldReplies:
         self.commit_failed()
         for i in range(self.connections.held.size):
             c = self.connections.held.items[i]
-            for at in range(c.spans_reached, _span_count(c)):
+            for at in range(c.held.reached, _span_count(c)):
                 if _spans(c)[at].timestamp > self.synced:
                     self._fail(_spans(c) + at, FAILURE_COMMIT)
         # On a full disk reads go on, and see these writes.
@@ -254,7 +260,7 @@ cdef class HeldReplies:
         cdef Connection* c
         for i in range(self.connections.held.size):
             c = self.connections.held.items[i]
-            for at in range(c.spans_reached, _span_count(c)):
+            for at in range(c.held.reached, _span_count(c)):
                 if _spans(c)[at].leased and self.leaders.role(_spans(c)[at].partition) == ROLE_NONE:
                     self._fail(_spans(c) + at, FAILURE_DEPOSED)
 
@@ -265,8 +271,8 @@ cdef class HeldReplies:
         cdef bint deferred
         for i in range(self.connections.held.size):
             c = self.connections.held.items[i]
-            deferred = self.strict_until_ns <= now < self.levels.watchdog.deferred(c.held_deadline_ns, c.latest_ns)
-            for at in range(c.spans_reached, _span_count(c) if c.held_deadline_ns <= now else 0):
+            deferred = self.strict_until_ns <= now < self.levels.watchdog.deferred(c.held.deadline_ns, c.held.latest_ns)
+            for at in range(c.held.reached, _span_count(c) if c.held.deadline_ns <= now else 0):
                 span = _spans(c) + at
                 span.all_until_ns = 0
                 # Takeovers and fills count on the timeout of leaderless writes, and of those to a moving partition.
@@ -298,9 +304,9 @@ cdef class HeldReplies:
         """
         cdef size_t at = _span_count(c), first = at, end = c.output.size
         cdef const Span* span
-        if c.repeatable.size == 0 or c.deferred or c.credit or c.first_slot != NULL or c.awaits or c.request.size:
+        if c.held.repeatable.size == 0 or is_deferred(c) or c.run.first != NULL or c.pending.awaits or c.request.size:
             return True
-        if c.state != ConnectionState.CONNECTION_OPEN and not c.refused:
+        if not c.batch.refusal and (c.read.credit or not is_open(c)):
             return True
         while at:
             span = _spans(c) + at - 1
@@ -313,13 +319,13 @@ cdef class HeldReplies:
         if first == _span_count(c):
             return True
         span = _spans(c) + first
-        if input_prepend(c, slice_of(c.repeatable.data + span.text, c.repeatable.size - span.text)) < 0:
+        if input_prepend(c, slice_of(c.held.repeatable.data + span.text, c.held.repeatable.size - span.text)) < 0:
             return False
         c.output.size = span.start
-        c.spans.size = first * sizeof(Span)
-        if c.request_id:
+        c.held.spans.size = first * sizeof(Span)
+        if c.batch.request_id:
             # These commands have records, and must not get second ones.
-            c.refused, c.state = True, ConnectionState.CONNECTION_CLOSING
+            return_batch(c, c.batch.refusal or BATCH_NOT_SERVED)
         return True
 
     cdef bint _replace_failed(self, Connection* c) noexcept nogil:
@@ -355,8 +361,7 @@ cdef class HeldReplies:
             why = b"READTIMEOUT too few replicas have acknowledged the key's last write; nothing was done: try again"
         elif span.failure == FAILURE_DEPOSED:
             self.write_timeouts += 1
-            why = (b"WRITETIMEOUT the leader lost its lease before this write was acknowledged: whether it survives is "
-                   b"unknown")
+            why = LEASE_LOST
         else:
             self.write_timeouts += 1
             why = (b"WRITETIMEOUT written here, but not acknowledged by enough replicas in time: whether it survives "

@@ -5,12 +5,12 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.key_map cimport KeyMap, KeyTable
-from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, Command, arity_fits, command_of
+from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, Command, arity_fits
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.replication.replicator.watchdog cimport Watchdog
 from everwrite.server.requests.connections.connection cimport Connection, capped_wait, monotonic_ns
 from everwrite.server.requests.routing.leaders cimport Leaders
-from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, LEVEL_ONE
+from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM, LEVEL_ONE
 from everwrite.util.coding cimport Slice
 
 
@@ -40,13 +40,13 @@ cdef class Levels:
 
         One of regions is above LEVEL_ALL: then it isn't for this node's region to carry the command out by itself.
         """
-        cdef int level = c.level
+        cdef int level = c.session.level
         if level == 0:
             level = self.default_level if self.bucket_count == 0 else self.level_by_keys(command, parsed)
-        if c.tracking and level == LEVEL_ONE and command != NULL and command.family == FAMILY_READ:
+        if c.session.tracking and level == LEVEL_ONE and command != NULL and command.family == FAMILY_READ:
             # The leader sends the invalidations, and another replica may not have the change by then.
             return LEVEL_LOCAL_QUORUM
-        if c.met_damage and level == LEVEL_ONE and self.leaders.leased and command != NULL and command.keyed:
+        if c.disk.met_damage and level == LEVEL_ONE and self.leaders.leased and command != NULL and command.keyed:
             # A node with a damaged table gives up its leadership, so the leader has another copy.
             if not self.leaders.quorums.short_of[<int>LEVEL_LOCAL_QUORUM]:
                 return LEVEL_LOCAL_QUORUM
@@ -61,30 +61,14 @@ cdef class Levels:
             return self.lapsed_homes.level(key) > 1
         return self.homes.level(key) > 1
 
-    cdef inline bint wants_regions(self, const Connection* c) noexcept nogil:
-        """Whether the command that a connection's parser holds has a level of regions, by its keys, or writes some
-        whose home is another region. The latter also if a node has passed it on: it may not have heard of that yet."""
-        cdef const Command* command
-        if not (self.across or self.home_count):
-            return False
-        command = command_of(c.parser.args, c.parser.count)
-        if self.home_count > 0 and self.writes_away(command, &c.parser):
-            return True
-        return (
-            self.across
-            and c.level == 0
-            and (c.source.descriptor >= 0 or c.roams)
-            and self.level_of(c, command, &c.parser) > LEVEL_ALL
-        )
-
     cdef inline int64_t patience(self, const Connection* c) noexcept nogil:
         """How long a command of the connection may wait that says nothing else."""
-        cdef int64_t most = capped_wait(c, c.timeout_ns if c.timeout_ns else self.timeout_ns)
-        return min(most, c.each_ns) if c.each_ns else most
+        cdef int64_t most = capped_wait(c, c.batch.timeout_ns if c.batch.timeout_ns else self.timeout_ns)
+        return min(most, c.session.each_ns) if c.session.each_ns else most
 
     cdef inline int64_t latest_deadline(self, const Connection* c) noexcept nogil:
         """How far a stall may defer the timeout of a wait that begins now: not beyond a limit that its client set."""
-        return monotonic_ns() + (c.limit_ns or c.each_ns or self.timeout_ns + self.watchdog.limit_ns)
+        return monotonic_ns() + (c.pending.limit_ns or c.session.each_ns or self.timeout_ns + self.watchdog.limit_ns)
 
     cdef inline int shared_level(
         self, const Connection* c, const Command* command, const Parser* parsed

@@ -3,7 +3,7 @@
 It precedes commands at ALL, at a leader that is catching up, and above ONE in a region without leases. All commands
 that are ready in one tick share a question, and a connection's commands never overtake each other.
 
-Invariant: a connection is in `Connections.asking` while `c.asking`; none of its commands runs meanwhile.
+Invariant: a connection is in `Connections.asking` while its state is PENDING_QUORUM.
 """
 
 cimport cython
@@ -12,7 +12,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
-from everwrite.server.requests.connections.connection cimport Connection, Lack
+from everwrite.server.requests.connections.connection cimport Connection, Lack, is_parked
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.levels cimport Levels
@@ -40,6 +40,43 @@ cdef enum Asked:
 cdef struct Divider:
     size_t end              # of an item in the question
     int read_set
+
+
+cdef inline bint take_credit(Connection* c, bint current) noexcept nogil:
+    """Whether the pending command may run: a question covers it, or this node's state is `current` without one."""
+    if c.read.credit == 0:
+        c.read.anew &= not current
+        return current
+    c.read.credit -= c.read.refusal == 0
+    return c.read.refusal == 0
+
+
+cdef inline void restore_credit(Connection* c, size_t credit) noexcept nogil:
+    """The pending command has not run after all. `credit`: the connection's before `take_credit`."""
+    c.read.credit = credit
+
+
+cdef inline void discard_credit(Connection* c) noexcept nogil:
+    """The commands at the head need a new question: the old one is out of date, or counted one that did not use it."""
+    c.read.credit = c.read.refusal = 0
+
+
+cdef inline void repeat_question(Connection* c) noexcept nogil:
+    """As `discard_credit`, but the new question keeps the deadline."""
+    discard_credit(c)
+    c.read.anew = True
+
+
+cdef inline void cancel_repeat(Connection* c) noexcept nogil:
+    """The pending command has been answered or forwarded, and does not repeat its question."""
+    if c.read.anew:
+        c.read.anew, c.read.deadline_ns = False, 0
+
+
+cdef inline void end_question(Connection* c) noexcept nogil:
+    """The replies so far have been released. Forget the deadline, unless a later command shares it."""
+    if not (is_parked(c) or c.read.credit or c.read.anew):
+        c.read.deadline_ns = 0
 
 
 @cython.final
@@ -70,14 +107,15 @@ cdef class QuorumReads:
     cdef bint ask_keys(self, Connection* c, int level, keys, int64_t deadline_ns) except -1
     # Count a `Refusal`, and write its error reply to `text`, which has REFUSAL_BYTES.
     cdef void describe(self, int refusal, Lack lack, char* text) noexcept nogil
-    # Answer a command with it.
-    cdef void refuse(self, Connection* c, int refusal) noexcept nogil
+    # Answer the pending command, whose question has failed, with that refusal.
+    cdef void refuse_covered(self, Connection* c) noexcept nogil
     # Let the commands that wait for answers, or have them but have not run yet, be routed and asked for again.
     cdef void ask_anew(self) noexcept nogil
     cdef void expire(self, int64_t now) noexcept nogil
     # Hand up what this tick asks for.
     cdef int send(self) except -1
 
+    cdef void _refuse(self, Connection* c, int refusal) noexcept nogil
     cdef void _open_question(self, int level) noexcept nogil
     cdef void _await_answer(self, Connection* c, int level) noexcept nogil
     cdef int _divide(self, int level, int partition) noexcept nogil

@@ -16,11 +16,12 @@ from everwrite.server.commands.resp.resp cimport (
     Parsed, parser_free, parser_init, parser_next, parser_restart, reply_raw,
 )
 from everwrite.server.requests.connections.connection cimport (
-    KEPT_BUFFER_BYTES, Connection, ConnectionState, Lack, list_push, monotonic_ns,
+    KEPT_BUFFER_BYTES, PENDING_NONE, PENDING_QUORUM, Connection, Lack, is_bound, is_dead, list_push, monotonic_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts
 from everwrite.server.requests.connections.databases cimport key_database, stored_command
+from everwrite.server.requests.connections.pending cimport pending_enter
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, Leaders
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorums cimport LEVELS, Placement, required_of
@@ -37,10 +38,11 @@ cdef enum:
 
 cdef bint _asks_again(QuorumReads reads, Connection* c, int64_t now) noexcept nogil:
     """Have a connection repeat a question that has timed out, if a stall defers its deadline."""
-    cdef int64_t deferred_ns = reads.levels.watchdog.deferred(c.deadline_ns, c.latest_ns)
-    if not c.deadline_ns <= now < deferred_ns:
+    cdef int64_t deferred_ns = reads.levels.watchdog.deferred(c.read.deadline_ns, c.read.latest_ns)
+    if not c.read.deadline_ns <= now < deferred_ns:
         return False
-    c.deadline_ns, c.credit, c.anew = deferred_ns, 0, True
+    c.read.deadline_ns = deferred_ns
+    repeat_question(c)
     return True
 
 
@@ -76,15 +78,15 @@ cdef class QuorumReads:
         cdef Connection* c
         for i in range(self.connections.asking.size):
             c = self.connections.asking.items[i]
-            if c.ask_number != number:
+            if c.read.number != number:
                 self.connections.asking.items[kept] = c
                 kept += 1
                 continue
-            c.asking = False
+            pending_enter(c, PENDING_NONE)
             if received < required and not _asks_again(self, c, monotonic_ns()):
-                c.refusal = REFUSAL_READ_TIMEOUT
-                c.lack.received = received
-                c.lack.required = required
+                c.read.refusal = REFUSAL_READ_TIMEOUT
+                c.read.lack.received = received
+                c.read.lack.required = required
             self.connections.make_ready(c)
         self.connections.asking.size = kept
 
@@ -93,13 +95,13 @@ cdef class QuorumReads:
         cdef Connection* c
         for i in range(self.connections.asking.size):
             c = self.connections.asking.items[i]
-            if c.deadline_ns > now and c.state != ConnectionState.CONNECTION_DEAD:
+            if c.read.deadline_ns > now and not is_dead(c):
                 self.connections.asking.items[kept] = c
                 kept += 1
                 continue
-            c.asking = False
+            pending_enter(c, PENDING_NONE)
             if not _asks_again(self, c, now):
-                c.refusal = REFUSAL_READ_TIMEOUT
+                c.read.refusal = REFUSAL_READ_TIMEOUT
             self.connections.make_ready(c)
         self.connections.asking.size = kept
 
@@ -113,15 +115,15 @@ cdef class QuorumReads:
         cdef bint whole = not self.quorums.sharded
         cdef bint plain = whole and (not self.leaders.leased or self.leaders.least_role >= ROLE_CATCHING_UP)
         if self.quorums.recovering:
-            self.refuse(c, REFUSAL_LOADING)
+            self._refuse(c, REFUSAL_LOADING)
             return ASK_REFUSED
         if whole and self.quorums.short_of[level]:
-            self.quorums.lacks_alive(0, level, True, &c.lack)
-            self.refuse(c, REFUSAL_UNAVAILABLE)
+            self.quorums.lacks_alive(0, level, True, &c.read.lack)
+            self._refuse(c, REFUSAL_UNAVAILABLE)
             return ASK_REFUSED
         # What is told when no answer comes; when sharded it is that of the first key.
-        c.lack.received = 1
-        c.lack.required = self.quorums.required[level] if whole else 0
+        c.read.lack.received = 1
+        c.read.lack.required = self.quorums.required[level] if whole else 0
         self._open_question(level)
         # The first command is asked for however large the question is: it runs next.
         while asked < ASKED_COMMANDS_MAX and (asked == 0 or question.size < QUESTION_BYTES_MAX) and at < size:
@@ -153,21 +155,21 @@ cdef class QuorumReads:
             if status < 0:
                 reply_status(&self.connections.reply_writer, status)
             else:
-                self.refuse(c, status)
+                self._refuse(c, status)
             return ASK_REFUSED
-        if status == REFUSAL_LOADING and asked <= MIXED_COMMANDS_MAX and not (c.token and not c.roams):
+        if status == REFUSAL_LOADING and asked <= MIXED_COMMANDS_MAX and not is_bound(c):
             # Those behind it needn't wait for the answer: all of them can be under way at once.
             question.size = before
             dividers.size = dividers_before
             return ASK_MIXED
-        c.credit = asked
+        c.read.credit = asked
         if question.size > before:
             self.commands_asked += asked
-            if not c.anew:
-                c.deadline_ns = monotonic_ns() + (c.limit_ns if c.limit_ns else self.levels.patience(c))
-                c.latest_ns = self.levels.latest_deadline(c)
+            if not c.read.anew:
+                c.read.deadline_ns = monotonic_ns() + (c.pending.limit_ns or self.levels.patience(c))
+                c.read.latest_ns = self.levels.latest_deadline(c)
             self._await_answer(c, level)
-        c.anew = False
+        c.read.anew = False
         return ASK_UNDER_WAY
 
     cdef bint ask_keys(self, Connection* c, int level, keys, int64_t deadline_ns) except -1:
@@ -185,10 +187,10 @@ cdef class QuorumReads:
                 question.size = before
                 self.dividers[level].size = dividers_before
                 return False
-        c.lack.received = self.quorums.placement(partition).read & 1
-        c.lack.required = required_of(level, self.quorums.placement(partition).read)
-        c.credit = 1
-        c.deadline_ns = c.latest_ns = deadline_ns
+        c.read.lack.received = self.quorums.placement(partition).read & 1
+        c.read.lack.required = required_of(level, self.quorums.placement(partition).read)
+        c.read.credit = 1
+        c.read.deadline_ns = c.read.latest_ns = deadline_ns
         self._await_answer(c, level)
         return True
 
@@ -199,9 +201,9 @@ cdef class QuorumReads:
             self.question_deadlines[level] = 0
 
     cdef void _await_answer(self, Connection* c, int level) noexcept nogil:
-        c.ask_number = self.question_numbers[level]
-        c.asking = True
-        self.question_deadlines[level] = max(self.question_deadlines[level], c.deadline_ns)
+        c.read.number = self.question_numbers[level]
+        pending_enter(c, PENDING_QUORUM)
+        self.question_deadlines[level] = max(self.question_deadlines[level], c.read.deadline_ns)
         list_push(&self.connections.asking, c)
 
     cdef int _divide(self, int level, int partition) noexcept nogil:
@@ -227,17 +229,17 @@ cdef class QuorumReads:
         while status == 0 and keys_next(&walk):
             if walk.key.size <= KEY_BYTES_MAX:
                 partition = self.quorums.ring_partition(walk.key)
-                if self.leaders.governs(level, c.flags) and self.leaders.roles[partition] < ROLE_CATCHING_UP:
+                if self.leaders.governs(level, c.batch.flags) and self.leaders.roles[partition] < ROLE_CATCHING_UP:
                     return REFUSAL_LOADING
                 if self.quorums.sharded:
                     if not self.quorums.coordinates(partition):
                         return REFUSAL_LOADING
-                    if self.quorums.lacks_alive(partition, level, command.family == Family.FAMILY_WRITE, &c.lack):
+                    if self.quorums.lacks_alive(partition, level, command.family == Family.FAMILY_WRITE, &c.read.lack):
                         return REFUSAL_UNAVAILABLE
                 placement = self.quorums.placement(partition)
-                if c.lack.required == 0:
-                    c.lack.received = placement.read & 1
-                    c.lack.required = required_of(level, placement.read)
+                if c.read.lack.required == 0:
+                    c.read.lack.received = placement.read & 1
+                    c.read.lack.required = required_of(level, placement.read)
                 status = put_question(self.store, walk.key, True, question)
                 if status == 0 and once:
                     status = self._ask_for_record(question)
@@ -321,9 +323,15 @@ cdef class QuorumReads:
             snprintf(text, REFUSAL_BYTES, b"-READTIMEOUT too few replicas answered in time; nothing was done: try "
                      b"again (received %d, required %d)\r\n", lack.received, lack.required)
 
-    cdef void refuse(self, Connection* c, int refusal) noexcept nogil:
+    cdef void refuse_covered(self, Connection* c) noexcept nogil:
+        self._refuse(c, c.read.refusal)
+        c.read.credit -= 1
+        if c.read.credit == 0:
+            c.read.refusal = c.read.deadline_ns = 0
+
+    cdef void _refuse(self, Connection* c, int refusal) noexcept nogil:
         cdef char text[REFUSAL_BYTES]
-        self.describe(refusal, c.lack, text)
+        self.describe(refusal, c.read.lack, text)
         reply_raw(&self.connections.reply_writer, text, strlen(text))
 
     cdef void ask_anew(self) noexcept nogil:
@@ -334,10 +342,9 @@ cdef class QuorumReads:
         self.connections.asking.size = 0
         self.restarts += 1
         while c != NULL:
-            if c.credit and c.refusal == 0:
-                c.credit = 0
-                c.anew = True
-            if c.asking:
-                c.asking = False
+            if c.read.credit and c.read.refusal == 0:
+                repeat_question(c)
+            if c.pending.state == PENDING_QUORUM:
+                pending_enter(c, PENDING_NONE)
                 self.connections.make_ready(c)
-            c = c.next
+            c = c.lists.next

@@ -1,6 +1,4 @@
-"""Which keys a script may use besides those that it was routed by.
-
-The reply waits for the quorums of the declared keys, so any other key must have the same replicas as one of them.
+"""The keys that a script or handler uses besides those that it was routed by; key_admission.pxd has the rules.
 
 A leader that is catching up reads a command's declared keys from a quorum first. It learns the others by running the
 script: that run is rolled back, the keys are fetched, and the command starts again until it uses no unfetched key.
@@ -12,6 +10,7 @@ from everwrite.crdt.clock cimport Vector
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
 from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.routing.key_admission cimport KeyAdmission
 from everwrite.server.requests.routing.key_spread cimport KeySpread
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.levels cimport Levels
@@ -30,6 +29,7 @@ cdef class ScriptScope(KeyScope):
     cdef Vector* seen                   # the executor's, for a command in a session
     cdef QuorumReads reads
     cdef KeySpread spread
+    cdef KeyAdmission admission
     cdef list unfetched                 # the keys that have made it `stale`
     cdef bint lacks                     # the connection's trace, or its session, has made it `stale`
     cdef dict fetches                   # a `_Fetch` by connection id
@@ -37,8 +37,8 @@ cdef class ScriptScope(KeyScope):
     cdef inline void begin(self, const Connection* c) noexcept nogil:
         self.connection = c
         self.stale = self.timed_out = self.lacks = False
-        self.may_repeat = c.traced
-        self.in_session = c.in_session or (c.traced and c.seen.size != 0)
+        self.may_repeat = c.batch.traced
+        self.in_session = c.session.causal or (c.batch.traced and c.session.seen.size != 0)
 
     cdef inline bint is_trial(self) noexcept nogil:
         """Whether the run is rolled back without a reply, and left to Python."""
@@ -49,7 +49,7 @@ cdef class ScriptScope(KeyScope):
     cdef bint fetch(self, Connection* c, int level) noexcept with gil
 
     cdef bint _allows_all(self) noexcept nogil
+    cdef int _use(self, Slice key, bint writes, bint chosen) noexcept nogil
     cdef void _trace(self, const Slice* key, bint writes, int database) noexcept with gil
-    cdef bint _note_use(self, Slice key) noexcept with gil
+    cdef void _note_use(self, Slice key) noexcept with gil
     cdef object _current_fetch(self)
-    cdef bint _shares_replicas(self, int partition, Slice declared) noexcept nogil

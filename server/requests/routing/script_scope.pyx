@@ -3,16 +3,19 @@
 cimport cython
 
 from everwrite.replica.read_repair cimport put_dependencies
-from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
-from everwrite.server.requests.connections.connection cimport Connection, ConnectionState, monotonic_ns
+from everwrite.server.requests.connections.connection cimport BATCH_NOT_SERVED, Connection, monotonic_ns
+from everwrite.server.requests.connections.virtual_connections cimport return_batch
+from everwrite.server.requests.routing.key_admission cimport (
+    KEYS_ABOVE_LEVEL, KEYS_ADMITTED, KEYS_AWAY, KEYS_CROSS_SETS, KEYS_MOVING, KEYS_UNFETCHED, KeyAdmission, KeyUse,
+)
 from everwrite.server.requests.routing.key_spread cimport KeySpread
-from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
+from everwrite.server.requests.routing.leaders cimport ROLE_LEADER
 from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
-from everwrite.server.requests.routing.quorums cimport Placement
 from everwrite.server.requests.routing.sessions cimport session_read
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Slice, slice_equal
+from everwrite.util.coding cimport Slice
 
 from typing import NamedTuple
 
@@ -41,9 +44,10 @@ class _Fetch(NamedTuple):
 
 @cython.final
 cdef class ScriptScope(KeyScope):
-    """Checks the keys of scripts against the ring, the leaders and the buckets."""
+    """Acts on the verdicts of `admission` while a command runs."""
 
-    def __cinit__(self, QuorumReads reads not None, KeySpread spread not None):
+    def __cinit__(self, QuorumReads reads not None, KeySpread spread not None, KeyAdmission admission not None):
+        self.admission = admission
         self.spread = spread
         self.quorums = reads.quorums
         self.leaders = reads.leaders
@@ -58,54 +62,47 @@ cdef class ScriptScope(KeyScope):
     cdef bint _allows_all(self) noexcept nogil:
         return not (
             self.quorums.sharded
-            or self.connection.traced
+            or self.connection.batch.traced
             or self.levels.home_count
             or self.levels.bucket_count
             or (self.call.leased and self.leaders.least_role < ROLE_LEADER)
         )
 
     cdef const char* refusal(self, Slice key, bint writes) noexcept nogil:
-        cdef KeyWalk walk
-        cdef int level = self.call.level, partition
-        cdef bint shares_reads = False, shares_all = False
+        cdef int verdict
         self.spread.note(key)
         if key.size > KEY_BYTES_MAX or self._allows_all():
             return NULL     # the command refuses a key that is too long
-        walk = keys_begin(self.call.command, self.call.args, self.call.count)
-        partition = self.quorums.ring_partition(key)
-        while keys_next(&walk):
-            if slice_equal(walk.key, key):
-                return NULL
-            if self.levels.bucket_count:
-                level = max(level, self.levels.buckets.level(walk.key))
-            if not shares_all:
-                shares_all = self._shares_replicas(partition, walk.key)
-                shares_reads |= (
-                    self.quorums.placement(self.quorums.partition_of(walk.key)).read
-                    == self.quorums.placement(partition).read
-                )
-        if not shares_reads:
+        verdict = self._use(key, writes, True)
+        if verdict == KEYS_CROSS_SETS:
             return OTHER_SET
-        if writes and self.levels.home_count and self.levels.is_away(key):
+        if verdict == KEYS_AWAY:
             return OTHER_HOME
-        if self.levels.bucket_count and self.levels.buckets.level(key) > max(level, self.levels.default_level):
+        if verdict == KEYS_ABOVE_LEVEL:
             return OTHER_LEVEL
-        if not shares_all or (self.call.leased and self.leaders.roles[partition] < ROLE_CATCHING_UP):
+        if verdict == KEYS_MOVING:
             return MOVING
-        if self.connection.traced:
-            self._trace(&key, writes, 0)
-        if self.call.leased and self.leaders.roles[partition] == ROLE_CATCHING_UP and not self._note_use(key):
-            return b"OOM out of memory"
         return NULL
 
+    cdef int _use(self, Slice key, bint writes, bint chosen) noexcept nogil:
+        """The KeyVerdict on an undeclared key. One that is admitted may make the run stale."""
+        cdef KeyUse use
+        use.call, use.key, use.writes, use.chosen = self.call, key, writes, chosen
+        cdef int verdict = self.admission.judge(self.connection, self.call.command, &use)
+        if self.connection.batch.traced and (verdict == KEYS_ADMITTED or verdict == KEYS_UNFETCHED):
+            self._trace(&key, writes, 0)
+        if verdict == KEYS_UNFETCHED:
+            self._note_use(key)
+        return verdict
+
     cdef void use_all(self, int database) noexcept nogil:
-        if self.connection.traced:
+        if self.connection.batch.traced:
             self._trace(NULL, False, database)
 
     cdef void note_session(self, Slice key, bint changed) noexcept nogil:
         # A traced command's reads are followed in Python.
-        if (self.connection.in_session and not session_read(self.reads.store, self.levels, key, self.seen)) or (
-            changed and put_dependencies(self.reads.store, key, &self.connection.seen, True) < 0
+        if (self.connection.session.causal and not session_read(self.reads.store, self.levels, key, self.seen)) or (
+            changed and put_dependencies(self.reads.store, key, &self.connection.session.seen, True) < 0
         ):
             self.stale = self.lacks = True
 
@@ -125,32 +122,29 @@ cdef class ScriptScope(KeyScope):
         cdef Slice name = bytes_slice(key)
         if name.size > KEY_BYTES_MAX:
             return True
-        if writes and self.levels.home_count and self.levels.is_away(name):
+        verdict = self._use(name, writes, False)
+        if verdict == KEYS_AWAY:
             raise CommandError("CROSSSLOT the target key's home is another region, or is changing; nothing was done")
-        if self.connection.traced:
-            self._trace(&name, writes, 0)
         self.note_session(name, False)
-        if self.call.leased and self.leaders.roles[self.quorums.ring_partition(name)] == ROLE_CATCHING_UP:
-            return self._note_use(name) and not self.stale
-        return not self.lacks
+        return not (self.stale if verdict == KEYS_UNFETCHED else self.lacks)
 
-    cdef bint _note_use(self, Slice key) noexcept with gil:
-        """Make the run stale unless the key was fetched. It goes on, to find further keys. False: out of memory."""
+    cdef void _note_use(self, Slice key) noexcept with gil:
+        """Make the run stale unless the key was fetched. It goes on, to find further keys."""
         name, fetch = slice_bytes(key), self._current_fetch()
         if fetch is None or name not in fetch.keys:
             if not self.stale:
                 self.unfetched = []
             self.stale = True
             self.unfetched.append(name)
-        return True
 
     cdef object _current_fetch(self):
         fetch = self.fetches.get(self.connection.id)
-        return fetch if fetch is not None and fetch.command == (self.connection.commands, self.reads.restarts) else None
+        command = self.connection.counts.commands, self.reads.restarts
+        return fetch if fetch is not None and fetch.command == command else None
 
     cdef bint fetch(self, Connection* c, int level) noexcept with gil:
         if self.lacks:
-            c.refused, c.credit, c.state = True, 0, ConnectionState.CONNECTION_CLOSING
+            return_batch(c, BATCH_NOT_SERVED)
             return True
         now, fetch = monotonic_ns(), self._current_fetch()
         # The oldest come first.
@@ -158,15 +152,10 @@ cdef class ScriptScope(KeyScope):
             del self.fetches[next(iter(self.fetches))]
         if fetch is None:
             self.fetches.pop(c.id, None)
-            deadline_ns = now + (c.limit_ns or self.levels.patience(c))
-            fetch = self.fetches[c.id] = _Fetch((c.commands, self.reads.restarts), deadline_ns, set())
+            deadline_ns = now + (c.pending.limit_ns or self.levels.patience(c))
+            fetch = self.fetches[c.id] = _Fetch((c.counts.commands, self.reads.restarts), deadline_ns, set())
         keys, self.unfetched = set(self.unfetched), []
         if fetch.deadline_ns < now or not self.reads.ask_keys(c, level, keys, fetch.deadline_ns):
             return False
         fetch.keys.update(keys)
         return True
-
-    cdef bint _shares_replicas(self, int partition, Slice declared) noexcept nogil:
-        cdef const Placement* one = self.quorums.placement(partition)
-        cdef const Placement* other = self.quorums.placement(self.quorums.partition_of(declared))
-        return one.read == other.read and one.writes == other.writes and one.joint == other.joint

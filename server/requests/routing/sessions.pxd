@@ -17,5 +17,3 @@ cdef bint session_begin(
 ) noexcept nogil
 # Add what one key shows to `seen`. False: the command has to be rolled back, and go the slow way.
 cdef bint session_read(Store store, Levels levels, Slice key, Vector* seen) noexcept nogil
-# Add `seen` to the connection's token, and drop the stable entries of replaced incarnations. False: out of memory.
-cdef bint session_learn(Store store, Connection* c, const Vector* seen) noexcept nogil

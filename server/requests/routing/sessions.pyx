@@ -1,6 +1,6 @@
 """The native path of commands in a causal session; see sessions.pxd."""
 
-from everwrite.crdt.clock cimport AFTER, EQUAL, Dot, Vector, vector_compare, vector_covers, vector_merge, vector_raise
+from everwrite.crdt.clock cimport AFTER, EQUAL, Dot, Vector, vector_compare, vector_covers, vector_raise
 from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.crdt.state cimport SPACE_USER, ContextWalk, Row, context_next, context_walk
 from everwrite.replica.read_repair cimport put_dependencies
@@ -16,14 +16,13 @@ from everwrite.replica.fences import FENCED
 
 cdef enum:
     HOME_ARRIVING = 2
-    INCARNATION_BITS = 16
 
 
 cdef bint session_begin(
     Store store, Levels levels, const Connection* c, const Command* command, Vector* seen
 ) noexcept nogil:
     cdef KeyWalk walk = keys_begin(command, c.parser.args, c.parser.count)
-    cdef int order = vector_compare(&store.keyspace.applied, &c.seen)
+    cdef int order = vector_compare(&store.keyspace.applied, &c.session.seen)
     seen.size = 0
     if order != EQUAL and order != AFTER:
         return False
@@ -35,7 +34,7 @@ cdef bint session_begin(
     walk = keys_begin(command, c.parser.args, c.parser.count)
     while keys_next(&walk):
         # As `Row.may_create`. A failure, such as a full disk, is reported by the slow path.
-        if put_dependencies(store, walk.key, &c.seen, command.creates or command.spec_count > 1) < 0:
+        if put_dependencies(store, walk.key, &c.session.seen, command.creates or command.spec_count > 1) < 0:
             return False
     return True
 
@@ -73,20 +72,3 @@ cdef bint _look(Store store, Slice key, Vector* seen) noexcept nogil:
             failed |= not vector_covers(&store.keyspace.applied, row.origin, row.seen)
             failed |= vector_raise(seen, row.origin, row.seen) < 0
     return not failed
-
-
-cdef bint session_learn(Store store, Connection* c, const Vector* seen) noexcept nogil:
-    cdef Vector* token = &c.seen
-    cdef size_t i, kept = 0
-    if vector_merge(token, seen) < 0:
-        return False
-    for i in range(token.size):
-        if not (
-            i + 1 < token.size
-            and token.dots[i + 1].origin >> INCARNATION_BITS == token.dots[i].origin >> INCARNATION_BITS
-            and vector_covers(&store.keyspace.horizon.base, token.dots[i].origin, token.dots[i].timestamp)
-        ):
-            token.dots[kept] = token.dots[i]
-            kept += 1
-    token.size = kept
-    return True

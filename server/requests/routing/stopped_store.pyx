@@ -3,7 +3,7 @@
 from libc.string cimport memcmp
 
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.replies cimport damage_in, reply_status
+from everwrite.server.commands.resp.replies cimport reply_status, reported_damage
 from everwrite.server.commands.resp.resp cimport Reply, reply_error
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
@@ -32,7 +32,7 @@ cdef void reply_stopped(Reply* reply, Store store, bint may_have_written) noexce
 
 
 cdef bint _is_about_disk(Slice error, Store store) noexcept nogil:
-    return damage_in(error) < 0 or (
+    return reported_damage() < 0 or (
         store.errors.refused != Status.ERR_FAILED and error.size > 9 and memcmp(error.data, b"-MISCONF ", 9) == 0
     )
 

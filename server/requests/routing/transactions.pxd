@@ -29,6 +29,11 @@ cdef enum Verb:
     VERB_EXEC = 9
 
 
+cdef inline void fail_transaction(Connection* c) noexcept nogil:
+    """A command was refused. If that was between MULTI and EXEC, the EXEC fails."""
+    c.transaction.failed |= c.transaction.open
+
+
 @cython.final
 cdef class Transactions:
     cdef Connections connections
@@ -57,7 +62,7 @@ cdef class Transactions:
     cdef bint is_plain_exec(self, const Connection* c, const Command* command, const Parser* parsed) noexcept nogil
     # Append the command that runs the connection's transaction. Nonzero: out of memory.
     cdef int put_exec(self, Connection* c, Buffer* out) noexcept nogil
-    # Replace the watched and declared keys by those that their names have in another mapping.
+    # Replace the database and the watched and declared keys by those that their names have in another mapping.
     cdef int remap(self, Connection* c, KeyMap before, KeyMap after) except -1
     # Forget the transaction and the watched keys.
     cdef void end(self, Connection* c) noexcept nogil

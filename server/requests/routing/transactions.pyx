@@ -19,6 +19,8 @@ from everwrite.server.requests.connections.connection cimport (
     AWAITS_NOTHING, AWAITS_RESULTS, AWAITS_VERSIONS, Connection, Transaction, buffer_reset,
 )
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.connections.counts cimport count_commands
+from everwrite.server.requests.connections.pending cimport pending_await, pending_limit
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport write_decimal
@@ -123,7 +125,7 @@ cdef class Transactions:
             reply_error(reply, b"ERR MULTI calls can not be nested")
         elif verb == VERB_MULTI:
             t.open = True
-            t.database = c.database
+            t.database = c.session.database
             t.commands.size = 0
             t.keys.size, t.key_count = t.watched_bytes, t.watched_count
             reply_ok(reply)
@@ -142,13 +144,14 @@ cdef class Transactions:
         t.count = t.key_count = t.watched_count = t.watched_bytes = 0
         buffer_reset(&t.keys)
         buffer_reset(&t.versions)
-        if c.awaits != AWAITS_RESULTS and t.results.size == 0:
+        if c.pending.awaits != AWAITS_RESULTS and t.results.size == 0:
             buffer_reset(&t.commands)
 
     cdef int remap(self, Connection* c, KeyMap before, KeyMap after) except -1:
         cdef Transaction* t = &c.transaction
         cdef Reply writer = _writer(&t.keys)
         cdef size_t count = 0
+        t.database = after.successor(before, t.database)
         if t.keys.size == 0:
             return 0
         reader = hiredis.Reader()
@@ -216,7 +219,7 @@ cdef class Transactions:
         cdef Transaction* t = &c.transaction
         if t.commands.size + t.keys.size + t.versions.size + more > BULK_BYTES_MAX or t.key_count > KEYS_MAX:
             reply_error(reply, b"ERR the transaction is too large: it may have 64 MiB and a million keys")
-        elif self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+        elif not self.connections.has_room(c):
             reply_error(reply, b"ERR the node's memory for requests is used up; try again later")
         else:
             return True
@@ -230,7 +233,7 @@ cdef class Transactions:
         if t.open:
             reply_error(call.reply, b"ERR WATCH inside MULTI is not allowed")
             return
-        t.database = c.database
+        t.database = c.session.database
         t.commands.size = 0
         t.keys.size, t.key_count = t.watched_bytes, t.watched_count
         writer.failed = not self._declare(c, command, call)
@@ -239,13 +242,13 @@ cdef class Transactions:
         reply_array(&writer, call.count + 1)
         _put_word(&writer, b"EW.VERSIONS")
         # A session's write first records its token in the keys, which extends their contexts.
-        _put_word(&writer, b"STATE" if c.in_session else b"HISTORY")
+        _put_word(&writer, b"STATE" if c.session.causal else b"HISTORY")
         reply_raw(&writer, t.keys.data + t.watched_bytes, t.keys.size - t.watched_bytes)
         if writer.failed:
             c.request.size = 0
             reply_error(call.reply, TRANSACTION_OOM)
         else:
-            c.awaits = AWAITS_VERSIONS
+            pending_await(c, AWAITS_VERSIONS)
 
     cdef void _take_versions(self, Connection* c, Reply* reply) noexcept nogil:
         cdef Transaction* t = &c.transaction
@@ -268,9 +271,10 @@ cdef class Transactions:
         cdef Transaction* t = &c.transaction
         cdef Reply writer = _writer(out)
         cdef uint8_t database[24]
+        cdef int view = view_of(self.template.databases, c.session.database)
         reply_array(&writer, 4 + t.key_count)
         _put_word(&writer, b"EW.EXEC" if t.writes else b"EW.EXEC_RO")
-        reply_bulk(&writer, slice_of(database, write_decimal(database, view_of(self.template.databases, c.database))))
+        reply_bulk(&writer, slice_of(database, write_decimal(database, view)))
         reply_bulk(&writer, buffer_slice(&t.commands))
         reply_bulk(&writer, buffer_slice(&t.versions))
         reply_raw(&writer, t.keys.data, t.keys.size)
@@ -286,24 +290,24 @@ cdef class Transactions:
             c.request.size = 0
             reply_error(reply, TRANSACTION_OOM)
         elif c.transaction.replays:
-            c.awaits = AWAITS_RESULTS
+            pending_await(c, AWAITS_RESULTS)
         self.end(c)
 
     cdef void resume(self, Connection* c) noexcept nogil:
         cdef Transaction* t = &c.transaction
         cdef Reply writer = _writer(&c.output)
         writer.limit += c.output.size
-        if c.awaits == AWAITS_VERSIONS:
+        if c.pending.awaits == AWAITS_VERSIONS:
             self._take_versions(c, &writer)
-        elif c.awaits == AWAITS_RESULTS and c.captured.data[0] == c'*' and c.captured.data[1] != c'-':
+        elif c.pending.awaits == AWAITS_RESULTS and c.captured.data[0] == c'*' and c.captured.data[1] != c'-':
             t.results, c.captured = c.captured, t.results
             t.command_at = 0
             t.result_at = _header_bytes(&t.results)
             reply_raw(&writer, t.results.data, t.result_at)
-        elif c.awaits == AWAITS_RESULTS:
+        elif c.pending.awaits == AWAITS_RESULTS:
             reply_raw(&writer, c.captured.data, c.captured.size)
-        c.replies += c.awaits != AWAITS_NOTHING
-        c.awaits = AWAITS_NOTHING
+        count_commands(c, 0, c.pending.awaits != AWAITS_NOTHING)
+        pending_await(c, AWAITS_NOTHING)
         buffer_reset(&c.captured)
         self._replay(c, &writer)
         if writer.failed:
@@ -326,7 +330,7 @@ cdef class Transactions:
             elif runs_at_client(command_of(self.parser.args, self.parser.count)):
                 reply.failed |= put_bytes(&c.request, text, consumed)
                 if is_word(self.parser.args[0], b"WAIT"):
-                    c.limit_ns = WAIT_NS    # nothing blocks within a transaction
+                    pending_limit(c, WAIT_NS)   # nothing blocks within a transaction
             else:
                 reply_raw(reply, t.results.data + t.result_at, scan.at)
             t.command_at += consumed

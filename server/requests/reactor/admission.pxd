@@ -1,0 +1,75 @@
+"""What is to become of a command that has been parsed and authorized. Decides, and changes no connection's state."""
+
+cimport cython
+from libc.stdint cimport uint64_t
+
+from everwrite.server.commands.resp.cursors cimport Cursors
+from everwrite.server.commands.resp.dispatch cimport FAMILY_WRITE, Command
+from everwrite.server.commands.resp.key_gate cimport KeyGate
+from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.reactor.shedding cimport Shedding
+from everwrite.server.requests.reactor.store_round cimport StoreRound
+from everwrite.server.requests.routing.key_admission cimport KeyAdmission
+from everwrite.server.requests.routing.leaders cimport Leaders
+from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.quorums cimport Quorums
+from everwrite.server.requests.routing.transactions cimport Transactions
+
+
+cdef enum AdmissionVerdict:
+    ADMIT_RUN = 0               # here, after a quorum read if its level needs one
+    ADMIT_ROUTE = 1             # the same, unless its keys' route leads to another node
+    ADMIT_FORWARD = 2           # through a slot, even if this node runs it
+    ADMIT_DEFER = 3             # to Python: no single node answers for it, or it waits for a session or other regions
+    ADMIT_DEFER_BRIEFLY = 4     # the same for a listing whose reply comes soon
+    ADMIT_RETURN = 5            # to the sender of its batch, with the commands behind it
+    ADMIT_REFUSE = 6            # with `Admission.error`
+
+
+cdef inline bint may_write(const Command* command) noexcept nogil:
+    return command != NULL and (command.family == FAMILY_WRITE or command.creates)
+
+
+@cython.final
+cdef class Admission:
+    cdef StoreRound round
+    cdef Connections connections
+    cdef Levels levels
+    cdef Quorums quorums
+    cdef Leaders leaders
+    cdef KeyAdmission keys
+    cdef Transactions transactions
+    cdef Shedding shedding
+    cdef Cursors cursors                # of this store's scans
+    cdef KeyGate gate                   # None: there are no residency rules
+    cdef bint loading, loading_holds    # see `Frontend.set_loading`
+    cdef const char* error
+    cdef uint64_t overdue               # commands that were refused because their clients no longer wait for them
+
+    # All of these are about the command that the connection's parser holds. `level`: as `Levels.shared_level`.
+
+    cdef inline bint holds_back(self, const Connection* c, const Command* command, bint sent) noexcept nogil:
+        """Whether it has to wait for held replies, or for the end of a pause. `sent`: it is not a further step."""
+        return (c.held.spans.size or self.connections.pause) and self._holds_back(c, command, sent)
+
+    # Replace its keys by stored keys. An AdmissionVerdict; RUN: this region may use them, so `decide` follows.
+    cdef int resolve_keys(self, Connection* c, const Command** command) noexcept nogil
+    # An AdmissionVerdict.
+    cdef int decide(self, const Connection* c, const Command* command, int level) noexcept nogil
+    # The AdmissionVerdict on a data command that was about to run here, while `loading`.
+    cdef int refuse_loading(self, const Connection* c, int level) noexcept nogil
+    # Whether it is a client's listing above the level ONE, at the leader of a region whose nodes hold every key.
+    cdef bint lists_at_leader(self, const Connection* c, const Command* command) noexcept nogil
+
+    cdef bint _holds_back(self, const Connection* c, const Command* command, bint sent) noexcept nogil
+    cdef bint _is_paused(self, const Connection* c, const Command* command) noexcept nogil
+    cdef int _refuse(self, const char* error) noexcept nogil
+    cdef const char* _residency_refusal(self, const Connection* c, const Command* command) noexcept nogil
+    cdef bint _is_late_write(self, const Connection* c, const Command* command) noexcept nogil
+    cdef bint _needs_steps(self, const Connection* c, const Command* command) noexcept nogil
+    cdef int _place(self, const Connection* c, const Command* command, int level) noexcept nogil
+    cdef bint _is_listing(self, const Connection* c, const Command* command) noexcept nogil
+    cdef bint _leads_all(self) noexcept nogil
+    cdef bint _may_list(self, const Connection* c) noexcept nogil
+    cdef bint _scans_from_elsewhere(self, const Connection* c, const Command* command) noexcept nogil

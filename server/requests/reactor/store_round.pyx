@@ -1,0 +1,33 @@
+"""A round's time and lock; see store_round.pxd."""
+
+cimport cython
+
+from everwrite.server.requests.connections.connection cimport monotonic_ns
+from everwrite.server.requests.reactor.events cimport Events
+
+
+@cython.final
+cdef class StoreRound:
+    """The current round on the store of `events`."""
+
+    def __cinit__(self, Events events not None):
+        self.store = events.store
+        self.events = events
+
+    cdef bint is_over(self) noexcept nogil:
+        if not self.over:
+            self.over = monotonic_ns() > self.ends_ns
+        return self.over
+
+    cdef void end(self) noexcept nogil:
+        if self.locked:
+            self.store.unlock()
+            self.locked = False
+
+    cdef void _take_lock(self) noexcept nogil:
+        self.store.lock()
+        self.locked = True
+        self.timestamp = self.store.keyspace.last_timestamp()
+        if self.events.watches_expiry:
+            # Before a write can replace an expired key.
+            self.events.report_expired()

@@ -1,0 +1,54 @@
+"""Whether a command may use its keys here, by their shards, homes and consistency levels.
+
+`judge` decides for the keys that a command declares, before it runs, and for each further key that it uses meanwhile.
+The reply waits for the quorums of the declared keys, so such a key must have the same replicas as one of them.
+"""
+
+cimport cython
+
+from everwrite.server.commands.resp.dispatch cimport Call, Command
+from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.routing.leaders cimport Leaders
+from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.quorums cimport Quorums
+from everwrite.server.requests.routing.routes cimport Routes
+from everwrite.util.coding cimport Slice
+
+
+cdef enum KeyVerdict:
+    KEYS_ADMITTED = 0
+    KEYS_CROSS_SETS = 1         # they are in different replica sets
+    KEYS_CROSS_HOMES = 2
+    KEYS_AWAY = 3               # a written key has its home in another region
+    KEYS_ABOVE_LEVEL = 4        # a key needs a stronger level than this node can give the command
+    # Only for a `KeyUse`:
+    KEYS_DECLARED = 5           # it is one of the command's own
+    KEYS_MOVING = 6             # its partition is moving, or changing its leader
+    KEYS_UNFETCHED = 7          # it is admitted once the leader, which is catching up, has read it from a quorum
+
+
+cdef struct KeyUse:
+    # A stored key that a running command uses.
+    const Call* call            # the outermost
+    Slice key
+    bint writes
+    bint chosen                 # by a script. A handler places its own further keys beside the declared ones
+
+
+@cython.final
+cdef class KeyAdmission:
+    cdef Levels levels
+    cdef Leaders leaders
+    cdef Quorums quorums
+    cdef Routes routes
+
+    cdef inline bint admits_all(self, const Connection* c) noexcept nogil:
+        """A shortcut: no rule applies to declared keys."""
+        return not (self.quorums.sharded or self.levels.home_count or self.levels.across or c.session.across)
+
+    # A KeyVerdict on `use`, or if that is NULL on the data command that the connection's parser holds.
+    cdef int judge(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil
+
+    cdef int _judge_shards(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil
+    cdef int _judge_homes(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil
+    cdef bint _exceeds_level(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil
