@@ -27,6 +27,7 @@ def written_parts(line: str, parts: list[str]) -> set[str]:
     # Everything before the last assignment operator outside parentheses is a target.
     assignment = re.match(r"([^(]*[^=!<>(])(?:[-+|&]?=)(?!=)", code)
     targets = assignment[1] if assignment and not code.lstrip().startswith("cdef ") else ""
+    targets = re.sub(r"\[[^]]*\]", "[]", targets)
     return {*re.findall(part, targets), *re.findall(rf"{WRITERS}\(&[\w.]*?{part}", code)}
 
 

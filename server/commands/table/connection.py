@@ -23,7 +23,7 @@ ROWS: tuple[Row, ...] = (
     Row("client|info", 2, _OWN, "@connection", "6.2.0", "Describe the connection"),
     Row("client|list", -2, f"{_ADMIN} no_audit", "@connection", "2.4.0", "Describe this node's connections"),
     Row("client|kill", -3, _ADMIN, "@connection", "2.4.0", "Close connections to this node"),
-    Row("client|no-evict", 3, _ADMIN, "@connection", "7.0.0", "No effect: clients are never evicted"),
+    Row("client|no-evict", 3, _ADMIN, "@connection", "7.0.0", "Spare this client when buffers are full"),
     Row("client|no-touch", 3, _OWN, "@connection", "7.2.0", "No effect: access times are not recorded"),
     Row("client|reply", 3, f"{_OWN} no_multi", "@connection", "3.2.0", "Turn replies on or off, or skip one",
         differs="Refused in a transaction."),

@@ -149,6 +149,16 @@ cdef class Client:
             self.connection.session.unserved = unserved
 
     @property
+    def no_evict(self):
+        """Whether CLIENT NO-EVICT is on, so that it is not closed for other clients when the buffers are full."""
+        return self.connection != NULL and self.connection.session.no_evict
+
+    @no_evict.setter
+    def no_evict(self, bint no_evict):
+        if self.connection != NULL:
+            self.connection.session.no_evict = no_evict
+
+    @property
     def reads_replicas(self):
         """Whether it has sent READONLY, so that a replica does not redirect its reads."""
         return self.connection != NULL and self.connection.session.reads_replicas

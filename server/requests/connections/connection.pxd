@@ -164,6 +164,7 @@ cdef struct ClientSession:
     bint subscribed             # to a channel or pattern
     bint tracking               # CLIENT TRACKING is on
     bint reads_replicas         # it has sent READONLY
+    bint no_evict               # CLIENT NO-EVICT is on
     bint unserved               # it has been sent an error for lack of replicas
     bint causal                 # it is a causal session
     Vector seen                 # that session's token

@@ -22,6 +22,7 @@ from everwrite.server.requests.connections.reply_counts cimport ReplyCounts
 cdef struct Traffic:
     uint64_t connections_received
     uint64_t connections_rejected
+    uint64_t clients_evicted
     uint64_t bytes_sent
 
 
@@ -36,6 +37,8 @@ cdef class Connections:
     cdef int spare                      # a descriptor to give up when there are no others, see accept
     cdef size_t clients_max
     cdef BufferBudget budget
+    cdef object evicted                 # a deque of the latest `EvictedClient`s
+    cdef int64_t search_ns              # monotonic; until then no client is found to evict
     cdef Connection* first
     cdef size_t connected
     cdef uint64_t newest_id
@@ -92,8 +95,11 @@ cdef class Connections:
         budget_account(&self.budget, c)
 
     cdef inline bint has_room(self, const Connection* c) noexcept nogil:
-        """Whether the buffers of a connection may grow; NULL: those of a new virtual connection."""
-        return not budget_exceeded(&self.budget)
+        """Whether the buffers of a connection may grow; NULL: those of a new virtual connection.
+
+        Closes clients that hold more, if need be.
+        """
+        return not budget_exceeded(&self.budget) or self._reclaim(c)
 
     # The writer of replies, set up for one of this connection.
     cdef Reply* begin_reply(self, Connection* c) noexcept nogil
@@ -113,4 +119,5 @@ cdef class Connections:
     cdef void collect(self, Connection* c) noexcept nogil
     cdef bint make_room(self) noexcept nogil
     cdef void enlist(self, Connection* c) noexcept nogil
+    cdef bint _reclaim(self, const Connection* c) noexcept nogil
     cdef void _admit(self, int descriptor, Source* listener) noexcept nogil

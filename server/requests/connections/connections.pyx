@@ -14,8 +14,9 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
 from everwrite.server.commands.resp.resp cimport Reply
 from everwrite.server.common.util.poller cimport Interest, poller_add, poller_open, poller_remove
-from everwrite.server.requests.connections.buffer_budget cimport budget_init, budget_reply_room
+from everwrite.server.requests.connections.buffer_budget cimport budget_exceeded, budget_init, budget_reply_room
 from everwrite.server.requests.connections.client cimport Client, session_end_skip
+from everwrite.server.requests.connections.client_eviction cimport evict_largest
 from everwrite.server.requests.connections.connection cimport (
     KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, PENDING_HANDED, PENDING_NONE, Connection, ConnectionState, Slot, Source,
     SourceKind, connection_free, connection_new, has_sequel, has_socket, is_blocked, is_dead, is_deferred, is_open,
@@ -35,12 +36,14 @@ from everwrite.server.requests.connections.virtual_connections cimport abandon_b
 from everwrite.util.coding cimport buffer_free, put_bytes
 
 import os
+from collections import deque
 
 from everwrite.server.commands.handlers.command_table import TABLE as _TABLE
 
 cdef enum:
     ACCEPTS_MAX = 64
     LINGERING_MAX = 64
+    EVICTIONS_KEPT = 1024
 
 
 cdef struct ListenerSource:
@@ -94,6 +97,7 @@ cdef class Connections:
         self.reply_counts, self.key_samples = ReplyCounts(), KeySamples()
         self.listeners_by_fd = {}
         self.departed = []
+        self.evicted = deque(maxlen=EVICTIONS_KEPT)
         self.clients_max = clients_max
         budget_init(&self.budget, buffer_bytes_max)
         self.wake.kind = SourceKind.SOURCE_WAKE
@@ -328,6 +332,10 @@ cdef class Connections:
     cdef void watch(self, Connection* c, int interest) noexcept nogil:
         if c.socket.interest != interest and has_socket(c) and socket_watch(c, self.poller, interest) < 0:
             self.drop(c)
+
+    cdef bint _reclaim(self, const Connection* c) noexcept nogil:
+        evict_largest(self, c)
+        return not budget_exceeded(&self.budget)
 
     cdef void drop(self, Connection* c) noexcept nogil:
         if is_dead(c):

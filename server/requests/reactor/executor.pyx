@@ -180,6 +180,7 @@ cdef class Executor:
         cdef const char* excess
         self.prefetched = 0
         self.connections.touch(c)
+        self.connections.has_room(c)    # for its replies
         pending_brief(c, False)
         self.stats.since_ns = monotonic_ns()
         if self.leaders.leased:

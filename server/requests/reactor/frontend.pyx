@@ -308,6 +308,11 @@ cdef class Frontend:
         """The connected clients, a list."""
         return self.connections.clients()
 
+    def evicted_clients(self, double seconds):
+        """The latest `EvictedClient`s of so many seconds, oldest first."""
+        cdef int64_t since_ns = monotonic_ns() - <int64_t>(seconds * 1e9)
+        return [each for each in self.connections.evicted if each.at_ns >= since_ns]
+
     @property
     def policy(self):
         """The access rules that commands are checked against."""
@@ -799,6 +804,7 @@ cdef class Frontend:
             "failed": int(self.replies.store_failed),
             "connections_received": connections.traffic.connections_received,
             "connections_rejected": connections.traffic.connections_rejected,
+            "clients_evicted": connections.traffic.clients_evicted,
             "commands_processed": stats.processed,
             "commands_failed": stats.failed + self.replies.commit_failures,
             "commands_overdue": self.admission.overdue,

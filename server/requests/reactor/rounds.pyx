@@ -8,6 +8,7 @@ from posix.unistd cimport read
 
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX
 from everwrite.server.common.util.poller cimport POLL_EVENTS_MAX, Interest, poller_pause, poller_take
+from everwrite.server.requests.connections.client_eviction cimport evict_stalled
 from everwrite.server.requests.connections.connection cimport (
     RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, input_waiting, is_blocked, is_dead, is_deferred,
     is_open, monotonic_ns, must_wait, output_waiting,
@@ -251,13 +252,17 @@ cdef class Rounds:
         """
         cdef size_t waiting = input_waiting(c).size, limit = self.connections.budget.limit // 4
         cdef int64_t count = -1, now_ns = self.connections.now_ns
+        cdef int64_t stalled_ns = now_ns - <int64_t>FULL_SECONDS_MAX * 1000000000
         cdef char error[256]
+        if waiting < limit and 0 < c.socket.full_ns <= stalled_ns:
+            # It is not to fail for the memory of clients that have stopped.
+            evict_stalled(self.connections, c, stalled_ns, limit)
         if waiting < limit and (waiting < BLOCKED_INPUT_BYTES_MAX or self.connections.budget.used < 2 * limit or (
             c.input.size + RECEIVE_BYTES <= c.input.capacity
         )):
             note_activity(c, now_ns)
             count = _read(c, self.received)
-        elif now_ns - (c.socket.full_ns or now_ns) < <int64_t>FULL_SECONDS_MAX * 1000000000 or must_wait(c):
+        elif not 0 < c.socket.full_ns <= stalled_ns or must_wait(c):
             # Back pressure is enough for a client that reads while it sends.
             note_full_input(c, now_ns)
             self.connections.recheck_ns = self.connections.recheck_ns or now_ns + FULL_RECHECK_NS

@@ -28,7 +28,7 @@ cdef struct Span:
     # A reply that waits. A command has one for each partition that it touched.
     size_t start                # in the connection's output
     size_t end
-    size_t text                 # where its command begins in `Connection.repeatable`, unless it has `changed` anything
+    size_t text                 # where its command begins in `HeldOutput.repeatable`, unless it has `changed` anything
     uint64_t timestamp          # the newest of this node's writes that it tells of
     int64_t all_until_ns        # monotonic; until then it also waits for every live member. 0: it does not
     int partition

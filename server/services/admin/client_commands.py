@@ -50,7 +50,7 @@ class ClientCommands:
             "client|list": self._list,
             "client|kill": self._kill,
             "client|unblock": self._unblock,
-            "client|no-evict": _switch,
+            "client|no-evict": _no_evict,
             "client|no-touch": _switch,
             "client|reply": _reply_mode,
         }
@@ -59,6 +59,7 @@ class ClientCommands:
         input_bytes, output_bytes = client.buffer_bytes
         blocked = client.blocked or (client.deferred and client.last_command == "wait")
         flags = "x" * (client.queued >= 0) + "b" * blocked + "U" * (client.address == UNIX_ADDRESS)
+        flags += "e" * client.no_evict
         ids = self._host.frontend.databases
         # In Redis's order, on which some parsers rely.
         fields: dict[str, object] = {
@@ -186,6 +187,12 @@ def _set_info(client: Client, args: list[bytes]) -> object:
 
 def _switch(client: Client, args: list[bytes]) -> object:
     return OK if word(args[2]) in ("on", "off") else SYNTAX
+
+
+def _no_evict(client: Client, args: list[bytes]) -> object:
+    if (reply := _switch(client, args)) is OK:
+        client.no_evict = word(args[2]) == "on"
+    return reply
 
 
 def _reply_mode(client: Client, args: list[bytes]) -> object:

@@ -124,6 +124,7 @@ class ConnectionCommands:
         client.reads_replicas = False
         client.set_replies("on")
         self._host.access.log_out(client)
+        client.no_evict = False
         for reset in self._resets:
             reset(client)
         return Simple("RESET")

@@ -29,6 +29,7 @@ TOTALS = {
     "total_net_output_bytes": "bytes_sent",
     "rejected_connections": "connections_rejected",
     "expired_keys": "expired_keys",
+    "evicted_clients": "clients_evicted",
     "keyspace_hits": "keyspace_hits",
     "keyspace_misses": "keyspace_misses",
     "total_protocol_errors": "protocol_errors",

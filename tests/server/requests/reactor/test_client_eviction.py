@@ -1,0 +1,97 @@
+"""The clients that exhaust the buffer budget pay for it, and nobody else."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support import eventually
+from tests.support.serving import Peer, Serving, request, served
+
+MIB = 1 << 20
+BUDGET = 32 * MIB
+PAGE = b"p" * 500_000
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[Serving]:
+    with served(tmp_path, buffer_bytes_max=BUDGET) as host:
+        with host.connect() as peer:
+            peer.ask("SET", "page", PAGE)
+        yield host
+
+
+def count(host: Serving, name: str) -> int:
+    return host.frontend.statistics()[name]
+
+
+def stall(host: Serving, stack: ExitStack, *first: tuple[str, ...]) -> Peer:
+    """A client that asks for more than the sockets hold, and reads nothing."""
+    peer = stack.enter_context(host.connect())
+    peer.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
+    for command in first:
+        assert peer.ask(*command) == b"+OK\r\n"
+    received = count(host, "bytes_received")
+    peer.send(request("MGET", *["page"] * 6) * 4)
+    eventually(lambda: count(host, "bytes_received") > received)
+    return peer
+
+
+def test_other_clients_work_beside_stalled_ones(host: Serving):
+    with ExitStack() as stack, host.connect() as other:
+        stalled = [stall(host, stack, ("CLIENT", "SETNAME", "frozen")) for _ in range(24)]
+        addresses = {"{}:{}".format(*peer.sock.getsockname()) for peer in stalled}
+        assert other.ask("SET", "medium", bytes(200_000)) == b"+OK\r\n"
+        assert [other.ask(*each) for each in (["MULTI"], ["INCR", "n"], ["EXEC"])][-1] == b"*1\r\n:1\r\n"
+        assert other.ask("MGET", *["page"] * 6).count(PAGE) == 6
+        assert f"evicted_clients:{count(host, 'clients_evicted')}\r\n".encode() in other.ask("INFO", "stats")
+        assert count(host, "buffer_bytes") <= BUDGET
+        evicted = host.frontend.evicted_clients(60)
+        assert 0 < len(evicted) == count(host, "clients_evicted") < len(stalled)
+        assert {each.address for each in evicted} <= addresses
+        assert {each.name for each in evicted} == {"frozen"}
+        assert host.frontend.evicted_clients(0) == []
+
+
+def test_no_evict_spares_a_client(host: Serving):
+    with ExitStack() as stack, host.connect() as other:
+        spared = [stall(host, stack, ("CLIENT", "NO-EVICT", "on"))]
+        for _ in range(24):
+            stall(host, stack)
+            if count(host, "clients_evicted") and len(spared) == 1:
+                spared.append(stall(host, stack, ("CLIENT", "NO-EVICT", "on")))
+        assert other.ask("CLIENT", "LIST").count(b" flags=e ") == 2
+        assert [peer.reply().count(PAGE) for peer in spared] == [6, 6]
+
+
+def test_reset_ends_no_evict(host: Serving):
+    with host.connect() as peer:
+        assert peer.ask("CLIENT", "NO-EVICT", "on") == b"+OK\r\n"
+        peer.ask("RESET")
+        assert b" flags=N " in peer.ask("CLIENT", "INFO")
+
+
+def test_an_oversized_request_fails_without_closing_smaller_holders(host: Serving):
+    with ExitStack() as stack, host.connect() as large:
+        stalled = stall(host, stack)
+        large.send(request("SET", "k", bytes(40 * MIB)))
+        assert large.reply().startswith(b"-ERR the node's memory for requests is used up")
+        assert count(host, "clients_evicted") == 0
+        assert stalled.reply().count(PAGE) == 6
+
+
+@pytest.mark.slow
+def test_a_long_pipeline_is_not_refused_for_stalled_clients(host: Serving):
+    key = b"k" * 1000
+    with ExitStack() as stack, host.connect() as other:
+        other.ask("SET", key, b"v" * 20_000)
+        while count(host, "buffer_bytes") <= BUDGET // 2:
+            stall(host, stack)
+        other.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+        other.sock.settimeout(30)
+        other.send(request("GET", key) * 500 + request("STRLEN", key) * 7000)
+        assert [other.reply() for _ in range(7500)][500:] == [b":20000\r\n"] * 7000
