@@ -9,7 +9,10 @@ from libc.math cimport INFINITY
 from libc.stdint cimport int64_t
 
 from everwrite.server.common.util.poller cimport POLLIN, pollfd, ppoll, timespec
+from everwrite.server.common.util.stalls cimport Stalls
 from everwrite.util.threads cimport ew_monotonic_ns
+
+import gc
 
 import trio
 
@@ -27,7 +30,9 @@ PAUSE_SECONDS = 0.005
 
 
 cdef class Service:
-    """Native work that a descriptor announces; see native_loop.pxd."""
+    """Native work that a descriptor announces; see native_loop.pxd. Its stalls are listed under `activity`."""
+
+    activity = "native service"
 
     cdef int serve(self) except -1:
         return Served.SERVED_LITTLE
@@ -35,15 +40,23 @@ cdef class Service:
 
 @cython.final
 cdef class _Runnable:
-    """A trio instrument that counts the tasks that wait for their step, those of the current turn included."""
+    """A trio instrument that times the steps of tasks, and counts those that wait for one, in this turn too."""
 
     cdef Py_ssize_t count
+    cdef Stalls stalls
+
+    def __cinit__(self, Stalls stalls):
+        self.stalls = stalls
 
     def task_scheduled(self, _task):
         self.count += 1
 
     def before_task_step(self, _task):
         self.count -= self.count > 0
+        self.stalls.begin_step()
+
+    def after_task_step(self, task):
+        self.stalls.end_step(task)
 
 
 cdef tuple _trio_internals():
@@ -60,15 +73,20 @@ cdef tuple _trio_internals():
 
 @cython.final
 cdef class NativeLoop:
-    """The services of one node. `trio_poller` is -1 while none runs, and where the loop cannot wait by itself."""
+    """The services of one node. While any runs, the long steps of the whole loop are recorded in `stalls`.
+
+    `trio_poller` is -1 while none runs, and where the loop cannot wait by itself.
+    """
 
     cdef list _services
     cdef _Runnable _runnable
+    cdef Stalls _stalls
     cdef object _next_deadline, _clock
     cdef readonly int trio_poller
 
-    def __cinit__(self):
-        self._services, self._runnable, self.trio_poller = [], _Runnable(), -1
+    def __cinit__(self, Stalls stalls=None):
+        self._stalls = stalls or Stalls()
+        self._services, self._runnable, self.trio_poller = [], _Runnable(self._stalls), -1
 
     async def run(self, Service service not None):
         """Serve until the service's descriptor is closed, or cancellation. Raises what the service raises."""
@@ -78,7 +96,9 @@ cdef class NativeLoop:
             self.trio_poller, self._next_deadline = _trio_internals()
             self._clock = trio.lowlevel.current_clock()
             self._runnable.count = 0
+            self._stalls.begin_step()
             trio.lowlevel.add_instrument(self._runnable)
+            gc.callbacks.append(self._stalls.note_collection)
         self._services.append(service)
         try:
             while service.descriptor >= 0:
@@ -86,23 +106,33 @@ cdef class NativeLoop:
                     await trio.lowlevel.wait_readable(service.descriptor)
                 except trio.ClosedResourceError:
                     return
+                paused_ns = 0
                 while service.descriptor >= 0 and not self._stay(service):
                     service.paused = True
+                    paused_ns -= ew_monotonic_ns()
                     await trio.sleep(PAUSE_SECONDS)
+                    paused_ns += ew_monotonic_ns()
+                self._stalls.add("write-backlog", service, paused_ns)
         finally:
             self._services.remove(service)
             if not self._services:
                 self.trio_poller = -1
                 trio.lowlevel.remove_instrument(self._runnable)
+                gc.callbacks.remove(self._stalls.note_collection)
 
     cdef bint _stay(self, Service first) except -1:
         """Serve `first`, and then all services for a while. Returns False if `first` could not be served."""
         first.paused = False
-        if first.serve() == Served.SERVED_PAUSED:
+        if self._serve(first) == Served.SERVED_PAUSED:
             return False
         if self.trio_poller >= 0:
             self._serve_all(first)
         return True
+
+    cdef inline int _serve(self, Service service) except -1:
+        cdef int served = service.serve()
+        self._stalls.end_step(service)
+        return served
 
     cdef _serve_all(self, Service first):
         cdef pollfd watched[SERVICES_MAX + 1]
@@ -127,6 +157,7 @@ cdef class NativeLoop:
             timeout = timespec(0, until - now)
             with nogil:
                 ready = ppoll(watched, count + 1, &timeout, NULL)
+                self._stalls.begin_step()   # so that it includes the wait for the GIL
             if ready <= 0:
                 return
             # The other services' tasks wait in trio, so that their descriptors make its poller readable too.
@@ -140,7 +171,7 @@ cdef class NativeLoop:
             elif doubt_ns == 0:
                 doubt_ns = ew_monotonic_ns()
             for i in range(count):
-                if watched[i].revents and (<Service>self._services[i]).serve() == Served.SERVED_PAUSED:
+                if watched[i].revents and self._serve(self._services[i]) == Served.SERVED_PAUSED:
                     return
                 # Just after another service has been served, its descriptor is least likely to be the reason.
                 if watched[i].revents and self._services[i] is not first and 0 < doubt_ns < now - DOUBT_NS:

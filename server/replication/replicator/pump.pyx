@@ -60,6 +60,8 @@ cdef class Pump(Service):
     `turn_seconds` is what one connection may take before others are served. `watchdog` learns of each turn.
     """
 
+    activity = "replication"
+
     cdef readonly dict connections, subscribers
     cdef readonly list log_watchers
     cdef readonly Watchdog watchdog

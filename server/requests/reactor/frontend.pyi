@@ -8,6 +8,7 @@ from everwrite.crdt.key_map import KeyMap
 from everwrite.replica.store import Store
 from everwrite.server.commands.auth.policy import Policy
 from everwrite.server.commands.scripting.interpreter import Interpreter
+from everwrite.server.common.util.stalls import Stalls
 from everwrite.server.replication.protocol.reply_log import ReplyLog
 from everwrite.server.replication.replicator.syncer import Syncer
 from everwrite.server.replication.replicator.watchdog import Watchdog
@@ -113,6 +114,8 @@ class Frontend:
     def reply_counts(self) -> ReplyCounts: ...
     @property
     def key_samples(self) -> KeySamples: ...
+    @property
+    def stalls(self) -> Stalls: ...
     @property
     def key_spread(self) -> KeySpread: ...
     def close_client(self, client_id: int) -> bool: ...

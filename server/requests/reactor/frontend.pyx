@@ -57,6 +57,7 @@ from everwrite.util.coding cimport Slice
 import os
 
 from everwrite.server.commands.handlers.command_table import TABLE as _TABLE
+from everwrite.server.common.util.stalls import Stalls
 
 cdef enum:
     ROUNDS_MAX = 128
@@ -94,7 +95,7 @@ cdef class Frontend:
     cdef readonly Evictor evictor
     cdef readonly Redirects redirects
     cdef readonly CommandStats command_stats
-    cdef readonly object reply_counts, key_samples, key_spread
+    cdef readonly object reply_counts, key_samples, key_spread, stalls
     cdef readonly Interpreter scripts
     cdef readonly Pipelined pipelined
     cdef Connections connections
@@ -120,6 +121,7 @@ cdef class Frontend:
 
     def __cinit__(self, Store store not None, handler, *, clients_max=10000, buffer_bytes_max=1 << 30):
         self.pauses = {}
+        self.stalls = Stalls()
         self.quorums = Quorums()
         self.quorums.keyspace = store.keyspace
         self.shedding = Shedding()
@@ -816,6 +818,7 @@ cdef class Frontend:
             "keyspace_misses": executor.call.misses,
             "expired_keys": executor.store.keyspace.expired_keys,
             "scan_cursors": self.admission.cursors.used,
+            "stalls": self.stalls.count,
             "ticks": self.ticks,
             "rounds": self.rounds.count,
             "commits": self.rounds.commits,

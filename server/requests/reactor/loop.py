@@ -29,7 +29,7 @@ async def serve_frontend(
     A node shuts down so: `frontend.drain()`, wait with a deadline for `frontend.connected_clients`
     to become 0 while this function goes on running, `close_frontend(frontend)`.
     """
-    await (loop or NativeLoop()).run(Ticker(frontend, apart, crowded))
+    await (loop or NativeLoop(frontend.stalls)).run(Ticker(frontend, apart, crowded))
 
 
 def close_frontend(frontend: Frontend) -> None:

@@ -11,6 +11,8 @@ __all__ = ["Ticker"]
 cdef class Ticker(Service):
     """Ticks a frontend; see `serve_frontend` for the callbacks."""
 
+    activity = "commands"
+
     cdef object _frontend, _serve, _crowded
 
     def __init__(self, frontend, apart, crowded):

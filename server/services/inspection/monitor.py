@@ -20,6 +20,7 @@ from everwrite.util.resources import memory_capacity, private_memory
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.common.util.stalls import Stall
     from everwrite.server.control.healing.scrubber import Scrubber
     from everwrite.server.replication.replicator.expiry import Expiry
     from everwrite.server.requests.reactor.frontend import Frontend
@@ -104,6 +105,10 @@ class Monitor:
         errors = Counter(counts.errors())
         errors.update(failed)
         return counts.replies + sum(http.values()), errors
+
+    def stalls(self) -> list[Stall]:
+        """The latest stalls of the event loop, oldest first."""
+        return list(self._frontend.stalls.recent)
 
     def hot_keys(self) -> list[tuple[float, bytes]]:
         """Estimated accesses per second with their stored key, highest first."""

@@ -1,4 +1,4 @@
-"""The slow commands, hot keys and big keys of many nodes, each merged into one list."""
+"""The slow commands, stalls, hot keys and big keys of many nodes, each merged into one list."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from everwrite.crdt.database_keys import database_number, database_of, database_prefix, reserved_range_end
+from everwrite.server.common.util.stalls import CAUSES
 from everwrite.server.services.inspection.big_keys import BigKeys, Scan
 from everwrite.util.json_bytes import shown_bytes
 
@@ -36,6 +37,7 @@ class Workload:
         self._inspector = inspector
         inspector.topics |= {
             "slow_log": lambda: list(islice(slow_log(), ITEMS_MAX)),
+            "stalls": lambda: monitor.stalls()[-ITEMS_MAX:],
             "hot_keys": monitor.hot_keys,
             "big_keys": lambda: big_keys.scan,
             "scan_big_keys": big_keys.start,
@@ -58,6 +60,19 @@ class Workload:
                 "command": [shown_bytes(each) for each in words], "client": address, "client_name": name,
             }
             for node, (_, seconds, microseconds, words, address, name) in entries[:ITEMS_MAX]
+        ]  # fmt: skip
+        return {"items": items, "missing": missing}
+
+    async def stalls(self) -> dict[str, Any]:
+        """The newest stalls of the nodes' event loops."""
+        answers, missing = await self._inspector.gather("stalls", list[tuple[int, int, str, str]])
+        newest = sorted(((stall, node) for node, stalls in answers.items() for stall in stalls), reverse=True)
+        items = [
+            {
+                "node": node, "at_ms": at_ms, "duration_seconds": milliseconds / 1000, "activity": activity,
+                "cause": cause, "explanation": CAUSES.get(cause, ""),
+            }
+            for (at_ms, milliseconds, cause, activity), node in newest[:ITEMS_MAX]
         ]  # fmt: skip
         return {"items": items, "missing": missing}
 

@@ -95,6 +95,10 @@ def cluster_routes(node: ClusterNode) -> list[Route]:
         """List the newest slow commands of all nodes."""
         return json_response(await node.workload.slow_log())
 
+    async def stalls(_request: Request) -> Response:
+        """List the newest stalls of all nodes, with their causes."""
+        return json_response(await node.workload.stalls())
+
     async def hot_keys(request: Request) -> Response:
         """List the most used keys of the last minute."""
         return json_response(await node.workload.hot_keys(visible(request)))
@@ -111,6 +115,7 @@ def cluster_routes(node: ClusterNode) -> list[Route]:
         Route("/v1/cluster", status),
         Route("/v1/cluster/key", key_by_region),
         Route("/v1/cluster/slow-log", slow_log),
+        Route("/v1/cluster/stalls", stalls),
         Route("/v1/cluster/hot-keys", hot_keys),
         Route("/v1/cluster/big-keys", big_keys),
         Route("/v1/cluster/big-keys", scan_big_keys, methods=["POST"]),

@@ -65,6 +65,7 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
     **{("GET", path): STATUS for path in ("/", "/dashboard/{}", "/v1/cluster", "/v1/lab")},
     ("GET", "/v1/cluster/key"): STATUS,  # its handler also checks EW.WHY of the key
     ("GET", "/v1/cluster/slow-log"): (b"SLOWLOG", b"GET"),
+    ("GET", "/v1/cluster/stalls"): (b"LATENCY", b"LATEST"),
     **{("GET", f"/v1/cluster/{path}"): (b"SCAN", b"0") for path in ("hot-keys", "big-keys")},  # and TYPE of each key
     ("POST", "/v1/cluster/big-keys"): ADMIN,
     ("POST", "/v1/backup/completed"): ADMIN,

@@ -278,6 +278,7 @@ FRONTEND: Final[Mapping[str, Family]] = {
     "connections_received": _counter("redis_connections", "Redis connections accepted."),
     "connections_rejected": _counter("redis_connections_rejected", "Redis connections over the limit."),
     "clients_evicted": _counter("redis_clients_evicted", "Redis clients closed for holding the most buffer memory."),
+    "stalls": _counter("stalls", "Steps of the event loop that took 50 ms, or a lower `latency-monitor-threshold`."),
     "commands_failed": _counter("commands_failed", "Redis commands that were refused or failed to commit."),
     "commands_overdue": _counter(
         "commands_overdue",

@@ -1,4 +1,4 @@
-// The workload: errors by code, hot keys, big keys and the slow log.
+// The workload: errors by code, hot keys, big keys, the slow log and stalls.
 
 import { request } from "./api.js";
 import { fromJson, preview } from "./bytes.js";
@@ -59,6 +59,14 @@ function slowLog({ items }) {
   }));
 }
 
+function stalls({ items }) {
+  if (items.length === 0) return empty("No node has stalled.");
+  return table(["Time", "Node", ">Duration", "During", "Cause"], items.map((item) => [
+    time(item.at_ms), nodeName(item.node), duration(item.duration_seconds), wrapped(item.activity),
+    [item.cause, h("small", {}, item.explanation)],
+  ]));
+}
+
 async function load(name, draw) {
   if (forbidden.has(name)) return;
   const content = await request(`v1/cluster/${name}`).then(
@@ -79,5 +87,7 @@ onAction("scan-big-keys", () => request("v1/cluster/big-keys", { method: "POST" 
 export const workload = {
   open: () => forbidden.clear(),
   render: ({ cluster }) => render(byId("errors"), errors(cluster.nodes)),
-  refresh: () => Promise.all([load("hot-keys", hotKeys), load("big-keys", bigKeys), load("slow-log", slowLog)]),
+  refresh: () => Promise.all([
+    load("hot-keys", hotKeys), load("big-keys", bigKeys), load("slow-log", slowLog), load("stalls", stalls),
+  ]),
 };

@@ -1,0 +1,102 @@
+"""Stalls of the event loop; see stalls.pxd."""
+
+cimport cython
+from libc.stdint cimport int64_t
+from libc.stdlib cimport strtoll
+from posix.fcntl cimport O_CLOEXEC, O_RDONLY, open as open_path
+from posix.resource cimport getrusage, rusage
+from posix.unistd cimport close, read
+
+from everwrite.util.threads cimport ew_monotonic_ns
+
+import re
+import time
+from collections import deque
+from typing import NamedTuple
+
+__all__ = ["CAUSES", "STALL_MS", "Stall", "Stalls"]
+
+
+cdef extern from "<sys/resource.h>":
+    int RUSAGE_THREAD
+
+STALL_MS = 50
+STALLS_KEPT = 256
+CAUSES = {
+    "computing": "the node was computing; for commands, see the slow log",
+    "gc": "Python's garbage collector was running",
+    "cpu-contention": "other threads or processes had the CPU",
+    "disk-read": "the node was reading data that is not in memory",
+    "wait": "the node was waiting for a write to the disk, for a lock, or was stopped",
+    "write-backlog": "flushes or compactions had fallen behind the writes",
+}
+
+
+class Stall(NamedTuple):
+    """`at_ms` is the Unix time of its end. `cause` is one of `CAUSES`, and `activity` says what the loop was doing."""
+
+    at_ms: int
+    duration_ms: int
+    cause: str
+    activity: str
+
+
+cdef int64_t _runnable_ns() noexcept nogil:
+    """How long this thread has waited for a CPU so far; 0 if the kernel does not say."""
+    cdef char text[96]
+    cdef char* second
+    cdef int descriptor = open_path(b"/proc/thread-self/schedstat", O_RDONLY | O_CLOEXEC)
+    if descriptor < 0:
+        return 0
+    text[max(read(descriptor, text, sizeof(text) - 1), 0)] = 0
+    close(descriptor)
+    strtoll(text, &second, 10)
+    return strtoll(second, NULL, 10)
+
+
+@cython.final
+cdef class Stalls:
+    """The stalls of one event loop: `recent` ones, oldest first, and their `count` so far.
+
+    A stall is a step of `threshold_ns` or longer. All methods but `note_collection` belong to the loop's thread.
+    """
+
+    def __cinit__(self):
+        self.threshold_ns = STALL_MS * 1_000_000
+        self.recent = deque(maxlen=STALLS_KEPT)
+
+    def note_collection(self, str phase, _info):
+        """A callback for `gc.callbacks`."""
+        if phase == "start":
+            self.collection_began_ns = ew_monotonic_ns()
+        elif self.collection_began_ns:
+            self.collecting_ns += <int64_t>ew_monotonic_ns() - self.collection_began_ns
+
+    cdef void _sample(self) noexcept nogil:
+        cdef rusage used
+        getrusage(RUSAGE_THREAD, &used)
+        self.usage.at_ns = ew_monotonic_ns()
+        self.usage.cpu_ns = 1000 * (
+            1_000_000 * <int64_t>(used.ru_utime.tv_sec + used.ru_stime.tv_sec)
+            + used.ru_utime.tv_usec + used.ru_stime.tv_usec
+        )
+        self.usage.runnable_ns = _runnable_ns()
+        self.usage.collecting_ns = self.collecting_ns
+        self.usage.disk_reads = used.ru_inblock + used.ru_majflt
+
+    cdef int _explain(self, step, int64_t nanoseconds) except -1:
+        cdef ThreadUsage before = self.usage
+        self._sample()
+        cpu, runnable = self.usage.cpu_ns - before.cpu_ns, self.usage.runnable_ns - before.runnable_ns
+        asleep = "disk-read" if self.usage.disk_reads > before.disk_reads else "wait"
+        shares = {"computing": cpu, "cpu-contention": runnable, asleep: nanoseconds - cpu - runnable}
+        collecting = self.usage.collecting_ns - before.collecting_ns
+        return self.add("gc" if 2 * collecting > nanoseconds else max(shares, key=shares.get), step, nanoseconds)
+
+    cdef int add(self, str cause, step, int64_t nanoseconds) except -1:
+        if nanoseconds >= self.threshold_ns:
+            # A task is named after its function, with the module in front.
+            activity = getattr(step, "activity", None) or re.search(r"([^.]*\.)?[^.]*$", step.name)[0]
+            self.recent.append(Stall(time.time_ns() // 1_000_000, nanoseconds // 1_000_000, cause, activity))
+            self.count += 1
+        return 0
