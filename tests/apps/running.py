@@ -102,7 +102,7 @@ def running(
             print(output.read().decode(errors="replace"))
 
 
-def run(command: Command, *urls: str) -> None:
+def run(command: Command, *urls: str, variables: dict[str, str] | None = None) -> None:
     """Run a scenario, which asserts its own results and must exit with status 0."""
-    with running(command, *urls) as process:
+    with running(command, *urls, variables=variables) as process:
         assert process.wait(HANG_SECONDS) == 0

@@ -8,13 +8,14 @@ import pytest
 
 from tests.apps.running import HANG_SECONDS, PROGRAMS, installed, programs_of, python_with, run, running
 from tests.apps.test_regional import PING
-from tests.cluster.processes import HOST, REGIONS, everwrite, http_get, program, running_lab
+from tests.cluster.processes import HOST, REGIONS, client, everwrite, http_get, program, running_lab, running_node
 from tests.support import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
 # What the test programs record about their jobs.
 RECORDS = ("runs", "workers", "produced", "stop")
+FRAMEWORKS = "frameworks/bin/python"
 
 
 class Site:
@@ -27,6 +28,9 @@ class Site:
 
     def apply(self, *names):
         self.tool("preset", "apply", *names)
+        self.settle()
+
+    def settle(self):
         ports = [self.lab.port(region, "http") for region in REGIONS]
         eventually(lambda: len({json.loads(http_get(port, "/v1/config")[1])["version"] for port in ports}) == 1)
         # Nodes grant no lease to a home in their first seconds.
@@ -89,6 +93,71 @@ def test_every_job_runs_once_in_its_region(site, library):
         if library == "celery":
             run([python_with(library), "-c", PING], site.urls[0])
         site.assert_recognised(library)
+
+
+def test_the_suggestion_fits_a_celery_site_with_priorities_in_another_database(site):
+    producer, (worker, _) = programs_of("celery", site.folder)
+    variables = {"SEPARATOR": ":", "QUEUE": "emails", "JOBS": "30"}
+    urls = [url.removesuffix("0") + "5" for url in site.urls]
+    with running_node(site.folder) as old, client(old.redis_port, db=5) as source:
+        url = f"redis://{HOST}:{old.redis_port}/5"
+        with running(worker, url, variables=variables):
+            eventually(lambda: source.exists("_kombu.binding.celery.pidbox"), seconds=HANG_SECONDS)
+            found = json.loads(everwrite("preset", "suggest", url[:-2], "--output=json", cwd=site.folder).stdout)
+    assert found["arguments"] == ["celery", "celery=emails"]
+    site.apply(*found["arguments"], "celery=workers")
+    with ExitStack() as stack:
+        far = stack.enter_context(client(site.lab.port(REGIONS[-1]), db=5))
+        for url in urls:
+            stack.enter_context(running(worker, url, variables=variables))
+        eventually(lambda: far.exists("_kombu.binding.celery.pidbox"), seconds=HANG_SECONDS)
+        with running(producer, urls[0], variables=variables) as sender:
+            assert sender.wait(HANG_SECONDS) == 0
+        eventually(lambda: far.hlen("runsemails") == 30, seconds=HANG_SECONDS)
+        run([python_with("celery"), "-c", PING], urls[0], variables=variables)
+        assert (far.hvals("runsemails"), far.smembers("workers")) == ([b"1"] * 30, set())
+
+
+@pytest.mark.parametrize(("broker", "queue"), [("ListQueueBroker", "taskiq"), ("RedisStreamBroker", "mails")])
+def test_taskiq(site, broker, queue):
+    site.apply(f"taskiq={queue}")
+    site.play(installed(FRAMEWORKS), "taskiq_regions.py", broker, queue)
+    if queue == "mails":
+        site.assert_recognised("taskiq", "taskiq=mails")
+
+
+def test_faststream(site):
+    site.apply("faststream=orders", "faststream=mails")
+    site.play(installed(FRAMEWORKS), "faststream_regions.py")
+    site.assert_recognised("faststream=orders")
+
+
+@pytest.mark.parametrize(("name", "argument"), [("docket", "pydocket"), ("shop", "pydocket=shop:")])
+def test_docket(site, name, argument):
+    site.apply(argument)
+    site.play(installed(FRAMEWORKS), "docket_regions.py", name)
+    site.assert_recognised(argument)
+
+
+@pytest.mark.parametrize(
+    ("argument", "mode", "prefix"),
+    [
+        ("django-cacheops=ops:", "classic", "ops:"),
+        ("django-cacheops-insideout", "insideout", ""),
+        ("django-cacheops-insideout=ops:", "insideout", "ops:"),
+    ],
+)
+def test_cacheops(site, argument, mode, prefix):
+    site.apply(argument)
+    site.play(installed(FRAMEWORKS), "cacheops_regions.py", mode, prefix, "0")
+    site.assert_recognised(argument)
+
+
+def test_cacheops_without_a_prefix_is_advised_a_home_for_its_database(site):
+    site.tool("config", "set", f"databases.1.home={REGIONS[0]}")
+    site.settle()
+    site.play(installed(FRAMEWORKS), "cacheops_regions.py", "classic", "", "1")
+    assert "databases.N.home=REGION" in everwrite("preset", "suggest", site.urls[0], cwd=site.folder).stdout
 
 
 def test_one_scheduler_sends_periodic_tasks(site):

@@ -26,7 +26,7 @@ from everwrite.server.common.settings.global_settings import (
     regional_prefixes,
     shared_prefixes_in,
 )
-from everwrite.server.common.settings.presets.catalog import catalog
+from everwrite.server.common.settings.presets.remedies import Race, presets_for
 from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.util.cadence import next_poll
 
@@ -75,10 +75,16 @@ class Sharing(NamedTuple):
             return f"buckets.{self.prefix or 'PREFIX'}.scope=regional"
         return f"databases.{self.database or 'N'}.{'scope=regional' if self.kind == 'pop' else 'home=REGION'}"
 
+    @property
+    def race(self) -> Race:
+        """What a preset has to end."""
+        return Race(self.prefix, self.kind, self.setting)
+
     def __str__(self) -> str:
         race, remark = _RACES[self.kind]
         keys = f"keys with the prefix {self.prefix}" if self.prefix else "keys"
-        return f"unsafe sharing: regions {race} {keys} in database {self.database}: {self._fix()}. {remark}"
+        presets = "".join(f"for {library} run `{command}`; otherwise " for library, command in presets_for(self.race))
+        return f"unsafe sharing: regions {race} {keys} in database {self.database}: {presets}{self._fix()}. {remark}"
 
     def _fix(self) -> str:
         configure = f"run `everwrite config set {self.setting}`"
@@ -88,12 +94,7 @@ class Sharing(NamedTuple):
             return f"empty it and {configure}, or {home}"
         if self.kind == "pop":
             regional = f"run `everwrite config set {self.setting} buckets.{prefix}.keeper=REGION`"
-            presets = "".join(
-                f"for {preset.library} run `everwrite preset apply {name} --keeper REGION`; otherwise "
-                for name, preset in catalog().items()
-                if prefix.startswith(preset.prefixes)
-            )
-            return f"{presets}{regional}, or {home}, and do the same for all other prefixes of that queue"
+            return f"{regional}, or {home}, and do the same for all other prefixes of that queue"
         if self.kind == "revive":
             return configure
         return f"{home}, or {configure}" if self.database else home

@@ -9,6 +9,7 @@ import msgspec
 
 from everwrite.server.common.placement.residency import Rules, recovery_lag
 from everwrite.server.common.settings.coverage import Gap
+from everwrite.server.common.settings.presets.remedies import Race
 from everwrite.server.common.settings.version import Release
 from everwrite.server.control.operations.registry import LongOperation
 from everwrite.server.replication.protocol.messages import Basis, Version
@@ -95,6 +96,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     configuration_problem: str = ""
     preset_problem: str = ""
     unsafe_sharing: list[str] = []
+    races: list[Race] = []  # the same, for `everwrite preset races`
     takeovers: list[str] = []
     failover_problems: list[str] = []
     lost_writes: list[str] = []

@@ -377,6 +377,7 @@ class Inspector:
             configuration_problem=node.configuration.problem(),
             preset_problem=node.presets.problem(),
             unsafe_sharing=[str(each) for each in node.sharing.active()],
+            races=[each.race for each in node.sharing.active()],
             takeovers=node.standby.problems(),
             failover_problems=node.home_leases.problems(),
             lost_writes=node.lost_writes.problems(),

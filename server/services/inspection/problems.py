@@ -102,6 +102,13 @@ def _reported(field: str) -> Callable[[Any], Iterator[str]]:
     return lambda status: iter(sorted({text for node in status["nodes"] for text in node.get(field, ())}))
 
 
+def _sharing(status: Any) -> Iterator[str]:
+    lines = list(_reported("unsafe_sharing")(status))
+    if any(race["prefix"] for node in status["nodes"] for race in node.get("races", ())):
+        lines[-1] += ". `everwrite preset races` prints a preset file that ends all reported races"
+    yield from lines
+
+
 def _errors(status: Any) -> Iterator[str]:
     for node, vitals in _vitals(status):
         ratio, errors = failures(vitals)
@@ -165,7 +172,7 @@ OPTIONAL_CHECKS: Final[dict[str, Callable[[Any], Iterator[str]]]] = {
     "disk": _disk,
     "memory": _memory,
     "backup": _backup,
-    "sharing": _reported("unsafe_sharing"),
+    "sharing": _sharing,
     "failover": _reported("failover_problems"),
     "takeover": _reported("takeovers"),
     "lost": _reported("lost_writes"),

@@ -35,21 +35,24 @@ def preset() -> None:
 
 
 @preset.command("list")
+@click.argument("names", nargs=-1, metavar="[NAME|FILE]...")
 @output_option
-def show(output: str) -> None:
-    """Explain all presets."""
+def show(names: tuple[str, ...], output: str) -> None:
+    """Explain all presets, or check and explain the given ones."""
     import msgspec
 
-    from everwrite.server.common.settings.presets.catalog import catalog
+    from everwrite.server.common.settings.presets.catalog import catalog, find
+    from everwrite.server.common.settings.presets.files import read_preset
 
+    presets = dict(find(name, read_preset) for name in names) or catalog()
     if output == "json":
-        click.echo(json.dumps(msgspec.to_builtins(catalog()), indent=2))
+        click.echo(json.dumps(msgspec.to_builtins(presets), indent=2))
     else:
-        _explain(catalog())
+        _explain(presets)
 
 
 @preset.command()
-@click.argument("names", nargs=-1, required=True, metavar="NAME[=PREFIX]...")
+@click.argument("names", nargs=-1, required=True, metavar="NAME|FILE[=PREFIX]...")
 @click.option("--keeper", metavar="REGION", help="The region that keeps existing keys that become regional.")
 @click.option("--home", metavar="REGION", help="The home of keys that need one.  [default: the node's region]")
 @click.option(
@@ -71,13 +74,14 @@ def apply(
 ) -> None:
     """Add the settings of presets to a running cluster.
 
-    NAME=PREFIX names a library's custom prefix, or a Celery queue. Existing settings and homes stay, so the command
-    can be repeated.
+    FILE is a preset of your own, such as shop.toml. NAME=PREFIX names a library's custom prefix, or a queue. Existing
+    settings and homes stay, so the command can be repeated.
     """
     from everwrite.server.common.settings.global_settings import check
     from everwrite.server.common.settings.presets.catalog import plan, select
+    from everwrite.server.common.settings.presets.files import read_preset
 
-    presets = select(names)
+    presets = select(names, read_preset)
     config, health = call_node(address, "GET", "/v1/config"), call_node(address, "GET", "/v1/health")
     regions = [each["region"] for each in health["regions"]]
     if unknown := {keeper, home} - {None, *regions}:
@@ -121,27 +125,62 @@ def apply(
 @preset.command()
 @click.argument("source")
 @click.option("--sample", type=click.IntRange(1), default=200_000, show_default=True, help="Keys per database.")
+@click.option("--preset", "own", multiple=True, metavar="FILE", help="Also look for the keys of this preset file.")
 @source_options
 @output_option
-def suggest(source: str, sample: int, output: str, **files: Path | None) -> None:
+def suggest(source: str, sample: int, own: tuple[str, ...], output: str, **files: Path | None) -> None:
     """Name the presets that fit the keys of a Redis server or file.
 
-    SOURCE is as for `everwrite import`. A server is only read, with SCAN, PUBSUB and SMEMBERS.
+    SOURCE is as for `everwrite import`. A server is only read: SCAN, TYPE, PUBSUB, SMEMBERS, XREVRANGE and XINFO.
     """
     from everwrite.server.common.settings.presets import suggestions
+    from everwrite.server.common.settings.presets.files import read_preset
     from everwrite.server.tools.transfer.sampling import sample_file, sample_server
 
-    at = source_of(source, **files)
+    at, presets = source_of(source, **files), {file: read_preset(file) for file in own}
     with reporting(output) as report:
-        names = sample_file(at, sample, report) if isinstance(at, Path) else sample_server(at, sample, report)
-    found = suggestions.suggest(names)
+        keys = sample_file(at, sample, report) if isinstance(at, Path) else sample_server(at, sample, report)
+    found = suggestions.suggest(keys, presets)
     if output == "json":
         click.echo(json.dumps({**found._asdict(), "warnings": report.warnings}, indent=2))
         return
     _list("presets that fit, by keys and channels", found.presets)
     _list("unknown prefixes", found.unknown)
     _list("WARNING: the presets would also apply to these; rename them if that is wrong", found.captured)
-    echo_line(f"run: everwrite preset apply {shlex.join(found.arguments)}" if found.arguments else "no preset fits")
+    for reason in found.uncovered:
+        echo_line(f"LEFT OUT: {reason}")
+    if found.arguments:
+        echo_line(f"run: everwrite preset apply {shlex.join(found.arguments)}")
+    elif not found.presets:
+        echo_line("no preset fits")
+
+
+@preset.command()
+@node_option
+def races(address: str) -> None:
+    """Print a preset file that ends the races that `everwrite status` reports.
+
+    Review it, and pass it to `everwrite preset apply`.
+    """
+    import msgspec
+
+    from everwrite.server.common.settings.presets.files import rules_as_toml
+    from everwrite.server.common.settings.presets.remedies import Race, draft, presets_for
+
+    nodes = call_node(address, "GET", "/v1/cluster")["nodes"]
+    found = sorted({race for node in nodes for race in msgspec.convert(node.get("races") or [], list[Race])})
+    for node in nodes:
+        if not node["reachable"] or (node.get("unsafe_sharing") and not node.get("races")):
+            echo_line(f"LEFT OUT: node {node['node']} does not report, or runs an older release", err=True)
+    for race in found:
+        if not race.prefix:
+            echo_line(f"LEFT OUT: races of the kind {race.kind} on keys without a common prefix", err=True)
+    for prefix, (library, command) in {(race.prefix, each): 0 for race in found for each in presets_for(race)}:
+        echo_line(f"# If {prefix} belongs to {library}, remove its rule and run `{command}`.")
+    if rules := draft(found):
+        click.echo(rules_as_toml(rules))
+    elif not found:
+        echo_line("no races are reported", err=True)
 
 
 @contextmanager
@@ -159,8 +198,9 @@ def _explain(presets: Mapping[str, Preset]) -> None:
         echo_line(f"{name}: {each.library}")
         for rule in each.rules:
             effects = [f"{setting}={value}" for setting, value in rule.settings.items()] + ["a home region"] * rule.home
-            echo_line(f"  {' '.join(rule.prefixes)} -> {', '.join(effects)}")
-            echo_line(f"    {rule.why}")
+            echo_line(f"  {' '.join(rule.prefixes) or 'PREFIX'} -> {', '.join(effects)}")
+            if rule.why:
+                echo_line(f"    {rule.why}")
         for note in each.notes:
             echo_line(f"  note: {note}")
 

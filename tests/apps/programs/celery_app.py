@@ -13,6 +13,9 @@ if QUEUE := os.environ.get("QUEUE", ""):
     app.conf.task_default_queue = QUEUE
 if seconds := os.environ.get("VISIBILITY_SECONDS"):
     app.conf.broker_transport_options = {"visibility_timeout": int(seconds)}
+if separator := os.environ.get("SEPARATOR"):
+    app.conf.broker_transport_options = {"sep": separator, "priority_steps": [*range(10)]}
+    app.conf.task_default_priority = 3
 
 
 @app.task

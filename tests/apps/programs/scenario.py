@@ -1,5 +1,6 @@
 """What the scenarios share. They pass against a real Redis too: set `REDIS_URLS` to its URL, three times."""
 
+import asyncio
 import os
 import time
 from pathlib import Path
@@ -32,3 +33,19 @@ def square_until_stopped(client, enqueue, result_of):
         for number, job in jobs.items():
             assert result_of(job) == number * number
     client.set(f"produced{os.environ.get('QUEUE', '')}", produced)
+
+
+async def check_runs_stay_home(senders, runs):
+    """Send jobs from every region before, during and after a partition. Each must run once, where it was sent.
+
+    `senders` maps each URL to an async function that sends a job. Workers append (their URL, the job) to `runs`.
+    """
+    sent = []
+    for action in ("cut", "heal", "heal"):
+        for url, send in senders.items():
+            for _ in range(10):
+                sent.append((url, len(sent)))
+                await send(sent[-1][1])
+        await asyncio.to_thread(wait_for, lambda: {job for _, job in runs} == {job for _, job in sent})
+        await asyncio.to_thread(network, action)
+    assert sorted(runs) == sorted(sent)

@@ -1,55 +1,77 @@
-"""Recognises libraries by the names of their keys and channels."""
+"""Recognises libraries by their keys and channels."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from everwrite.server.common.settings.presets.catalog import catalog
+from everwrite.server.common.settings.presets.catalog import Preset, catalog
 
-__all__ = ["NAME_BYTES_MAX", "Suggestion", "suggest"]
+__all__ = ["NAME_BYTES_MAX", "Sample", "Suggestion", "suggest"]
 
 # Longer names may be cut to this.
 NAME_BYTES_MAX: Final = 256
 _PREFIX: Final = re.compile(r"[^:]{0,20}:|\D*")
+_PRIORITY: Final = r"(\W{1,4}\d)?"
+
+
+class Sample(NamedTuple):
+    """The `names` of keys and channels, and `facts`: a key, a zero byte, and something that it holds.
+
+    That is its type; `stream FIELD GROUP` for each consumer group; or, for a binding of Celery, `queue NAME` and
+    `channel NAME`.
+    """
+
+    names: list[bytes]
+    facts: list[bytes]
 
 
 class Suggestion(NamedTuple):
     """The `arguments` for `everwrite preset apply`, and numbers of names.
 
     `presets`: by the preset whose library made them. `unknown`: the others, by prefix. `captured`: those of the
-    unknown ones that a suggested preset would change too.
+    unknown ones that a suggested preset would change too. `uncovered`: why keys of a library got no argument.
     """
 
     arguments: list[str]
     presets: dict[str, int]
     unknown: dict[str, int]
     captured: dict[str, int]
+    uncovered: list[str]
 
 
-def suggest(names: Collection[bytes]) -> Suggestion:
-    """Classify the names of keys and channels."""
-    unknown = texts = [name.decode(errors="backslashreplace") for name in names]
-    arguments, counts, covered = list[str](), dict[str, int](), list[str]()
-    for name, preset in catalog().items():
-        if not (matches := _matches(preset.signatures, texts)):
+def suggest(sample: Sample, files: Mapping[str, Preset] | None = None) -> Suggestion:
+    """Classify the keys and channels, with the built-in presets and the user's own `files`."""
+    texts, facts = ([each.decode(errors="backslashreplace") for each in part] for part in sample)
+    unknown, counts = texts, dict[str, int]()
+    arguments, covered, uncovered = list[str](), list[str](), list[str]()
+    for name, preset in {**catalog(), **(files or {})}.items():
+        signatures = preset.signatures
+        if files and name in files and not (signatures or preset.contents):
+            signatures = tuple(f"{re.escape(prefix)}.*" for prefix in preset.prefixes)
+        if not (matches := _matches(signatures, texts) + _matches(preset.contents, facts)):
             continue
-        prefixes = {prefix for match in matches if (prefix := match.groupdict().get("prefix"))}
-        own = tuple(sorted(each for each in prefixes if not each.startswith(preset.prefixes) and _is_typable(each)))
-        if preset.additive or not own or any(match.string.startswith(preset.prefixes) for match in matches):
+        prefixes = {match.groupdict().get("prefix") or "" for match in matches}
+        custom = sorted(each for each in prefixes if each and not each.startswith(preset.prefixes))
+        own = [each for each in custom if _is_typable(each)]
+        uncovered += (f"{name} cannot name the prefix {each}" for each in custom if each not in own)
+        if not preset.rules[0].prefixes:
+            uncovered += [" ".join([f"{name} needs a prefix.", *preset.notes[:1]])] * ("" in prefixes)
+        elif preset.additive or not custom or any(match.string.startswith(preset.prefixes) for match in matches):
             arguments.append(name)
             covered += preset.prefixes
         arguments += (f"{name}={prefix}" for prefix in own)
         covered += own
         # A prefix that ends in a letter is a whole name, such as a queue's: it also covers unrelated keys.
-        patterns = [re.escape(each) + (r"(\x06\x16\d+)?" if each[-1].isalnum() else ".*") for each in own]
+        patterns = [re.escape(each) + (_PRIORITY if each[-1].isalnum() else ".*") for each in own]
         known = {match.string for match in (*matches, *_matches((*preset.other_keys, *patterns), texts))}
+        known |= {match.string.rpartition("\0")[0] for match in matches if "\0" in match.string}
         counts[name] = sum(text in known for text in texts)
         unknown = [text for text in unknown if text not in known]
     captured = (text for text in unknown if text.startswith(tuple(covered)))
-    return Suggestion(arguments, counts, _by_prefix(unknown), _by_prefix(captured))
+    return Suggestion(arguments, counts, _by_prefix(unknown), _by_prefix(captured), uncovered)
 
 
 def _matches(patterns: Iterable[str], texts: list[str]) -> list[re.Match[str]]:

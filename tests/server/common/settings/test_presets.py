@@ -5,8 +5,10 @@ import pytest
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.cluster_file import parse_cluster
 from everwrite.server.common.settings.global_settings import check
-from everwrite.server.common.settings.presets.catalog import catalog, plan, select
-from everwrite.server.common.settings.presets.suggestions import suggest
+from everwrite.server.common.settings.presets.catalog import Rule, catalog, plan, select
+from everwrite.server.common.settings.presets.files import read_preset, rules_as_toml
+from everwrite.server.common.settings.presets.remedies import Race, draft, presets_for
+from everwrite.server.common.settings.presets.suggestions import Sample, suggest
 from tests.support import ROOT
 
 
@@ -34,7 +36,13 @@ def test_existing_settings_stay():
     assert found == ({"buckets.jobs:.scope": "regional"}, [], {"buckets.se.policy": "siblings"})
 
 
-@pytest.mark.parametrize(("name", "cause"), [("celry", "no preset 'celry'"), ("rq=", "one prefix"), ("rq=a,b", "one")])
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("celry", "no preset 'celry'"), ("rq=", "one prefix"), ("rq=a,b", "one"), ("shop.toml", "is a file"),
+        ("faststream", "no default prefix"),
+    ],
+)  # fmt: skip
 def test_a_cluster_file_with_a_bad_preset_is_refused(name, cause):
     cluster = parse_cluster(f'cluster="c"\nsettings.presets=["{name}"]\nregions.eu.a="127.0.0.1"', "c.toml")
     with pytest.raises(ConfigError, match=f"c.toml.*presets.*{cause}"):
@@ -42,9 +50,9 @@ def test_a_cluster_file_with_a_bad_preset_is_refused(name, cause):
 
 
 def test_own_queues_and_prefixes_are_found():
-    keys = b"_kombu.binding.tasks\6\26emails _kombu.binding.reply.celery.pidbox\6\26r emails emails_sent:1 "
+    keys = b"_kombu.binding.tasks emails emails:3 emails_sent:1 "
     keys += b"{q}:mail:stalled-check {q}:mail:7 shop:1:django.contrib.sessions.cacheabc cart:1 cart:2 socket.io#/#"
-    found = suggest(keys.split())
+    found = suggest(Sample(keys.split(), [b"_kombu.binding.tasks\0queue emails"]))
     assert found.arguments == [
         "bullmq={q}:", "celery", "celery=emails", "django-sessions=shop:1:django.contrib.sessions", "socket.io",
     ]  # fmt: skip
@@ -53,5 +61,99 @@ def test_own_queues_and_prefixes_are_found():
 
 def test_common_words_alone_do_not_suggest_sidekiq():
     keys = [b"retry", b"deadline:1", b"", b"\xff7"]
-    assert suggest(keys).arguments == []
-    assert suggest([*keys, b"queues"]).captured == {"deadline:": 1}
+    assert suggest(Sample(keys, [])).arguments == []
+    assert suggest(Sample([*keys, b"queues"], [])).captured == {"deadline:": 1}
+
+
+def test_a_library_whose_prefix_cannot_be_named_is_reported():
+    found = suggest(Sample([b"conj:shop:id=1", b"a,b"], [b"conj:shop:id=1\0set", b"a,b\0stream __data__ group"]))
+    assert (found.arguments, found.presets, found.unknown) == ([], {"django-cacheops": 1, "faststream": 1}, {})
+    assert "databases.N.home" in found.uncovered[0]
+    assert found.uncovered[1:] == ["faststream cannot name the prefix a,b"]
+
+
+@pytest.fixture
+def saved(tmp_path):
+    def save(text):
+        (tmp_path / "Shop.toml").write_text(text, encoding="utf-8")
+        return str(tmp_path / "Shop.toml")
+
+    return save
+
+
+def test_the_built_in_presets_are_valid_as_files():
+    folder = ROOT / "server" / "common" / "settings" / "presets"
+    assert {name: read_preset(f"{folder}/{name}.toml") for name in catalog()} == catalog()
+
+
+def test_a_file_is_applied_with_its_exceptions(saved):
+    file = saved(
+        '\ufeff[[rules]]\r\nprefixes = "cache:"\r\nsettings = { policy = "Delete_Wins", max_age = 5 }\r\n'
+        '[[rules]]\nprefixes = ["cache:cart:"]\nsettings.policy = "siblings"\n'
+        '[[rules]]\nprefixes = ["lock:"]\nhome = true'
+    )
+    presets = select([file], read_preset)
+    changes, homes, kept = plan(presets.values(), {}, [])
+    assert changes == {
+        "buckets.cache:.policy": "delete-wins", "buckets.cache:.max_age": "5s",
+        "buckets.cache:cart:.policy": "siblings",
+    }  # fmt: skip
+    assert (homes, kept) == (["lock:"], {})
+    assert plan(presets.values(), changes, homes) == ({}, [], {})
+    assert suggest(Sample([b"lock:1", b"other:1"], []), presets)[:3] == ([file], {file: 1}, {"other:": 1})
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("", "needs one or more tables"),
+        ('[rules]\nprefixes = ["a"]\nhome = true', "needs one or more tables"),
+        ('prefixes = ["a"]', "belongs below"),
+        ('[[rules]]\nprefixes = ["a"]\nhome = true\nlibrary = "x"', "belongs above"),
+        ('[[rules]]\nprefix = "a"', "rule 1: prefix: unknown key; did you mean prefixes"),
+        ('[[rules]]\nprefixes = ["a"]\nscope = "regional"', "is a bucket setting"),
+        ('[[rules]]\nprefixes = ["a"]', "has no effect"),
+        ("[[rules]]\nhome = true", "missing required field `prefixes`"),
+        ("[[rules]]\nprefixes = [1]\nhome = true", "Expected `str`, got `int`"),
+        ('[[rules]]\nprefixes = ["a:*"]\nhome = true', "literal beginning"),
+        ('[[rules]]\nprefixes = "a:, b:"\nhome = true', "without a comma"),
+        ('[[rules]]\nprefixes = ["a"]\nhome = "eu"', "--home REGION"),
+        ('[[rules]]\nprefixes = ["a"]\nsettings.scope = "local"', "settings.scope = 'local': must be global or"),
+        ('[[rules]]\nprefixes = ["a"]\nsettings.polcy = "lww"', "did you mean policy"),
+        ('[[rules]]\nprefixes = ["a"]\nsettings.scope = "regional"\nhome = true', "neither a home"),
+        ('rules = [{prefixes="a", settings.policy="lww"}, {prefixes="a", settings.policy="siblings"}]', "gets both"),
+        ('signatures = ["("]\n[[rules]]\nprefixes = ["a"]\nhome = true', "no regular expression"),
+        ("[[rules]]\nprefixes = [a]", "line 2"),
+    ],
+)
+def test_a_bad_file_is_refused_with_its_cause(saved, text, cause):
+    with pytest.raises(ConfigError, match=f"Shop.toml: .*{cause}"):
+        read_preset(saved(text))
+
+
+def test_a_draft_ends_every_race_that_has_a_prefix(saved):
+    odd = 'o"\x1b\U0001f600\x7f:'
+    races = [
+        Race("jobs:", "pop", "databases.3.scope=regional"), Race("mail", "pop", "buckets.mail.scope=regional"),
+        Race("mail-", "nx", "databases.N.home=REGION"), Race(odd, "revive", f"buckets.{odd}.policy=delete-wins"),
+        Race("", "nx", "databases.N.home=REGION"),
+    ]  # fmt: skip
+    preset = read_preset(saved(rules_as_toml(draft(races))))
+    changes = {"buckets.jobs:.scope": "regional", f"buckets.{odd}.policy": "delete-wins"}
+    assert plan([preset], {}, []) == (changes, ["mail"], {})
+    assert preset.rules[1] == Rule(("mail",), "Regions raced on these keys: pop.", home=True)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "setting", "names"),
+    [
+        ("unacked_", "databases.N.home=REGION", ["celery"]),
+        ("LIMITS:", "databases.N.home=REGION", ["limits-strict"]),
+        ("sess:", "buckets.sess:.policy=delete-wins", ["express-session"]),
+        ("sess:", "databases.N.home=REGION", []),
+        (":1:django.", "buckets.:1:django..policy=delete-wins", ["django-cache", "django-sessions"]),
+        ("", "buckets.PREFIX.scope=regional", []),
+    ],
+)
+def test_a_race_is_advised_only_presets_that_end_it(prefix, setting, names):
+    assert [command.split()[3] for _, command in presets_for(Race(prefix, "", setting))] == names
