@@ -123,12 +123,12 @@ cdef void run_bitcount(Store store, Call* call) noexcept nogil:
     cdef Range span = Range(0, INT64_MAX, False)
     cdef Slice value
     cdef int64_t count = 0, at
-    if call.count == 3 or call.count > 5:
+    if call.count > 5:
         reply_syntax_error(call.reply)
         return
     if call.count > 2 and not (
         integer_argument(call.reply, call.args[2], &span.start)
-        and integer_argument(call.reply, call.args[3], &span.end)
+        and (call.count == 3 or integer_argument(call.reply, call.args[3], &span.end))
         and _unit(call, 4, &span)
     ):
         return

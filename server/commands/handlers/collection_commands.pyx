@@ -15,7 +15,7 @@ from everwrite.server.commands.handlers.reply_sizes cimport BULK_BYTES_MIN, meas
 from everwrite.server.commands.resp.counts cimport count_argument, least_argument
 from everwrite.server.commands.resp.cursors cimport cursors_add, cursors_expired, cursors_find
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup, reply_value
-from everwrite.server.commands.resp.glob cimport glob_literal_prefix, glob_match
+from everwrite.server.commands.resp.glob cimport glob_literal_prefix, glob_match, pattern_argument
 from everwrite.server.commands.resp.replies cimport (
     is_word, reply_count, reply_not_integer, reply_status, reply_syntax_error, reply_wrong_arity,
 )
@@ -37,7 +37,6 @@ cdef enum:
     PAGE_VISITS_MAX = 100000
     PAGE_BYTES_MAX = 1 << 20
     PAGE_STEPS_MAX = 1 << 23
-    PAGE_PATTERN_BYTES_MAX = 1024
 
 
 cdef void run_sadd(Store store, Call* call) noexcept nogil:
@@ -450,6 +449,11 @@ cdef bint _scan_options(Call* call, Scan* scan) noexcept nogil:
         elif at + 1 < call.count and is_word(call.args[at], b"MATCH"):
             at += 1
             scan.pattern = call.args[at]
+        elif is_word(call.args[at], b"NOSCORES"):
+            if scan.kind != Kind.KIND_SORTED_SET:
+                reply_error(call.reply, b"ERR NOSCORES option can only be used in ZSCAN")
+                return False
+            scan.values = False
         elif not is_word(call.args[at], b"NOVALUES"):
             reply_syntax_error(call.reply)
             return False
@@ -459,8 +463,7 @@ cdef bint _scan_options(Call* call, Scan* scan) noexcept nogil:
         else:
             scan.values = False
         at += 1
-    if scan.pattern.size > PAGE_PATTERN_BYTES_MAX:
-        reply_error(call.reply, b"ERR the pattern is longer than 1024 bytes")
+    if not pattern_argument(call.reply, scan.pattern):
         return False
     scan.matches_all = slice_equal(scan.pattern, slice_of(b"*", 1))
     scan.prefix = slice_of(scan.pattern.data, glob_literal_prefix(scan.pattern))
@@ -487,7 +490,7 @@ cdef int _scan_page(Store store, Call* call, Scan* scan, Slice start) noexcept n
         if scan.matches_all or glob_match(scan.pattern, name, &steps):
             scan.replies += 1 + scan.values
             reply_bulk(&page, name)
-            if scan.kind == Kind.KIND_SORTED_SET:
+            if scan.values and scan.kind == Kind.KIND_SORTED_SET:
                 reply_double(&page, element_score(&it.element))
             elif scan.values:
                 reply_bulk(&page, value)

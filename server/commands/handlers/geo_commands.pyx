@@ -12,8 +12,8 @@ from everwrite.keys.sorted_sets cimport (
 )
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.geohash cimport (
-    AREA_RANGES_MAX, GEOHASH_BYTES, Area, Point, ScoreRange, cover_area, distance_between, distance_within,
-    is_indexable, point_of, score_of, write_geohash,
+    AREA_RANGES_MAX, GEOHASH_BYTES, Area, Point, Polygon, ScoreRange, box_around, cover_area, distance_between,
+    distance_within, is_indexable, point_of, polygon_center, polygon_contains, score_of, write_geohash,
 )
 from everwrite.server.commands.handlers.scored_members cimport (
     Scored, ScoredList, scored_add, scored_at, scored_free, scored_init, scored_seal, scored_store,
@@ -25,7 +25,8 @@ from everwrite.server.commands.resp.resp cimport (
     Reply, reply_array, reply_bulk, reply_error, reply_integer, reply_null, reply_raw,
 )
 from everwrite.server.commands.resp.values cimport integer_argument, parse_double, reply_null_array
-from everwrite.util.coding cimport Slice, slice_equal, slice_of
+from everwrite.util.coding cimport Slice, buffer_reserve, slice_equal, slice_of
+from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
 
 
@@ -39,6 +40,8 @@ cdef struct GeoSearch:
     Slice key
     bint exists
     Area area
+    Polygon polygon            # within the area, unless it has no vertices
+    Point origin               # of the distances in a polygon
     double unit                # in meters
     int details
     int direction              # 1: nearest first; -1: farthest first; 0: unsorted
@@ -251,6 +254,23 @@ cdef bint _box_arguments(Call* call, size_t at, GeoSearch* search) noexcept nogi
     return True
 
 
+cdef bint _polygon_arguments(Call* call, size_t at, GeoSearch* search) noexcept nogil:
+    """The vertices go to `call.scratch`."""
+    cdef int64_t i, count = 0
+    if not parse_integer(call.args[at], &count):
+        return _reject(call, b"ERR invalid number of vertices")
+    if count < 3 or <size_t>count > (call.count - at - 1) // 2:
+        return _reject(call, b"ERR GEOSEARCH BYPOLYGON must have at least 3 vertices")
+    if buffer_reserve(call.scratch, count * sizeof(Point)) < 0:
+        return _reject_status(call, Status.ERR_MEMORY)
+    for i in range(count):
+        if not _point_argument(call, at + 1 + 2 * i, <Point*>call.scratch.data + i):
+            return False
+    search.polygon = Polygon(<Point*>call.scratch.data, count)
+    search.area, search.origin = box_around(&search.polygon), polygon_center(&search.polygon)
+    return True
+
+
 cdef bint _search_option(Call* call, Slice option, size_t* at, GeoSearch* search) noexcept nogil:
     """An option that all searches have. Moves `at` to its last argument."""
     if is_word(option, b"WITHDIST"):
@@ -320,7 +340,14 @@ cdef bint _parse_search(Keyspace keys, Call* call, size_t at, GeoSearch* search)
     cdef size_t more
     while at < call.count:
         option, more = call.args[at], call.count - at - 1
-        if more and not from_point and is_word(option, b"FROMMEMBER"):
+        if more >= 3 and not (from_member or from_point or by_radius or by_box) and is_word(option, b"BYPOLYGON"):
+            valid = _polygon_arguments(call, at + 1, search)
+            at += 1 + 2 * search.polygon.count
+        elif search.target != NULL and is_word(option, b"STOREDIST"):
+            search.stores_distances = True
+        elif search.polygon.count:
+            valid = _search_option(call, option, &at, search)
+        elif more and not from_point and is_word(option, b"FROMMEMBER"):
             valid = from_member = _center_on_member(keys, call, at + 1, search)
             at += 1
         elif more >= 2 and not from_member and is_word(option, b"FROMLONLAT"):
@@ -332,8 +359,6 @@ cdef bint _parse_search(Keyspace keys, Call* call, size_t at, GeoSearch* search)
         elif more >= 3 and not by_radius and is_word(option, b"BYBOX"):
             valid = by_box = _box_arguments(call, at + 1, search)
             at += 3
-        elif search.target != NULL and is_word(option, b"STOREDIST"):
-            search.stores_distances = True
         else:
             valid = _search_option(call, option, &at, search)
         if not valid:
@@ -341,6 +366,8 @@ cdef bint _parse_search(Keyspace keys, Call* call, size_t at, GeoSearch* search)
         at += 1
     if search.target != NULL and search.details:
         return _reject(call, b"ERR GEOSEARCHSTORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
+    if search.polygon.count:
+        return True
     if not (from_member or from_point):
         reply_error_about(
             call.reply, b"ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for ", call.args[0], b""
@@ -352,6 +379,13 @@ cdef bint _parse_search(Keyspace keys, Call* call, size_t at, GeoSearch* search)
 
 
 # ---- searching ----
+
+
+cdef double _match_distance(const GeoSearch* search, Point point) noexcept nogil:
+    """Negative for a point that does not match."""
+    if search.polygon.count == 0:
+        return distance_within(&search.area, point)
+    return distance_between(search.origin, point) if polygon_contains(&search.polygon, point) else -1
 
 
 cdef int _find_matches(Keyspace keys, const GeoSearch* search, ScoredList* found) noexcept nogil:
@@ -367,7 +401,7 @@ cdef int _find_matches(Keyspace keys, const GeoSearch* search, ScoredList* found
         status = members_open(keys, search.key, ranges[i].first, ranges[i].last, False, NULL, False, &members)
         while status > 0 and found.count < wanted:
             status = members_next(keys, members, &member, &score)
-            meters = distance_within(&search.area, point_of(score)) if status > 0 else -1
+            meters = _match_distance(search, point_of(score)) if status > 0 else -1
             if meters >= 0:
                 status = scored_add(found, member, score, meters) or 1
         members_close(keys, members)

@@ -25,6 +25,12 @@ cdef struct Area:
     bint circle
 
 
+cdef struct Polygon:
+    # Its edges are straight in longitude and latitude, so none crosses the antimeridian.
+    const Point* vertices
+    size_t count
+
+
 cdef struct ScoreRange:
     uint64_t first             # both included
     uint64_t last
@@ -42,3 +48,8 @@ cdef double distance_between(Point start, Point end) noexcept nogil
 cdef double distance_within(const Area* area, Point point) noexcept nogil
 # Disjoint ranges that hold every point of the area, in the order of an unsorted search. Returns how many.
 cdef int cover_area(const Area* area, ScoreRange* ranges) noexcept nogil
+# A box that holds a polygon.
+cdef Area box_around(const Polygon* polygon) noexcept nogil
+# The mean of the vertices on the sphere.
+cdef Point polygon_center(const Polygon* polygon) noexcept nogil
+cdef bint polygon_contains(const Polygon* polygon, Point point) noexcept nogil

@@ -1,6 +1,6 @@
 """The geometry of the geo commands; see geohash.pxd."""
 
-from libc.math cimport M_PI, asin, ceil, cos, fabs, floor, hypot, log2, sin, sqrt
+from libc.math cimport M_PI, asin, atan2, ceil, cos, fabs, floor, hypot, log2, sin, sqrt
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 cdef enum:
@@ -162,6 +162,48 @@ cdef int cover_area(const Area* area, ScoreRange* ranges) noexcept nogil:
                 known += 1
             count += known == count
     return count
+
+
+cdef Area box_around(const Polygon* polygon) noexcept nogil:
+    cdef Point low = polygon.vertices[0], high = low, vertex
+    cdef size_t i
+    for i in range(1, polygon.count):
+        vertex = polygon.vertices[i]
+        low = Point(min(low.longitude, vertex.longitude), min(low.latitude, vertex.latitude))
+        high = Point(max(high.longitude, vertex.longitude), max(high.latitude, vertex.latitude))
+    # The width at the equator suffices at every latitude. A meter is added for rounding.
+    return Area(
+        Point((low.longitude + high.longitude) / 2, (low.latitude + high.latitude) / 2),
+        _meridian_distance(low.longitude, high.longitude) / 2 + 1,
+        _meridian_distance(low.latitude, high.latitude) / 2 + 1,
+        False,
+    )
+
+
+cdef Point polygon_center(const Polygon* polygon) noexcept nogil:
+    cdef double x = 0, y = 0, z = 0, longitude, latitude
+    cdef size_t i
+    for i in range(polygon.count):
+        longitude, latitude = _radians(polygon.vertices[i].longitude), _radians(polygon.vertices[i].latitude)
+        x += cos(latitude) * cos(longitude)
+        y += cos(latitude) * sin(longitude)
+        z += sin(latitude)
+    return Point(_degrees(atan2(y, x)), _degrees(atan2(z, hypot(x, y))))
+
+
+cdef bint polygon_contains(const Polygon* polygon, Point point) noexcept nogil:
+    """By the number of edges that lie east of the point."""
+    cdef Point end, start = polygon.vertices[polygon.count - 1]
+    cdef double share
+    cdef bint inside = False
+    cdef size_t i
+    for i in range(polygon.count):
+        end = polygon.vertices[i]
+        if (start.latitude > point.latitude) != (end.latitude > point.latitude):
+            share = (point.latitude - start.latitude) / (end.latitude - start.latitude)
+            inside ^= point.longitude < start.longitude + share * (end.longitude - start.longitude)
+        start = end
+    return inside
 
 
 def score_ranges(double longitude, double latitude, double half_width, double half_height, bint circle):

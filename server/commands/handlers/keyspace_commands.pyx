@@ -21,7 +21,7 @@ from everwrite.server.commands.resp.cursors cimport cursors_add, cursors_find
 from everwrite.server.commands.resp.dispatch cimport (
     KEY_BYTES_MAX, Call, client_key, put_stored_key, selected_id,
 )
-from everwrite.server.commands.resp.glob cimport glob_literal_prefix, glob_match
+from everwrite.server.commands.resp.glob cimport glob_literal_prefix, glob_match, pattern_argument
 from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.resp.replies cimport is_word, reply_not_integer, reply_status, reply_syntax_error
 from everwrite.server.commands.resp.resp cimport (
@@ -44,7 +44,6 @@ cdef enum:
     SCAN_BYTES_MAX = 1 << 20
     SCAN_STEPS_MAX = 1 << 23
     SCAN_LOOKS_MAX = 10000      # deleted keys in a row, and others
-    SCAN_PATTERN_BYTES_MAX = 1024
 
 cdef enum:
     FLUSH_BATCH_BYTES = 1 << 16     # of the keys that are listed before they are deleted
@@ -381,8 +380,7 @@ cdef void run_keys(Store store, Call* call) noexcept nogil:
     cdef int kind = 0, status
     if not _has_all_keys(call):
         return
-    if pattern.size > SCAN_PATTERN_BYTES_MAX:
-        reply_error(call.reply, b"ERR the pattern is longer than 1024 bytes")
+    if not pattern_argument(call.reply, pattern):
         return
     cdef Slice literal = slice_of(pattern.data, glob_literal_prefix(pattern))
     status = _open(store, &listing, call.databases, call.database, literal, NULL, 0, False)
@@ -483,8 +481,7 @@ cdef bint _scan_request(Call* call, ScanRequest* request) noexcept nogil:
             reply_syntax_error(call.reply)
             return False
         i += 2
-    if request.has_pattern and request.pattern.size > SCAN_PATTERN_BYTES_MAX:
-        reply_error(call.reply, b"ERR the pattern is longer than 1024 bytes")
+    if request.has_pattern and not pattern_argument(call.reply, request.pattern):
         return False
     if request.count > SCAN_VISITS_MAX:
         request.count = SCAN_VISITS_MAX

@@ -66,6 +66,9 @@ EXPIRE: Final = LAST_TTL.but("GT", GREATEST).but("LT", LEAST)
 # Strings
 MSETEX: Final = LAST_WRITER.but("NX", IF_ABSENT)
 SET: Final = MSETEX.but("GET", TAKES).but(_COMPARISONS, IF_MATCHING)
+INCREX: Final = INCREMENTS_ADD.but(
+    "LBOUND UBOUND", Merge(Outcome.RACE, "Increments add up, and each region checks the bounds against its own sum.")
+)
 BITS: Final = Merge(Outcome.ORDERED, "Writes to different bits all survive; for one bit the last writer wins.")
 BITFIELD: Final = BITS.but("INCRBY", REWRITES)
 SETRANGE: Final = Merge(Outcome.ORDERED, "Up to 1 KiB, the last writer wins for each byte; beyond, for the string.")
@@ -97,6 +100,7 @@ NEW_CONSUMER: Final = Merge(Outcome.COMMUTES, "Consumers of the same name become
 REMOVES_READER: Final = Merge(Outcome.COMMUTES, "A concurrent read or claim keeps the group or consumer.")
 DELIVERS: Final = Merge(Outcome.RACE, "Every entry is delivered, also a late one; two regions can both deliver it.")
 XACK: Final = Merge(Outcome.COMMUTES, "Wins over concurrent deliveries and claims.")
+XNACK: Final = Merge(Outcome.ORDERED, "The newest release or claim names the owner, and the highest count stays.")
 CLAIMS: Final = Merge(Outcome.RACE, "Two regions can claim an entry; the newest claim names the owner.")
 
 # Scripts, users and extensions

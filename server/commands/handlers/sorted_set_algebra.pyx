@@ -37,6 +37,7 @@ cdef enum Aggregate:
     AGGREGATE_SUM
     AGGREGATE_MIN
     AGGREGATE_MAX
+    AGGREGATE_COUNT            # the sum of the weights
 
 
 cdef struct Input:
@@ -115,8 +116,12 @@ cdef inline double _number(double score) noexcept nogil:
     return 0.0 if isnan(score) else score
 
 
+cdef inline double _weighted(const Algebra* work, const Input* source, double score) noexcept nogil:
+    return source.weight if work.aggregate == Aggregate.AGGREGATE_COUNT else score * source.weight
+
+
 cdef double _aggregated(int aggregate, double total, double score) noexcept nogil:
-    if aggregate == Aggregate.AGGREGATE_SUM:
+    if aggregate == Aggregate.AGGREGATE_SUM or aggregate == Aggregate.AGGREGATE_COUNT:
         return _number(total + score)
     return score if (score < total if aggregate == Aggregate.AGGREGATE_MIN else score > total) else total
 
@@ -172,10 +177,10 @@ cdef int _unite_input(Keyspace keys, Algebra* work, const Input* source) noexcep
         slot = _slot_of(keys, work, walk.member)
         if slot[0]:
             known = scored_at(&work.found, slot[0] - 1)
-            known.score = _aggregated(work.aggregate, known.score, _number(walk.score * source.weight))
+            known.score = _aggregated(work.aggregate, known.score, _number(_weighted(work, source, walk.score)))
         else:
             slot[0] = work.found.count + 1
-            status = _add_found(work, walk.member, _number(walk.score * source.weight)) or 1
+            status = _add_found(work, walk.member, _number(_weighted(work, source, walk.score))) or 1
     _input_close(keys, &walk)
     return status
 
@@ -187,12 +192,12 @@ cdef int _intersect_inputs(Keyspace keys, Algebra* work) noexcept nogil:
     cdef int found, status = _input_open(keys, work.inputs, &walk)
     while status > 0 and (work.limit == 0 or work.counted < work.limit):
         found = status = _input_next(keys, &walk)
-        total = _number(walk.score * work.inputs[0].weight)
+        total = _number(_weighted(work, work.inputs, walk.score))
         for i in range(1, work.input_count):
             if found <= 0:
                 break
             found = _input_score(keys, &work.inputs[i], walk.member, &score)
-            total = _aggregated(work.aggregate, total, score * work.inputs[i].weight)
+            total = _aggregated(work.aggregate, total, _weighted(work, &work.inputs[i], score))
         work.counted += found > 0
         if found > 0 and work.combination != Combination.COMBINE_COUNT:
             found = _add_found(work, walk.member, total)
@@ -305,6 +310,8 @@ cdef int _aggregate_named(Slice name) noexcept nogil:
         return Aggregate.AGGREGATE_SUM
     if is_word(name, b"MIN"):
         return Aggregate.AGGREGATE_MIN
+    if is_word(name, b"COUNT"):
+        return Aggregate.AGGREGATE_COUNT
     return Aggregate.AGGREGATE_MAX if is_word(name, b"MAX") else -1
 
 

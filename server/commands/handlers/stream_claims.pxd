@@ -7,3 +7,4 @@ from everwrite.server.commands.resp.dispatch cimport Call
 cdef void run_xpending(Store store, Call* call) noexcept nogil
 cdef void run_xclaim(Store store, Call* call) noexcept nogil
 cdef void run_xautoclaim(Store store, Call* call) noexcept nogil
+cdef void run_xnack(Store store, Call* call) noexcept nogil

@@ -1,10 +1,12 @@
-"""XPENDING, XCLAIM and XAUTOCLAIM."""
+"""XPENDING, XCLAIM, XAUTOCLAIM and XNACK."""
 
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memcpy
 
 from everwrite.crdt.stream_format cimport REFERENCE_BYTES, StreamId, id_equal, id_less, id_max, stream_id
-from everwrite.keys.consumer_groups cimport ConsumerGroup, group_load_stream, group_save, group_select, group_skip_to
+from everwrite.keys.consumer_groups cimport (
+    ConsumerGroup, ConsumerTimes, consumer_load, group_load_stream, group_save, group_select, group_skip_to,
+)
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.pending_entries cimport (
     PendingEntry, PendingWalk, pending_body, pending_load, pending_next, pending_open, pending_owners, pending_stage,
@@ -25,7 +27,7 @@ from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk,
 from everwrite.server.commands.resp.values cimport integer_argument, reply_null_array
 from everwrite.storage.walk cimport walk_free
 from everwrite.util.coding cimport (
-    Reader, Slice, buffer_slice, get_slice, get_varint, put_bytes, reader_left, reader_of, slice_of,
+    Reader, Slice, buffer_slice, empty_slice, get_slice, get_varint, put_bytes, reader_left, reader_of, slice_of,
 )
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
@@ -33,6 +35,10 @@ from everwrite.util.status cimport Status
 cdef enum:
     AUTOCLAIM_COUNT = 100
     EXAMINED_PER_CLAIM = 10
+
+
+cdef inline bint _is_released(const PendingEntry* entry) noexcept nogil:
+    return entry.consumer.size == 0 and entry.delivered_ms == 0
 
 
 cdef inline int64_t _idle_ms(const PendingEntry* entry, int64_t now_ms) noexcept nogil:
@@ -54,6 +60,8 @@ cdef int _reply_outermost_pending(Keyspace keys, Reply* reply, ConsumerGroup* gr
 
 cdef int _summarize_pending(Keyspace keys, Call* call, ConsumerGroup* group) noexcept nogil:
     cdef uint8_t digits[24]
+    cdef ConsumerTimes times
+    cdef Slice owner
     cdef uint64_t total = 0
     cdef int64_t count = 0
     cdef int status = pending_owners(keys, group, call.scratch, &total)
@@ -68,13 +76,18 @@ cdef int _summarize_pending(Keyspace keys, Call* call, ConsumerGroup* group) noe
     status = _reply_outermost_pending(keys, call.reply, group, False)
     status = status or _reply_outermost_pending(keys, call.reply, group, True)
     cdef size_t start = call.reply.out.size
-    while reader_left(&owners):
-        reply_array(call.reply, 2)
-        reply_bulk(call.reply, get_slice(&owners))
-        reply_bulk(call.reply, slice_of(digits, write_decimal(digits, get_varint(&owners))))
-        count += 1
+    while reader_left(&owners) and status >= 0:
+        owner = get_slice(&owners)
+        total = get_varint(&owners)
+        # Released entries have the empty name as their owner.
+        status = 1 if owner.size else consumer_load(keys, group, owner, &times)
+        if status > 0:
+            reply_array(call.reply, 2)
+            reply_bulk(call.reply, owner)
+            reply_bulk(call.reply, slice_of(digits, write_decimal(digits, total)))
+            count += 1
     insert_header(call.reply, start, c'*', count)
-    return status
+    return min(status, 0)
 
 
 cdef int _list_pending(Keyspace keys, Call* call, ConsumerGroup* group) noexcept nogil:
@@ -103,8 +116,8 @@ cdef int _list_pending(Keyspace keys, Call* call, ConsumerGroup* group) noexcept
         status = pending_next(keys, group, &walk)
         if status <= 0:
             break
-        idle_ms = max(_idle_ms(&walk.entry, now_ms), <int64_t>0)
-        if idle_ms >= min_idle_ms:
+        idle_ms = -1 if _is_released(&walk.entry) else max(_idle_ms(&walk.entry, now_ms), <int64_t>0)
+        if idle_ms >= min_idle_ms if idle_ms >= 0 else walk.consumer == NULL:
             reply_array(call.reply, 4)
             reply_stream_id(call.reply, walk.entry.id)
             reply_bulk(call.reply, walk.entry.consumer)
@@ -141,7 +154,7 @@ cdef Claim _new_claim(Keyspace keys, Call* call) noexcept nogil:
 
 
 cdef inline bint _is_idle(const Claim* claim, const PendingEntry* entry) noexcept nogil:
-    return claim.min_idle_ms <= 0 or _idle_ms(entry, claim.now_ms) >= claim.min_idle_ms
+    return claim.min_idle_ms <= 0 or _is_released(entry) or _idle_ms(entry, claim.now_ms) >= claim.min_idle_ms
 
 
 cdef int _take_entry(
@@ -354,3 +367,96 @@ cdef int _claim_idle(Keyspace keys, Call* call, ConsumerGroup* group) noexcept n
 
 cdef void run_xautoclaim(Store store, Call* call) noexcept nogil:
     run_with_group(store, call, _claim_idle)
+
+
+# ---- XNACK ----
+
+
+cdef struct Release:
+    int64_t deliveries         # the count to set; negative: by `undoes_delivery`
+    bint undoes_delivery
+    bint force
+    size_t first, end          # the positions of the IDs among the arguments
+    int64_t released           # so far
+
+
+cdef int _parse_release(Call* call, Release* release) noexcept nogil:
+    cdef size_t at = 4
+    cdef int64_t count = 0
+    cdef bint fatal = is_word(call.args[3], b"FATAL"), silent = is_word(call.args[3], b"SILENT")
+    release[0] = Release(INT64_MAX if fatal else -1, silent, False, 0, 0, 0)
+    if not (fatal or silent or is_word(call.args[3], b"FAIL")):
+        return refuse_with(call, b"ERR mode must be SILENT, FAIL, or FATAL")
+    while at < call.count:
+        if is_word(call.args[at], b"FORCE"):
+            release.force = True
+            at += 1
+        elif at + 1 < call.count and is_word(call.args[at], b"RETRYCOUNT"):
+            if not integer_argument(call.reply, call.args[at + 1], &release.deliveries):
+                return 0
+            if release.deliveries < 0:
+                return refuse_with(call, b"ERR Invalid RETRYCOUNT value, must be >= 0")
+            at += 2
+        elif at + 1 == call.count or not is_word(call.args[at], b"IDS"):
+            reply_error_about(call.reply, b"ERR Unrecognized XNACK option '", call.args[at], b"'")
+            return 0
+        elif not parse_integer(call.args[at + 1], &count) or count < 1:
+            return refuse_with(call, b"ERR numids must be a positive integer")
+        elif <size_t>count > call.count - at - 2:
+            return refuse_with(call, b"ERR number of IDs doesn't match numids")
+        else:
+            release.first = at + 2
+            at = release.end = release.first + count
+    return release.first != 0 or refuse_with(call, b"ERR syntax error, expected IDS keyword")
+
+
+cdef int _stage_release(
+    Keyspace keys, ConsumerGroup* group, Release* release, const uint8_t* reference, int64_t deliveries
+) noexcept nogil:
+    deliveries -= release.undoes_delivery and deliveries > 0
+    release.released += 1
+    return pending_stage(
+        keys, group, reference, empty_slice(), 0, deliveries if release.deliveries < 0 else release.deliveries
+    )
+
+
+cdef int _release_id(Keyspace keys, ConsumerGroup* group, Release* release, StreamId named) noexcept nogil:
+    cdef PendingWalk walk
+    cdef EntryWalk entries
+    cdef int64_t before = release.released
+    cdef int status = pending_open(keys, group, &walk, named, named, NULL, False)
+    while status == Status.OK and (status := pending_next(keys, group, &walk)) > 0:
+        status = _stage_release(keys, group, release, walk.entry.reference, walk.entry.deliveries)
+    walk_free(&walk.walk, keys.lsm)
+    if status < 0 or release.released > before or not release.force:
+        return status
+    status = entries_open(keys, &entries, named, named, UINT64_MAX, False)
+    while status >= 0 and (status := entries_next(keys, &entries)) > 0:
+        status = _stage_release(keys, group, release, entries.name.data + 1, 0)
+    walk_free(&entries.walk, keys.lsm)
+    return status
+
+
+cdef int _release_named(Keyspace keys, Call* call, ConsumerGroup* group) noexcept nogil:
+    cdef Release release
+    cdef StreamId named
+    cdef size_t at, repeats
+    cdef int status = open_group(keys, call, group, call.args[1], call.args[2], b"")
+    if status <= 0:
+        return status
+    if not _parse_release(call, &release) or distinct_ids(call, release.first, release.end, &repeats) < 0:
+        return 0
+    for at in range(release.first, release.end):
+        parse_stream_id(call.args[at], 0, True, &named)
+        status = _release_id(keys, group, &release, named) or 1
+        # An ID that is named again must find its first release.
+        if status > 0 and repeats > 1:
+            status = _save_and_reload(keys, group)
+        if status <= 0:
+            break
+    reply_integer(call.reply, release.released)
+    return status if status <= 0 else group_save(keys, group)
+
+
+cdef void run_xnack(Store store, Call* call) noexcept nogil:
+    run_with_group(store, call, _release_named)

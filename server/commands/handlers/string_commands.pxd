@@ -44,6 +44,8 @@ cdef void run_getrange(Store store, Call* call) noexcept nogil
 
 # The `TimeUnit` that an option names.
 cdef int time_unit(Slice word) noexcept nogil
+# Read an expiry time in a `TimeUnit`, as Unix ms. False: the error was replied.
+cdef bint expiry_argument(Store store, Slice text, int unit, Call* call, int64_t* deadline) noexcept nogil
 cdef void reply_invalid_expiry(Call* call) noexcept nogil
 # The result of a float increment. `not_float`: the error text for a value that is no float.
 cdef void reply_float_sum(Call* call, int status, const FloatText* result, const char* not_float) noexcept nogil

@@ -65,8 +65,7 @@ cdef void run_get(Store store, Call* call) noexcept nogil:
     reply_value(call, found, value)
 
 
-cdef bint _deadline(Store store, Slice text, int unit, Call* call, int64_t* deadline) noexcept nogil:
-    """Read an expiry time in a `TimeUnit`. False: the error was replied."""
+cdef bint expiry_argument(Store store, Slice text, int unit, Call* call, int64_t* deadline) noexcept nogil:
     cdef int64_t scale = 1000 if unit == UNIT_EX or unit == UNIT_EXAT else 1
     cdef int64_t base = store.clock.now_ms() if unit == UNIT_EX or unit == UNIT_PX else 0
     cdef int64_t value = 0
@@ -144,7 +143,7 @@ cdef bint _set_options(Store store, Call* call, size_t i, bint one_key, SetOptio
             return False
         i += 1
     # The time is looked at last: a syntax error anywhere goes before it.
-    return not unit or _deadline(store, call.args[time_at], unit, call, &options.deadline_ms)
+    return not unit or expiry_argument(store, call.args[time_at], unit, call, &options.deadline_ms)
 
 
 cdef inline bint _is_same(Slice one, Slice other) noexcept nogil:
@@ -219,7 +218,7 @@ cdef void run_setnx(Store store, Call* call) noexcept nogil:
 cdef void _set_expiring(Store store, Call* call, int unit) noexcept nogil:
     cdef int64_t deadline = 0
     cdef int status
-    if not _deadline(store, call.args[2], unit, call, &deadline):
+    if not expiry_argument(store, call.args[2], unit, call, &deadline):
         return
     status = op_set(store.keyspace, call.args[1], call.args[3], 0, deadline, NULL, NULL)
     if status < 0:
@@ -264,7 +263,7 @@ cdef void run_getex(Store store, Call* call) noexcept nogil:
             return
         i += 1
     status = op_get(store.keyspace, call.args[1], &value)
-    if status > 0 and unit and not _deadline(store, call.args[call.count - 1], unit, call, &deadline):
+    if status > 0 and unit and not expiry_argument(store, call.args[call.count - 1], unit, call, &deadline):
         return
     reply_value(call, status, value)
     if status <= 0 or call.reply.failed or call.count == 2:

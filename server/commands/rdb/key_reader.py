@@ -125,7 +125,7 @@ class KeyReader:
         name, now_ms = info[b"name"], int(time.time() * 1000)
         consumers = map(as_map, self._call(b"XINFO", b"CONSUMERS", self._key, name))
         pending = [
-            (owner, Pending(entry_id, now_ms - idle_ms, deliveries))
+            (owner, Pending(entry_id, now_ms - idle_ms if idle_ms >= 0 else 0, deliveries))
             for entry_id, (owner, idle_ms, deliveries) in self._range((b"XPENDING", self._key, name))
         ]
         return _group(info, [Consumer(each[b"name"], now_ms - each[b"idle"], -1, []) for each in consumers], pending)

@@ -5,8 +5,14 @@ taken; so the work is at most quadratic, where the textbook recursion is exponen
 """
 
 from libc.stdint cimport uint8_t, uint64_t
+from libc.string cimport memchr
 
+from everwrite.server.commands.resp.resp cimport Reply, reply_error
 from everwrite.util.coding cimport Slice, slice_of
+
+cdef enum:
+    GLOB_BYTES_MAX = 1 << 16
+    GLOB_RETRIED_BYTES_MAX = 1024   # from the first `*` on: only those are compared more than once
 
 
 cdef bint _class(const uint8_t** at, const uint8_t* end, uint8_t c) noexcept nogil:
@@ -67,7 +73,9 @@ cdef bint glob_match(Slice pattern, Slice text, uint64_t* steps) noexcept nogil:
                 p += 1
                 matched = True
             elif p[0] == c'[':
+                steps[0] += p_end - p
                 matched = _class(&p, p_end, t[0])
+                steps[0] -= p_end - p
             else:
                 if p[0] == c'\\' and p + 1 < p_end:
                     p += 1
@@ -81,6 +89,15 @@ cdef bint glob_match(Slice pattern, Slice text, uint64_t* steps) noexcept nogil:
         resume += 1
         p = star
         t = resume
+
+
+cdef bint pattern_argument(Reply* reply, Slice pattern) noexcept nogil:
+    if pattern.size <= GLOB_RETRIED_BYTES_MAX:
+        return True
+    if pattern.size <= GLOB_BYTES_MAX and memchr(pattern.data, c'*', pattern.size - GLOB_RETRIED_BYTES_MAX) == NULL:
+        return True
+    reply_error(reply, b"ERR the pattern is too long: it may have 64 KiB, and 1024 bytes from its first * on")
+    return False
 
 
 cdef size_t glob_literal_prefix(Slice pattern) noexcept nogil:

@@ -30,6 +30,7 @@ __all__ = [
     "script_exists",
     "script_flush",
     "script_load",
+    "script_show",
 ]
 
 # How long a cluster client may take from one primary to the next.
@@ -69,6 +70,13 @@ def script_exists(call: StoreCall) -> object:
     """SCRIPT EXISTS sha [sha ...]."""
     catalog = interpreter_of(call).catalog
     return [int(catalog.script(sha.lower()) is not None) for sha in call.args[2:]]
+
+
+def script_show(call: StoreCall) -> object:
+    """SCRIPT SHOW sha."""
+    if (body := interpreter_of(call).catalog.script(call.args[2].lower())) is None:
+        raise CommandError("NOSCRIPT No matching script.")
+    return body
 
 
 def script_flush(call: StoreCall) -> object:

@@ -15,7 +15,7 @@ from everwrite.server.commands.resp.dispatch cimport (
 )
 from everwrite.server.commands.resp.replies cimport is_word
 from everwrite.server.commands.resp.resp cimport (
-    DOUBLE_BYTES_MAX, Reply, reply_array, reply_bulk, reply_error, reply_ok, reply_raw, write_double,
+    DOUBLE_BYTES_MAX, Reply, reply_array, reply_bulk, reply_error, reply_integer, reply_ok, reply_raw, write_double,
 )
 from everwrite.server.commands.resp.values cimport integer_argument
 from everwrite.server.commands.scripting.conversions cimport push_reply, push_tagged
@@ -28,7 +28,7 @@ from everwrite.server.commands.scripting.lua cimport (
 )
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, buffer_reserve, buffer_slice, put_bytes, slice_of
-from everwrite.util.decimals cimport write_decimal
+from everwrite.util.decimals cimport parse_integer, write_decimal
 
 import hashlib
 import logging
@@ -188,6 +188,19 @@ cdef void _select(Session* session, Slice argument) noexcept nogil:
         reply_ok(&session.reply)
 
 
+cdef void _reply_wait(Reply* reply, const Slice* args) noexcept nogil:
+    """A script cannot wait, and its writes have not left this node."""
+    cdef int64_t number = 0
+    if not integer_argument(reply, args[1], &number):
+        return
+    if not parse_integer(args[2], &number):
+        reply_error(reply, b"ERR timeout is not an integer or out of range")
+    elif number < 0:
+        reply_error(reply, b"ERR timeout is negative")
+    else:
+        reply_integer(reply, 0)
+
+
 cdef void _reply_info(Session* session, const Slice* args, size_t count) noexcept with gil:
     cdef bytes reply
     cdef size_t i
@@ -223,6 +236,9 @@ cdef const char* _dispatch(State* L, Session* session) noexcept nogil:
     elif not command.keyed and is_word(args[0], b"SELECT"):
         if _authorize(session, command, count):
             _select(session, args[1])
+    elif not command.keyed and is_word(args[0], b"WAIT"):
+        if _authorize(session, command, count):
+            _reply_wait(&session.reply, args)
     elif not command.keyed and is_word(args[0], b"INFO") and session.call.host != NULL:
         if _authorize(session, command, count):
             _reply_info(session, args, count)

@@ -20,6 +20,7 @@ ROWS: tuple[Row, ...] = (
     Row("client|setname", 3, f"{_OWN} no_pause", "@connection", "2.6.9", "Set the name of the connection"),
     Row("client|setinfo", 4, f"{_OWN} no_pause", "@connection", "7.2.0",
         "Set the name or version of the client library"),
+    Row("client|capa", -3, _OWN, "@connection", "0.5.0", "No effect: any node takes any command"),
     Row("client|info", 2, _OWN, "@connection", "6.2.0", "Describe the connection"),
     Row("client|list", -2, f"{_ADMIN} no_audit", "@connection", "2.4.0", "Describe this node's connections"),
     Row("client|kill", -3, _ADMIN, "@connection", "2.4.0", "Close connections to this node"),

@@ -10,6 +10,7 @@ _COMMANDS: Final = {
     "set documents": "json.mset",
     "delete": "del unlink getdel delex",
     "expire": "expire pexpire expireat pexpireat getex",
+    "increment": "increx",
     "rename": "rename renamenx move ew.move",
     "copy": "copy",
     "restore": "restore",

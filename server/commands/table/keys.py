@@ -39,7 +39,8 @@ ROWS: tuple[Row, ...] = (
         keys=(key_range(1, -1, 1, "RO"),), run=Native("key_commands", "run_exists"), split="sum"),
     Row("dbsize", 1, "readonly fast listing", "@keyspace", "1.0.0", "Count the keys of the database", run=_KEYSPACE),
     Row("scan", -2, "readonly listing", "@keyspace", "2.8.0", "Iterate over the keys of the database", run=_KEYSPACE,
-        differs="A cursor works at any node while the one that returned it runs. A pattern has at most 1024 bytes."),
+        differs="A cursor works at any node while the one that returned it runs. "
+        "A pattern has at most 1024 bytes from its first `*` on."),
     Row("keys", 2, "readonly routed sweeps", "@keyspace @dangerous", "1.0.0", "List the keys that match a pattern",
         run=_KEYSPACE, differs="Not a snapshot above 10,000 keys or in a sharded region."),
     Row("randomkey", 1, "readonly listing", "@keyspace", "1.0.0", "Get a random key", run=_KEYSPACE,

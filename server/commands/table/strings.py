@@ -37,6 +37,8 @@ ROWS: tuple[Row, ...] = (
         keys=(key(1, "RW access update"),), run=Native("string_commands"), merge=merges.INCREMENTS_ADD, event="incrby"),
     Row("incrbyfloat", 3, "write denyoom fast", "@string", "2.6.0", "Add a float to a counter",
         keys=(key(1, "RW access update"),), run=Native("string_commands"), merge=merges.FLOATS_ADD),
+    Row("increx", -2, "write denyoom fast atomic", "@string", "8.8.0", "Add to a counter, with bounds and a TTL",
+        keys=(key(1, "RW access update"),), run=Native("increx_command"), merge=merges.INCREX),
     Row("setnx", 3, "write denyoom fast quiet_at_zero", "@string", "1.0.0", "Set a key that does not exist",
         keys=(key(1, "OW insert"),), run=Native("string_commands"), merge=merges.IF_ABSENT, event="set"),
     Row("msetnx", -3, "write denyoom atomic", "@string", "1.0.1", "Set several keys if none of them exists",

@@ -185,6 +185,12 @@ def _expire(command: _Command) -> list[Event]:
     return [("g", "persist" if command.name == "getex" and command.has("persist", 2) else "expire", state)]
 
 
+def _increment(command: _Command) -> list[Event]:
+    """INCREX. Its handler announces a change of the TTL, which the reply does not show."""
+    state = command.keys[0]
+    return [("$", "incrbyfloat" if command.has("byfloat", 2) else "incrby", state)] if state[2] else _delete(command)
+
+
 def _rename(command: _Command) -> list[Event]:
     verb = "rename" if command.name.startswith("rename") else "move"
     source, target = command.keys[0], command.keys[-1]
@@ -256,6 +262,7 @@ _RULES: Final[dict[str, Callable[[_Command], list[Event]]]] = {
     "set documents": lambda command: [("d", "json.mset", state) for state in command.keys],
     "delete": _delete,
     "expire": _expire,
+    "increment": _increment,
     "rename": _rename,
     "copy": _copy,
     "restore": lambda command: [("g", "restore", command.keys[0])] if command.keys[0][2] else _delete(command),

@@ -11,6 +11,7 @@ from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.handlers.command_table import BY_NAME
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, shown, word
 from everwrite.server.commands.resp.resp import Error, Verbatim
+from everwrite.server.services.admin.client_filters import Filters, is_filter
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
@@ -18,11 +19,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ClientCommands", "plain_name"]
 
-CLIENT_TYPES: Final = ("normal", "master", "replica", "slave", "pubsub")
 UNIX_ADDRESS: Final = "local"
-
-
-Filter = Callable[["Client"], bool]
 
 
 def plain_name(arg: bytes, what: str) -> str:
@@ -46,6 +43,7 @@ class ClientCommands:
             "client|getname": lambda client, args: client.name or None,
             "client|setname": _set_name,
             "client|setinfo": _set_info,
+            "client|capa": lambda client, args: OK,
             "client|info": lambda client, args: Verbatim(self._line(client)),
             "client|list": self._list,
             "client|kill": self._kill,
@@ -100,57 +98,30 @@ class ClientCommands:
     def _line(self, client: Client) -> str:
         return " ".join(f"{name}={value}" for name, value in self._fields(client).items()) + "\n"
 
-    def _of_type(self, name: bytes) -> Filter:
-        wanted = word(name)
-        if wanted not in CLIENT_TYPES:
-            raise CommandError(f"ERR Unknown client type '{shown(name)}'")
-        return lambda client: wanted == ("pubsub" if "P" in str(self._fields(client)["flags"]) else "normal")
+    def _chosen(self, filters: Filters) -> list[Client]:
+        clients = sorted(self._host.frontend.clients(), key=lambda each: each.id)
+        if not filters:
+            return clients
+        # A line shows only the beginning of a user's name.
+        return [each for each in clients if filters.accept(self._fields(each) | {"user": each.user or DEFAULT})]
+
+    def _filters(self, caller: Client, words: list[bytes]) -> Filters:
+        return Filters(words, caller.id, self._host.access.directory.users)
 
     def _list(self, client: Client, args: list[bytes]) -> object:
-        clients = self._host.frontend.clients()
-        option = word(args[2]) if len(args) > 2 else None
-        if option == "id" and len(args) > 3:
-            wanted = {integer(arg, "ERR Invalid client ID") for arg in args[3:]}
-            clients = [each for each in clients if each.id in wanted]
-        elif option == "type" and len(args) == 4:
-            clients = list(filter(self._of_type(args[3]), clients))
-        elif option is not None:
-            return SYNTAX
-        return Verbatim("".join(map(self._line, sorted(clients, key=lambda each: each.id))))
-
-    def _filter(self, name: str, value: bytes, caller: Client) -> Filter:
-        if name == "id":
-            number = integer(value, "ERR client-id should be greater than 0")
-            if number <= 0:
-                raise CommandError("ERR client-id should be greater than 0")
-            return lambda client: client.id == number
-        if name == "maxage":
-            seconds = integer(value, "ERR maxage is not an integer or out of range")
-            if seconds <= 0:
-                raise CommandError("ERR maxage should be greater than 0")
-            return lambda client: time.time() - client.created >= seconds
-        if name == "type":
-            return self._of_type(value)
-        if name in ("addr", "laddr"):
-            return lambda client: (client.address if name == "addr" else client.local_address).encode() == value
-        if name == "user":
-            if value not in self._host.access.directory.users:
-                raise CommandError(f"ERR No such user '{shown(value)}'")
-            return lambda client: (client.user or DEFAULT) == value
-        if name == "skipme" and word(value) in ("yes", "no"):
-            return lambda client: client.id != caller.id or word(value) == "no"
-        raise CommandError(SYNTAX)
+        words = args[2:]
+        if words[1:] and word(words[0]) == "id" and not any(map(is_filter, words[1:])):
+            # Redis's form, which has its own error and takes any number.
+            ids = {integer(each, "ERR Invalid client ID") for each in words[1:]}
+            chosen = [each for each in self._chosen(self._filters(client, [])) if each.id in ids]
+        else:
+            chosen = self._chosen(self._filters(client, words))
+        return Verbatim("".join(map(self._line, chosen)))
 
     def _kill(self, client: Client, args: list[bytes]) -> object:
         by_address = len(args) == 3
-        if by_address:
-            filters = {"addr": self._filter("addr", args[2], client)}
-        elif len(args) % 2:
-            return SYNTAX
-        else:
-            pairs = zip([b"skipme", *args[2::2]], [b"yes", *args[3::2]], strict=True)
-            filters = {word(name): self._filter(word(name), value, client) for name, value in pairs}
-        chosen = [each for each in self._host.frontend.clients() if all(fits(each) for fits in filters.values())]
+        words = [b"addr", args[2]] if by_address else [b"skipme", b"yes", *args[2:]]
+        chosen = self._chosen(self._filters(client, words))
         for each in chosen:
             if each.id == client.id:
                 client.close_after_reply()

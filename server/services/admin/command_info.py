@@ -17,6 +17,7 @@ from everwrite.server.commands.handlers.rows import OWN_FLAGS, KeySpec, Row
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError, shown, word
 from everwrite.server.commands.resp.glob import matches
 from everwrite.server.commands.resp.resp import Simple
+from everwrite.server.services.admin.command_arguments import arguments_of
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
@@ -75,6 +76,8 @@ def _describe(row: Row) -> list[object]:
 
 def _document(row: Row) -> dict[str, object]:
     document: dict[str, object] = {"summary": row.summary, "since": row.since, "group": GROUP_OF[row]}
+    if arguments := arguments_of(row):
+        document["arguments"] = arguments
     if row.name in SUBCOMMANDS:
         document["subcommands"] = {each.name: _document(each) for each in SUBCOMMANDS[row.name]}
     return document

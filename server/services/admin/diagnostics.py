@@ -106,6 +106,19 @@ class SlowLog:
         return OK
 
 
+def _of_slow_log(run: Callable[[Client, list[bytes]], object]) -> Callable[[Client, list[bytes]], object]:
+    """The handler of a subcommand of COMMANDLOG, whose last argument is the type of log."""
+
+    def handle(client: Client, args: list[bytes]) -> object:
+        if (kind := word(args[-1])) in ("large-request", "large-reply"):
+            return Error(f"ERR the log {kind} is not supported by Everwrite: only slow is")
+        if kind != "slow":
+            return Error("ERR type should be one of the following: slow, large-request, large-reply")
+        return run(client, args[:-1])
+
+    return handle
+
+
 class LatencySpikes:
     """By event, the worst duration of each second in which a command took `threshold_ms` or longer; 0: none."""
 
@@ -192,6 +205,9 @@ class Diagnostics:
             "slowlog|get": self._slow_log.get,
             "slowlog|len": lambda client, args: len(self._slow_log.entries),
             "slowlog|reset": self._slow_log.reset,
+            "commandlog|get": _of_slow_log(self._slow_log.get),
+            "commandlog|len": _of_slow_log(lambda client, args: len(self._slow_log.entries)),
+            "commandlog|reset": _of_slow_log(self._slow_log.reset),
             "latency|histogram": self._histogram,
             **self._spikes.handlers(),
         }

@@ -158,6 +158,7 @@ def _clients(host: InfoHost) -> Lines:
 
 def _memory(host: InfoHost) -> Lines:
     resident, peak = _resident_bytes(), _peak_bytes()
+    system = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
     return {
         "used_memory": resident,
         "used_memory_human": human_bytes(resident),
@@ -165,7 +166,9 @@ def _memory(host: InfoHost) -> Lines:
         "used_memory_peak": peak,
         "used_memory_peak_human": human_bytes(peak),
         "used_memory_rss_human": human_bytes(resident),
-        "total_system_memory": os.sysconf("SC_PHYS_PAGES") * resource.getpagesize(),
+        "used_memory_peak_perc": f"{min(resident / peak, 1):.2%}",
+        "total_system_memory": system,
+        "total_system_memory_human": human_bytes(system),
         "mem_fragmentation_ratio": "1.00",
     }
 
@@ -216,6 +219,7 @@ def _cache(figures: Mapping[str, Any]) -> Lines:
 def _replication(host: InfoHost) -> Lines:
     # Every node accepts writes, and Redis clients send writes only to a master.
     lines: Lines = {"role": "master", "connected_slaves": 0, "region": host.config.region, "node": host.config.node}
+    lines["master_repl_offset"] = 0  # as in ROLE: each node has its own log, so offsets cannot be compared
     lines |= _leadership(host.ring.leadership())
     if left_out := host.ring.left_out():
         lines["residency_warning"] = " ".join(left_out.split())
@@ -270,8 +274,11 @@ def _routes(host: InfoHost, places: Sequence[Place]) -> Lines:
 
 
 def _cpu(host: InfoHost) -> Lines:
-    usage = resource.getrusage(resource.RUSAGE_SELF)
-    return {"used_cpu_sys": f"{usage.ru_stime:.6f}", "used_cpu_user": f"{usage.ru_utime:.6f}"}
+    lines: Lines = {}
+    for suffix, who in ("", resource.RUSAGE_SELF), ("_children", resource.RUSAGE_CHILDREN):
+        usage = resource.getrusage(who)
+        lines |= {f"used_cpu_sys{suffix}": f"{usage.ru_stime:.6f}", f"used_cpu_user{suffix}": f"{usage.ru_utime:.6f}"}
+    return lines
 
 
 def _cluster(host: InfoHost) -> Lines:

@@ -45,7 +45,7 @@ def _yes_or_no(text: str) -> str:
     return text.lower()
 
 
-# These tune Redis's memory layout. They are stored and have no effect: the default, and the parser, by name.
+# These tune Redis's internals. They are stored and have no effect: the default, and the parser, by name.
 INERT: Final[dict[str, tuple[str, Callable[[str], str]]]] = {
     "hash-max-listpack-entries": ("512", _number()),
     "hash-max-listpack-value": ("64", _number(memory=True)),
@@ -62,16 +62,26 @@ INERT: Final[dict[str, tuple[str, Callable[[str], str]]]] = {
     "hz": ("10", _number(0, INT_MAX)),
     "activedefrag": ("no", _yes_or_no),
     "activerehashing": ("yes", _yes_or_no),
+    "active-expire-effort": ("1", _number(1, 10)),
+    "maxmemory-samples": ("5", _number(1, 64)),
+    "maxmemory-eviction-tenacity": ("10", _number(0, 100)),
+    "min-replicas-max-lag": ("10", _number(0, INT_MAX)),
     "lazyfree-lazy-eviction": ("no", _yes_or_no),
     "lazyfree-lazy-expire": ("no", _yes_or_no),
     "lazyfree-lazy-server-del": ("no", _yes_or_no),
     "lazyfree-lazy-user-del": ("no", _yes_or_no),
     "lazyfree-lazy-user-flush": ("no", _yes_or_no),
 }
-# The names before Redis 7.
+# The names before Redis 7, and Valkey's.
 ALIASES: Final = {
     name.replace("listpack", "ziplist"): name for name in INERT if "listpack" in name and not name.startswith("set")
-} | {"lua-time-limit": "busy-reply-threshold"}
+} | {
+    "lua-time-limit": "busy-reply-threshold",
+    "min-slaves-to-write": "min-replicas-to-write",
+    "min-slaves-max-lag": "min-replicas-max-lag",
+    "commandlog-execution-slower-than": "slowlog-log-slower-than",
+    "commandlog-slow-execution-max-len": "slowlog-max-len",
+}
 APPENDFSYNC: Final = {"always": "always", "interval": "everysec", "os": "no"}
 
 
@@ -115,6 +125,7 @@ class Parameters:
         self.add("unixsocket", lambda: str(host.config.redis_socket or ""), why="it follows the setting redis_socket")
         self.add("requirepass", lambda: "", why="use the setting password_file, or ACL SETUSER")
         self.add("cluster-enabled", lambda: "yes" if host.config.redis_cluster else "no", why="set redis_cluster")
+        self.add("min-replicas-to-write", lambda: "0", why="the consistency level says which replicas a write needs")
         self.add("databases", lambda: "16")
         self.add("proto-max-bulk-len", lambda: str(64 << 20))
         self.add(
@@ -162,7 +173,7 @@ class Parameters:
         known |= {name: each.get for name, each in self.cluster.items() if each.get()}
         return {
             name: known[ALIASES.get(name, name)]()
-            for name in sorted([*known, *ALIASES])
+            for name in sorted([*known, *(alias for alias in ALIASES if ALIASES[alias] in known)])
             if any(matches(pattern, name.encode()) for pattern in patterns)
         }
 

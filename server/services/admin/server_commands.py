@@ -52,6 +52,7 @@ class ServerCommands:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._saved_at = time.time()
+        self._saved_changes = 0
         self._saving = False
         self._failed = False
 
@@ -70,17 +71,27 @@ class ServerCommands:
 
     def persistence(self) -> dict[str, object]:
         """Fields of INFO persistence."""
+        unsaved = 0 if self._host.config.durability == "always" else self._changes() - self._saved_changes
         return {
+            "rdb_changes_since_last_save": unsaved,
             "rdb_bgsave_in_progress": int(self._saving),
             "rdb_last_save_time": self._last_save(),
             "rdb_last_bgsave_status": "err" if self._failed else "ok",
         }
 
+    def _changes(self) -> int:
+        figures = self._host.store.statistics()
+        return figures["local_changes"] + figures["applied_changes"]
+
     def _last_save(self) -> int:
         return int(time.time() if self._host.config.durability == "always" else self._saved_at)
 
     def _save_in_background(self, client: Client, args: list[bytes]) -> object:
-        if list(map(word, args[1:])) not in ([], ["schedule"]):
+        if (options := list(map(word, args[1:]))) == ["cancel"]:
+            if self._saving:
+                return Error("ERR a sync of the log cannot be cancelled")
+            return Error("ERR Background saving is currently not in progress or scheduled")
+        if options not in ([], ["schedule"]):
             return SYNTAX
         return self._start(None, Simple("Background saving started"))
 
@@ -94,8 +105,9 @@ class ServerCommands:
     async def _save(self, waiting_client: int | None) -> None:
         began, reply = time.time(), encode(OK)
         try:
+            changes = self._changes()
             await trio.to_thread.run_sync(self._host.store.durable_vector_now)
-            self._saved_at, self._failed = began, False
+            self._saved_at, self._saved_changes, self._failed = began, changes, False
         except EverwriteError as error:
             logger.warning("the log could not be synced for a client: %s", error)
             self._failed, reply = True, encode(Error(f"ERR {error}"))

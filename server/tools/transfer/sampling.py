@@ -13,7 +13,7 @@ from everwrite.server.commands.rdb.key_reader import as_map
 from everwrite.server.commands.rdb.types import type_of
 from everwrite.server.commands.rdb.values import Set, Stream
 from everwrite.server.common.settings.presets.suggestions import NAME_BYTES_MAX, Sample
-from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from everwrite.server.tools.transfer.connection import Connection, Endpoint, Words
 from everwrite.server.tools.transfer.inputs import open_input, open_reader, reading
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
@@ -72,7 +72,7 @@ def _read_keys(connection: Connection, database: int, keys: list[bytes], sample:
     """Add keys to the sample. Returns the errors, which leave a key without facts."""
     errors = list[ErrorReply]()
 
-    def read(*commands: Sequence[bytes]) -> list[Any]:
+    def read(*commands: Words) -> list[Any]:
         replies = connection.pipeline(commands, database)
         errors.extend(reply for reply in replies if isinstance(reply, ErrorReply))
         return [[] if isinstance(reply, ErrorReply) else reply for reply in replies]

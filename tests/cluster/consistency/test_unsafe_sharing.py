@@ -107,7 +107,8 @@ def test_races_are_reported_with_their_prefix_and_fix(pair: Lab, alerts: Path) -
     status = everwrite("status", f"--node={HOST}:{port}", cwd=pair.folder).stdout
     assert status.count("unsafe sharing:") == len(expected)
     assert (
-        "regions pop the same elements of keys with the prefix bull: in database 1: empty it and run "
+        "regions pop the same elements of keys with the prefix bull: in database 1: for BullMQ run "
+        "`everwrite preset apply bullmq --keeper REGION`; otherwise empty it and run "
         "`everwrite config set databases.1.scope=regional`, or run `everwrite home move bull: REGION`"
     ) in status
     assert "secret" not in status

@@ -19,6 +19,7 @@ TYPES = {
         "APPEND A M", "DECR A", "DECRBY A 3", "DELEX A IFEQ 10", "DELIFEQ A 10", "GETDEL A", "GETEX A EX 86400",
         "GETSET A M", "INCR A; INCRBY A 5", "INCRBYFLOAT A 0.5", "MSET A 1 B 2", "MSETEX 2 A 1 B 2 EX 86400",
         "DEL A; MSETNX A 1 B 2", "PSETEX A 86400000 x", "SET A M GET", "SETEX A 86400 x", "SETNX A x; SETNX B y",
+        "INCREX A BYINT 5 UBOUND 12 SATURATE EX 86400",
         "SETRANGE A 2000 x; APPEND A y", "BITFIELD A INCRBY u8 0 1", "BITOP NOT B A", "SETBIT A 30 1",
         "EW.CAS A 10 11", "EW.ONCE ID INCR A; EW.ONCE ID INCR A", "EW.GROUP INCREMENTS A B",
         "~EW.SIBLINGS A; EW.RESOLVE A CONTEXT x", "~DUMP A; RESTORE B 0 REPLY",
@@ -50,6 +51,7 @@ TYPES = {
         "XGROUP CREATE A g 0; XGROUP SETID A g 1-1; XGROUP DESTROY A g",
         *(f"XGROUP CREATE A g 0; XREADGROUP GROUP g c STREAMS A >; {last}" for last in (
             "XACK A g 1-1", "XACKDEL A g IDS 1 1-1", "XAUTOCLAIM A g d 0 0", "XCLAIM A g d 0 1-1",
+            "XNACK A g FAIL IDS 1 1-1; XAUTOCLAIM A g d 0 0",
         )),
     ]),
     "json": ('JSON.SET A $ {"a":[1,2],"n":2,"s":"x","t":true,"":{}}', [

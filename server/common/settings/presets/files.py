@@ -31,7 +31,7 @@ def read_preset(file: str) -> Preset:
     if not (tables and isinstance(tables, list) and all(isinstance(each, dict) for each in tables)):
         raise ConfigError(f"{file}: needs one or more tables [[rules]], each with {_EXAMPLE}")
     rules = tuple(_rule(each, f"{file}: rule {number}", number == 1) for number, each in enumerate(tables, 1))
-    preset = replace(_converted({"library": Path(file).stem, **table, "rules": ()}, Preset, file), rules=rules)
+    preset: Preset = _converted({"library": Path(file).stem, **table, "rules": ()}, Preset, file)
     for pattern in (*preset.signatures, *preset.contents, *preset.other_keys):
         try:
             re.compile(pattern)
@@ -39,7 +39,7 @@ def read_preset(file: str) -> Preset:
             raise ConfigError(f"{file}: {pattern[:100]!r} is no regular expression: {error}") from None
     if problem := next(_contradictions(rules), None):
         raise ConfigError(f"{file}: {problem}")
-    return preset
+    return replace(preset, rules=rules)
 
 
 def rules_as_toml(rules: Iterable[Rule]) -> str:

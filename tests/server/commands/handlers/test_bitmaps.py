@@ -15,7 +15,7 @@ def test_edge_cases_and_errors(both):
         setbit k 100 0 / strlen k / pexpireat k 4000000000000 / setbit k 7 1 / setbit k 7 1 / bitfield k set u8 8 1
         pexpiretime k / getbit k 4294967295 / getbit k 4294967296 / getbit k -1 / getbit k #1 / setbit k x 1
         setbit k 1 2 / setbit k 1 -1 / setbit k 1 x / setbit k 4294967296 1
-        bitcount k 0 / bitcount k x 1 / bitcount k 0 1 foo / bitcount k 0 1 bit 1 / bitcount none 0 / bitcount none x 1
+        bitcount k x 1 / bitcount k 0 1 foo / bitcount k 0 1 bit 1 / bitcount none x 1
         bitpos k 2 / bitpos k x / bitpos k 1 x / bitpos k 1 0 x / bitpos k 1 0 x foo / bitpos k 1 0 1 bit 1
         bitpos none 0 / bitpos none 1 / bitpos none 0 5 1 / bitpos none 0 x / set e "" / bitpos e 0 / bitcount e
         bitop foo d k / bitop not d k k / bitop or k k / pexpiretime k / bitop and k none e / exists k

@@ -220,7 +220,7 @@ def test_hostile_patterns_end(peer: Peer) -> None:
     """Exponential in the textbook matcher."""
     fill(peer, [b"a" * 5000])
     assert scan_all(peer, "MATCH", "*a" * 500 + "b") == []
-    assert peer.ask("SCAN", 0, "MATCH", "x" * 1025) == b"-ERR the pattern is longer than 1024 bytes\r\n"
+    assert peer.ask("SCAN", 0, "MATCH", "*" + "x" * 1024).startswith(b"-ERR the pattern is too long")
 
 
 def test_keys_have_a_limit(peer: Peer) -> None:

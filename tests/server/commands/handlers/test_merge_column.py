@@ -42,6 +42,7 @@ CASES = {
         set k a IFNE a / set k a|b IFDEQ DIGEST / mset k a|b j c|d / msetex 1 k a|b / setex k 1000|2000 a|b
         psetex k 1000000 a|b / getset k a|b / getdel k / getex k exat {AT} / delifeq k 10 / delex k / delex k IFEQ 10
         append k a|b / setrange k 0|1 7 / setrange k 0|1 78 / incr k / decr k / incrby k 1|2 / decrby k 1|2
+        increx k byint 1|2 / increx k UBOUND 11 / increx k byint -1 LBOUND 9
         incrbyfloat k 0.5|2 / setbit k 7|14 0|1 / setbit k 30 0|1 / bitfield k set u4 4|12 3 / bitfield k set u4 4 3|4
         bitfield k INCRBY u4 4 1|2 / bitop or k a|b / del k|a / unlink k|a / flushdb / flushall / {expiries()}
         {expiries("nx")} / {expiries("LT")} / ew.resolve k CONTEXT a|b
@@ -85,7 +86,7 @@ CASES = {
         xadd k * f a|b / xtrim k maxlen 1|2 / xdel k 1|2 / xdelex k ids 1 1|2 / xackdel k g ids 1 1|2 / xsetid k 8|9
         xgroup create k h 1|2 / xgroup setid k g 0|1 / xgroup destroy k g / xgroup createconsumer k g a|b
         xgroup delconsumer k g c / xreadgroup group g a|b streams k > / xack k g 1|2 / xclaim k g a|b 5 1
-        xautoclaim k g a|b 5 0
+        xautoclaim k g a|b 5 0 / xnack k g fail ids 1 1|2
     """,
 }
 # Words that stand for a reply.

@@ -146,6 +146,51 @@ TRANSCRIPTS = {
         xreadgroup group g d claim -1 streams x > => "ERR min-idle-time must be a positive integer"
         xread claim 1 streams x 0 => "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead."
     """,
+    "increx": f"""
+        increx a => [1, 1] => new:a incrby:a
+        increx a byint 5 lbound 10 exat {FAR} => [1, 0] =>
+        increx a byint 5 lbound 10 saturate exat {FAR} => [10, 9] => incrby:a expire:a
+        increx a exat {FAR + 1} enx => [11, 1] => incrby:a
+        expiretime a => {FAR}
+        increx a byint -1 ubound 5 saturate persist => [5, -6] => incrby:a persist:a
+        increx a persist => [6, 1] => incrby:a
+        increx a pxat 1 => [7, 1] => del:a
+        increx a ubound 0 / exists a => 0
+        increx a byint 0 / get a => "0"
+        set m 9223372036854775807 / increx m => [9223372036854775807, 0]
+        increx m ubound -9223372036854775808 saturate => "ERR applied increment would overflow"
+        increx f byfloat 1.5 => ["1.5", "1.5"] => new:f incrbyfloat:f
+        increx f byfloat 0.1 ubound 1.55 => ["1.5", "0"] =>
+        increx f byfloat 0.1 ubound 1.55 saturate => ["1.55", "0.05"]
+        set g 1e30 exat {FAR} / increx g byfloat 1 ubound 5 saturate / get g => "5"
+        expiretime g => {FAR}
+        increx f => "ERR value is not an integer or out of range"
+        increx f byfloat inf => "ERR BYFLOAT increment cannot be Infinity"
+        increx a lbound 5 ubound 4 => "ERR LBOUND can't be greater than UBOUND"
+        increx a enx => "ERR ENX flag requires an expiration"
+        increx a ex 0 => "ERR invalid expire time in 'increx' command"
+        increx a byint 1 byint 2 => "ERR syntax error"
+    """,
+    "release": """
+        xadd x 1 a b / xadd x 2 a b / xadd x 3 a b / xadd x 4 a b / xgroup create x g 0 => "OK"
+        xreadgroup group g c count 3 streams x > / xnack x g fail ids 2 1 4 => 1 =>
+        xpending x g => [3, "1-0", "3-0", [["c", "2"]]]
+        xnack x g silent ids 2 2 2 => 2
+        xnack x g fatal force ids 2 4 9 / xnack x g fail retrycount 7 ids 1 3 => 1
+        xpending x g - 3 9 => [["1-0", "", -1, 1], ["2-0", "", -1, 0], ["3-0", "", -1, 7]]
+        xpending x g idle 9 4 4 1 => [["4-0", "", -1, 9223372036854775807]]
+        copy x y / xpending y g => [4, "1-0", "4-0", []]
+        xclaim x g d 99999999999999 2 justid => ["2-0"]
+        xautoclaim x g d 900000 0 justid => ["0-0", ["1-0", "3-0", "4-0"], []]
+        xnack x g no ids 1 1 => "ERR mode must be SILENT, FAIL, or FATAL"
+        xnack x g fail ids 2 1 => "ERR number of IDs doesn't match numids"
+        xnack x g fail ids 2 1 z => "ERR Invalid stream ID specified as stream command argument"
+        xnack x h fail ids 1 1 => "NOGROUP No such key 'x' or consumer group 'h'"
+    """,
+    "count": """
+        zadd y 5 m / zadd z 7 m 1 n / zunionstore r 2 y z aggregate count / zmscore r m n => ["2", "1"]
+        zinterstore r 2 y z weights 2 3 aggregate count / zscore r m => "5"
+    """,
     "nested": """
         select 2 / multi / msetex 2 a 1 b 2 / hsetex h ex 100 fields 1 f v / delex a ifeq 1 / exec => [1, 1, 1]
         eval "redis.call('msetex', 1, 'b', 3, 'xx') return redis.call('hgetdel', 'h', 'fields', 1, 'f')" 0 => ["v"]
@@ -165,6 +210,8 @@ DIGESTS = {
 def as_json(reply: Any) -> Any:
     if isinstance(reply, list):
         return [as_json(each) for each in reply]
+    if isinstance(reply, float):
+        return f"{reply:g}"
     return reply.decode() if isinstance(reply, bytes) else reply
 
 
@@ -244,6 +291,20 @@ def test_a_blocked_claim_wakes_when_an_entry_becomes_idle(tmp_path: Path) -> Non
         assert readers[1].arrived() == readers[2].arrived() == []
 
 
+def test_a_release_wakes_a_blocked_claim_and_survives_a_dump(tmp_path: Path) -> None:
+    with served(tmp_path) as host, host.connect() as peer, host.connect() as reader:
+        for words in commands_of(
+            "xadd x 1 a b / xadd x 2 a b / xgroup create x g 0 / xreadgroup group g c streams x >"
+        ):
+            peer.ask(*words)
+        reader.send(b"xreadgroup group g d block 0 count 1 claim 900000 streams x >\r\n")
+        eventually(lambda: b"blocked_clients:1" in peer.ask("info", "clients"))
+        peer.ask("xnack", "x", "g", "fail", "ids", 2, 1, 2)
+        assert [entry[0] for entry in entries_of(reader.reply())] == [b"1-0"]
+        peer.ask("restore", "y", 0, decode(peer.ask("dump", "x")))
+        assert decode(peer.ask("xpending", "y", "g", 2, 2, 1)) == [[b"2-0", b"", -1, 1]]
+
+
 def test_a_replica_knows_the_messages_of_an_idempotent_producer(tmp_path: Path) -> None:
     words = "xadd", "x", "idmp", "producer", "message", "*", "f", "v"
     with served(tmp_path / "a") as here, served(tmp_path / "b") as there, here.connect() as a, there.connect() as b:
@@ -286,11 +347,14 @@ def test_random_commands(both: Both, seed: int) -> None:
         xtrim x maxlen|minid ID REF? / xadd x REF? maxlen|minid ID ID f v / xack x G ID ID / xrange x - +
         xadd x ID f v / xadd x ID f v / xgroup create x G 0 / xreadgroup group G c count N streams x > / xlen x
         xdelex x REF? ids 2 ID ID / xackdel x G REF? ids 3 ID ID ID / xpending x G / xdelex x WORD... WORD...
+        xnack x G silent|fail|fatal FORCE? ids 2 ID ID / xclaim x G d 900000 ID justid / hget H F
+        increx S byint N BOUND N CAP? / increx S byfloat 0.25 BOUND N CAP? exat TIME / increx S WORD... WORD...
     """
     pools: dict[str, list[Any]] = {
         "H": ["h", "i"], "S": ["s", "t", "i"], "F": list("abc"), "N": [1, 2, 3], "G": ["g", "h"],
         "IF": ["fnx", "fxx"], "WHEN": ["nx", "xx"], "KEEP": ["keepttl"], "TIME": [1, FAR, FAR + 1],
         "REF": ["keepref", "delref", "acked", "acked"], "ID": list(range(1, 9)),
+        "FORCE": ["force"], "BOUND": ["lbound", "ubound"], "CAP": ["saturate"],
         "WORD": ["fields", "ids", 1, 1, "exat", "fnx", "keepttl", "persist", "acked"],
     }  # fmt: skip
     for run in range(10):

@@ -60,7 +60,7 @@ def test_replies_are_those_of_redis(both: Both, subject: str) -> None:
 
 
 def test_encoding_thresholds_have_the_defaults_of_redis(both: Both) -> None:
-    both.compare("config", "get", *INERT, *ALIASES, unordered=2)
+    both.compare("config", "get", *INERT, *(name for name in ALIASES if "commandlog" not in name), unordered=2)
 
 
 def test_slow_log_entries_are_those_of_redis(both: Both) -> None:

@@ -1,0 +1,1 @@
+"""INCREX: native handlers only."""
