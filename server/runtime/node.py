@@ -43,7 +43,6 @@ from everwrite.server.control.healing.quarantine import Quarantine
 from everwrite.server.control.healing.scrubber import heal_state_files, refuse_newer_state_files
 from everwrite.server.control.region_health.agent_check import AgentCheck
 from everwrite.server.control.region_health.endpoints import own_listeners
-from everwrite.server.control.rings.ring_keeper import RingKeeper
 from everwrite.server.control.traffic.node_nameserver import NodeNames
 from everwrite.server.replication.protocol.rollback_guard import check_folder
 from everwrite.server.replication.protocol.version_file import load_version
@@ -113,7 +112,13 @@ class Node:
         self.sessions = intake  # its name up to release 0.3
         self.locator = assemble_discovery(core, redis, messaging, routing, failover, multi_node)
         self.eviction = assemble_eviction(
-            core, redis, routing.remote, regions.configuration, messaging.pubsub, regions.homes.table.drained
+            core,
+            redis,
+            routing.remote,
+            regions.configuration,
+            regions.planner,
+            messaging.pubsub,
+            regions.homes.table.drained,
         )
         routing.configure_admission()
         self.web = Web(
@@ -290,13 +295,12 @@ class Node:
         credentials, routing, multi_node = self.credentials, self.routing, self.multi_node
         regions, conflicts, failover = self.regions, self.conflicts, self.failover
         coordination = routing.coordination
-        keeper = RingKeeper(regions.configuration, routing.ring, self.config.node, coordination.living_neighbours)
         parts = (
             credentials.certificates, coordination, routing.remote, self.intake, routing.serial, routing.recovery,
             multi_node.missed_keys, multi_node.watermarks, *regions.agents,
             conflicts.resolvers, conflicts.journal, failover, failover.health, failover.failing.missed,
             credentials.tokens, coordination.gate, multi_node.orphan_waits, multi_node.listings, multi_node.sweeps,
-            self.redis.access, self.messaging.pubsub, self.web.backups, keeper, failover.auto_join,
+            self.redis.access, self.messaging.pubsub, self.web.backups, failover.auto_join,
             self.web.monitor, self.web.big_keys, self.web.address_lookup,
             self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
             self.core.healer, self.web.scrubber, self.web.repairs, conflicts.lost_overrides, failover.full_disks,

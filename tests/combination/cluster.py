@@ -19,7 +19,7 @@ from everwrite.server.common.settings import certs
 from tests.cluster.processes import EVERWRITE, HOST, Node, environment, http_get
 from tests.combination.connection import Connection, Failed, Refused
 from tests.combination.findings import HANG_SECONDS, Progress, Stuck, until
-from tests.combination.tables.data import POLICIES, RESOLVER, SCOPES
+from tests.combination.tables.data import ALIAS_DATABASE, POLICIES, RESOLVER, SCOPES
 
 FIRST_REGION = "r0"  # is never removed
 # Of tools and starting nodes. On a saturated host, a fault would otherwise end before the tool has done its imports.
@@ -158,6 +158,10 @@ class Cluster:
         status = " ".join(status.split())
         for number in set(re.findall(r"`everwrite database discard (\d+)`", status)):
             self.tool("database", "discard", number, at=FIRST_REGION)
+        for place in set(re.findall(r"`everwrite database take-over (\d+) (\S+) --as", status)):
+            self.tool("database", "take-over", *place, f"--as={ALIAS_DATABASE}", "--force", at=FIRST_REGION)
+            self.command(FIRST_REGION, ALIAS_DATABASE, "FLUSHDB")  # a hand-back spares a keeper's keys
+            self.tool("database", "hand-back", *place, "--force", at=FIRST_REGION)
         for node in self.nodes if "its conflict journal began anew" in status else ():
             for path in node.folder.glob("data/conflicts.damaged-*"):
                 shutil.rmtree(path)

@@ -343,6 +343,11 @@ class RequestPath:
     def refuse(self, connection: int, reason: str) -> None:
         raise AssertionError(reason)
 
+    def change_ring(self, change: Any) -> Any:
+        request, effects = self._replicator.change_ring(self._node.steady, change)
+        self.perform(effects)
+        return request
+
     def is_tunnelled(self, region: str) -> bool:
         return False
 

@@ -1,13 +1,21 @@
 """Plans and long operations on whole simulated nodes."""
 
 import pytest
+import trio
 
-from everwrite.errors import ConfigError
+from everwrite.errors import ConfigError, Unavailable
+from everwrite.server.common.placement.plan import Change as RingChange
+from everwrite.server.common.placement.ring import RingNode
 from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.settings.instance_settings import instance_in
+from everwrite.server.common.settings.memory_settings import normalize_limit
+from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.control.database_moves.messages import Transfer
 from everwrite.server.control.operations.registry import merged
+from everwrite.server.control.planning.redis_limits import set_limits
+from everwrite.server.control.planning.stranded import StrandedKeys
 from everwrite.server.control.region_health.drains import RESUME_SECONDS
+from everwrite.server.control.rings.ring_changes import carry_out
 from tests.simulation.test_residency import KEY, started
 
 pytestmark = pytest.mark.slow
@@ -21,9 +29,24 @@ def listed(cluster):
     return {each.id: each for each in merged(reports)}
 
 
-def cancel(cluster, name):
-    operation = listed(cluster)[name]
-    cluster.do(lambda regions: regions.operations.cancel(operation))
+def cancel(cluster, name, at=None):
+    """At a node, by default the first that lists the operation."""
+
+    async def lists(regions):
+        return name in {each.id for each in regions.operations.listed()}
+
+    at = next(at for at, node in enumerate(cluster.nodes) if node.up and cluster.do(lists, at)) if at is None else at
+    cluster.do(lambda regions: regions.operations.cancel(name), at)
+
+
+def crash_during(cluster, at, action, has_begun):
+    """Crash the coordinator of an operation as soon as the first node knows of that."""
+    cluster.administer(cluster.nodes[at], "operations", action)
+    for _ in range(1000):
+        if not has_begun(cluster.nodes[0].path.regions):
+            cluster.wait(0.005)
+    cluster.nodes[at].crash()
+    cluster.wait(2.0)
 
 
 def test_a_plan_counts_the_keys_of_a_sharded_region_from_an_excluded_one(monkeypatch):
@@ -57,14 +80,8 @@ def interrupted_takeover(monkeypatch, holders):
     cluster.configure("buckets.q:.scope=regional")
     key = cluster.nodes[1].path.frontend.key_map.stored(0, b"q:n")
     assert cluster.ask(cluster.nodes[1], b"INCR", key) == 1
-    cluster.administer(
-        cluster.nodes[2], "moves", lambda regions: regions.standby.order(Transfer(0, "r1", "r2", 9, True))
-    )
-    for _ in range(1000):
-        if not instance(cluster).moving:
-            cluster.wait(0.005)
-    cluster.nodes[2].crash()
-    cluster.wait(2.0)
+    order = Transfer(0, "r1", "r2", 9, True)
+    crash_during(cluster, 2, lambda regions: regions.standby.order(order), lambda _: instance(cluster).moving)
     assert listed(cluster)["takeover:0/r1"].waiting_for == {"r2/3": "coordinating"}
     return cluster, key
 
@@ -92,6 +109,156 @@ def test_a_cancelled_takeover_does_not_resume(monkeypatch):
     assert cluster.ask(cluster.nodes[1], b"INCR", key) == 2
 
 
+def interrupted_move(monkeypatch, *sizes, **options):
+    """The last node, of a third region, has crashed while it moved an automatic home from r0 to r1."""
+    cluster = started(monkeypatch, *sizes)
+    cluster.do(lambda regions: regions.mover.move(b"h", "r0", automatic=True))
+    assert cluster.ask(cluster.nodes[0], b"INCR", b"h") == 1
+
+    def has_begun(regions):
+        return regions.homes.table.newest(b"h").cut is None
+
+    crash_during(cluster, -1, lambda regions: regions.mover.move(b"h", "r1", **options), has_begun)
+    assert listed(cluster)["home:h"].waiting_for[f"r2/{len(cluster.nodes)}"] == "coordinating"
+    return cluster
+
+
+def check_home(cluster, region):
+    assert cluster.ask(cluster.nodes[0], b"INCR", b"h") == 2
+    moves = [node.path.regions.homes.table.newest(b"h") for node in cluster.nodes if node.up]
+    assert {(move.region, move.voters, move.intent) for move in moves} == {(region, ("r0", "r1", "r2"), None)}
+    assert "home:h" not in listed(cluster)
+
+
+def test_a_home_move_resumes_when_its_coordinator_is_back(monkeypatch):
+    cluster = interrupted_move(monkeypatch, 1, 1, 1)
+    cluster.nodes[-1].start()
+    cluster.wait(8.0)
+    check_home(cluster, "r1")
+
+
+def test_a_forced_home_move_resumes_without_its_coordinator(monkeypatch):
+    cluster = interrupted_move(monkeypatch, 1, 1, 3, force=True, fenced=True)
+    cluster.wait(10.0)
+    check_home(cluster, "r1")
+
+
+def test_a_forced_home_move_does_not_pass_over_a_further_region(monkeypatch):
+    cluster = interrupted_move(monkeypatch, 1, 1, 1, force=True, fenced=True)
+    cluster.nodes[0].stop()
+    cluster.nodes[-1].start()
+    cluster.wait(8.0)
+    operation = listed(cluster)["home:h"]
+    assert "r0 took part in the forced move" in operation.waiting_for["a retry"]
+    assert operation.final == "its former home r0 is unreachable"
+    cluster.nodes[0].start()
+    cluster.wait(8.0)
+    check_home(cluster, "r1")
+
+
+@pytest.mark.parametrize("cancels", [True, False])
+def test_a_home_move_does_not_resume_after_its_cancellation_or_a_later_move(monkeypatch, cancels):
+    cluster = interrupted_move(monkeypatch, 1, 1, 1)
+    if cancels:
+        cancel(cluster, "home:h")
+    else:
+        cluster.do(lambda regions: regions.mover.move(b"h", "r0", force=True))
+    cluster.nodes[-1].start()
+    cluster.wait(8.0)
+    check_home(cluster, "r0")
+
+
+SCOPE = Wish({"buckets.q:.scope": "regional"})
+
+
+def scopes(cluster):
+    return {node.path.regions.configuration.document.settings.get("buckets.q:.scope") for node in cluster.nodes}
+
+
+@pytest.mark.parametrize("cancels", [True, False])
+def test_an_interrupted_scope_change_resumes_unless_it_is_cancelled(monkeypatch, cancels):
+    cluster = started(monkeypatch, 1, 1)
+    cluster.do(lambda regions: regions.configuration.change(Wish(leader="r1")))
+    crash_during(
+        cluster, 1, lambda regions: regions.configuration.change(SCOPE), lambda at: at.homes.table.layout.paused
+    )
+    assert listed(cluster)["scope"].waiting_for == {"r1/2": "coordinating"}
+    if cancels:
+        cancel(cluster, "scope")
+    cluster.nodes[1].start()
+    cluster.wait(9.0)
+    assert (scopes(cluster), listed(cluster)) == ({None if cancels else "regional"}, {})
+    assert cluster.ask(cluster.nodes[0], b"INCR", cluster.nodes[0].path.frontend.key_map.stored(0, b"q:n")) == 1
+
+
+def test_a_scope_change_that_was_cancelled_or_refused_leaves_nothing_behind(monkeypatch):
+    async def change_and_cancel(regions):
+        async def cancel_soon():
+            while not regions.databases.awaited_regions:  # noqa: ASYNC110
+                await trio.sleep(0.001)
+            await regions.operations.cancel("scope")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_soon)
+            with pytest.raises(ConfigError, match="an operator has cancelled that"):
+                await regions.configuration.change(SCOPE)
+
+    cluster = started(monkeypatch, 1, 1)
+    cluster.do(lambda regions: regions.configuration.change(Wish(leader="r0")))
+    cluster.do(change_and_cancel)
+    assert not any(node.path.regions.homes.table.layout.paused for node in cluster.nodes)
+    cluster.nodes[1].stop()
+    with pytest.raises(Unavailable, match="every node must confirm"):
+        cluster.do(lambda regions: regions.configuration.change(SCOPE))
+    cluster.nodes[1].start()
+    cluster.wait(8.0)
+    assert (scopes(cluster), listed(cluster)) == ({None}, {})
+
+
+def test_a_ring_change_is_cancelled_at_another_node(monkeypatch):
+    cluster = started(monkeypatch, 3)
+    ring = cluster.nodes[0].path.routing.ring
+    before, absent = ring.ring, RingChange(add=(RingNode("new"),))
+    assert cluster.do(lambda _: carry_out(ring, absent)).ring
+    cluster.wait(0.5)
+    assert listed(cluster)["ring:r0"].waiting_for == {"r0/new": "unreachable"}
+    cancel(cluster, "ring:r0", at=1)
+    cluster.wait(3.0)
+    assert (ring.ring.nodes, ring.ring.assignments, listed(cluster)) == (before.nodes, before.assignments, {})
+
+
+def test_config_set_evicts_as_in_redis_and_logs_the_plan(monkeypatch, caplog):
+    cluster = started(monkeypatch, 1)
+    cluster.call(0, *(b"SET k%d %s" % (number, b"v" * 50) for number in range(10)))
+    for size, logs in ("1mb", False), ("500", True):
+        limits = {"memory.maxmemory": normalize_limit(size), "memory.maxmemory-policy": "allkeys-lru"}
+        cluster.do(lambda regions, limits=limits: set_limits(regions.configuration, regions.planner, limits))
+        assert ("memory.maxmemory (about 5 keys, 500 B) in r0 are evicted" in caplog.text) == logs
+
+
+def test_status_names_what_an_expulsion_strands(monkeypatch):
+    async def problems(regions):
+        return StrandedKeys(cluster.nodes[0].store.database, regions.planner).problems()
+
+    cluster = started(monkeypatch, 1, 1, 1)
+    cluster.configure("buckets.q:.scope=regional", "databases.5.scope=regional")
+    cluster.do(lambda regions: regions.mover.move(b"h", "r2"))
+    for node in cluster.nodes[1:]:
+        cluster.ask(node, b"INCR", node.path.frontend.key_map.stored(0, b"q:n"))
+    cluster.wait(1.0)
+    assert not cluster.do(problems)
+    cluster.nodes[2].crash()
+    cluster.wait(3.0)
+    assert cluster.nodes[0].path.regions.control.expel("r2", force=False) is None
+    cluster.wait(2.0)
+    keys, home = cluster.do(problems)
+    assert "run `everwrite database take-over 0 r2 --as NUMBER`" in keys
+    assert "no region writes bucket h, because its home r2 was expelled" in home
+    cluster.do(lambda regions: regions.standby.order(Transfer(0, "r2", "r0", 9, False)))
+    cluster.do(lambda regions: regions.mover.move(b"h", "r0"))
+    assert not cluster.do(problems)
+
+
 def test_a_drain_without_its_coordinator_can_be_cancelled_or_finishes(monkeypatch):
     cluster = started(monkeypatch, 1, 1)
     cluster.call(1, b"EW.BCOUNTER stock MIN 0 ADD 7")
@@ -100,6 +267,7 @@ def test_a_drain_without_its_coordinator_can_be_cancelled_or_finishes(monkeypatc
         assert [*listed(cluster)["drain:r1"].waiting_for] == ["r1/2"]
         if cancels:
             cancel(cluster, "drain:r1")
+            cluster.wait(0.5)
         else:
             cluster.wait(RESUME_SECONDS + 3)
         assert (cluster.nodes[1].store.bounded_counter(b"stock").rights, listed(cluster)) == (7 * cancels, {})

@@ -93,7 +93,7 @@ def test_operations_that_would_break_a_rule_are_refused(three):
     for pair, cause in {
         "replication.topology=hub: r2": "the hub r2 would relay bucket a: from r0 to r1",
         "buckets.b:.regions=mars": "there is no region mars",
-        "databases.3.home=r1": "a home stores its keys",
+        "databases.3.home=r1": "r1 may not store database 3",
         "databases.4.standby=none": "needs databases.4.scope = regional",
     }.items():
         with pytest.raises(ConfigError, match=cause):

@@ -10,10 +10,11 @@ from everwrite.crdt.key_map import KeyMap
 from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.commands.handlers.windowed import run_windowed
-from everwrite.server.common.planning.invariants import Conditions
+from everwrite.server.common.planning.changes import Conditions
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.effective_rules import ClusterState
 from everwrite.server.common.settings.policies import Policies
+from everwrite.server.control.config_sync.config_agent import Proposal
 from everwrite.server.control.database_moves.messages import Order, Show, ShowOwners
 from everwrite.server.control.planning.planner import Planner
 from everwrite.server.control.region_health.health import State
@@ -354,10 +355,6 @@ class FakeHealth:
     """Two regions, one of which has failed."""
 
     changes: ClassVar = {("apac", "unhealthy"): 1}
-    missed_writes: ClassVar = {"apac": 1}
-
-    def __init__(self) -> None:
-        self.failing = FakeFailing()
 
     def codes(self) -> dict[str, int]:
         return {"apac": 3, "us-east": 0}
@@ -405,15 +402,21 @@ class FakeNode:
         self.ring = FakeRing()
         self.repairs = FakeRepairs()
         self.regions = FakeRegions()
-        self.health = FakeHealth()
+        self.health, self.failing = FakeHealth(), FakeFailing()
+        self.missed_writes = lambda: {"apac": 1}
         self.intake = FakeIntake()
         self.forwarded = {"us-east-1": 4}
         self.homes = self.mover = self.forwarder = FakeHomes()
         self.standby = FakeStandby()
         self.configuration = alone(open_store(1), resolvers=("shop.carts:merge",))
         self.planner = Planner(
-            "us-east", self._rules_state, Conditions, lambda: self.configuration.document.version, self._measure
+            "us-east",
+            self._rules_state,
+            lambda: Conditions(unreachable=["apac"]),
+            lambda: self.configuration.document.version,
+            self._measure,
         )
+        self.configuration.before_change.append(self._check)
         self.policies = Policies(open_store(1), {}, ("shop.carts:merge",), self.configuration.policies)
         self.configuration.followers.append(lambda _settings: self.policies.refresh())
         self.journal = no_journal(open_store(2))
@@ -426,6 +429,10 @@ class FakeNode:
 
     def _rules_state(self) -> ClusterState:
         return ClusterState(self.configuration.document.settings, ["apac", "eu", "us-east"], homes={})
+
+    async def _check(self, proposal: Proposal) -> None:
+        if proposal.change and (violation := self.planner.violation(proposal.change)):
+            raise ConfigError(violation)
 
     async def _measure(self, _draft: object, _shown: bool) -> dict[Any, Any]:
         return {}

@@ -6,6 +6,9 @@ from unittest.mock import AsyncMock
 
 import trio
 
+from everwrite.server.common.planning.changes import Conditions
+from everwrite.server.common.planning.invariants import violations
+from everwrite.server.common.settings.effective_rules import ClusterState
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.drain_switch import DrainSwitch
 from everwrite.server.requests.homes.forwarding import HomeForwarder
@@ -18,14 +21,19 @@ class HomeParts:
 
     def __init__(self, store, region, configured, coordination, remote, *, arrivals=None, across=None, **options):
         self.arrivals = arrivals = arrivals or Arrivals(store)
-        direct = {"tunnelled": lambda _region: False}
         defaults = {
             "regions": dict, "neighbours": list, "data_nodes": lambda _region: (),
             "changed": bool, "leases_changed": lambda *_: None, "joined": bool,
         }  # fmt: skip
         table = HomeTable(store, region, configured, trio.current_time)
         self.homes = homes = Homes(store, table, arrivals, coordination, remote, **defaults | options)
-        self.forwarder = HomeForwarder(store, homes, arrivals, coordination, remote, across, joined=bool, **direct)
-        self.switch = DrainSwitch(
-            store, homes, leave_stand_in=AsyncMock(return_value=""), violation=lambda _change: "", **direct
+        self.forwarder = HomeForwarder(
+            store, homes, arrivals, coordination, remote, across, joined=bool, tunnelled=lambda _region: False
         )
+        self.switch = DrainSwitch(store, homes, leave_stand_in=AsyncMock(return_value=""), violation=self.violation)
+
+    def violation(self, change):
+        """As `Planner.violation`, without settings."""
+        homes = self.homes
+        state = ClusterState({}, sorted({homes.region, *homes.regions()}), (), homes.current(), homes.drained())
+        return next(violations(state, change, Conditions()), "")

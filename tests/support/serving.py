@@ -166,7 +166,7 @@ class Serving:
 
     async def _change_settings(self, changes: Mapping[str, Value | None]) -> None:
         settings = changed(self.settings, changes)
-        check(settings, self.settings, regions=(), resolvers=())
+        check(settings, self.settings, resolvers=())
         self.settings = settings
         self.eviction.follow(settings)
 

@@ -47,6 +47,7 @@ class Change:
     """What an operator asks for: nodes that come, go, take another's place or get another weight.
 
     `epoch`: only if that is the ring's; None: whichever it is. `regroup`: form replica groups, if the ring has none.
+    `revert_to`: the nodes from before the change under way, to which the ring returns; it excludes the other fields.
     """
 
     add: tuple[RingNode, ...] = ()
@@ -55,6 +56,7 @@ class Change:
     weights: tuple[tuple[str, float], ...] = ()
     epoch: int | None = None
     regroup: bool = False
+    revert_to: tuple[RingNode, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -102,6 +104,10 @@ def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
     """
     if change.epoch not in (None, ring.epoch):
         raise ValueError(f"the change is for ring {change.epoch}, and the region is at ring {ring.epoch} by now")
+    if change.revert_to:
+        if ring.target is None or not ring.nodes.keys() >= {node.name for node in change.revert_to}:
+            raise ValueError("the change has ended meanwhile")
+        return tuple(replace(node, address=ring.nodes[node.name].address) for node in change.revert_to)
     nodes = {name: ring.nodes[name] for name in (ring.nodes if ring.target is None else ring.target)}
     if _is_retry(ring, change):
         change = Change()

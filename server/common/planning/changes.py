@@ -6,11 +6,13 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from everwrite.crdt.database_keys import DATABASES, database_prefix
+from everwrite.server.common.placement.region_paths import MESH, Topology
+from everwrite.server.common.placement.residency import NO_PLAN, Plan
 from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_settings import Settings, changed
 from everwrite.server.common.settings.instance_settings import Instance
 
-__all__ = ["Change", "moved_databases"]
+__all__ = ["Change", "Conditions", "moved_databases"]
 
 
 class Change(NamedTuple):
@@ -50,6 +52,27 @@ class Change(NamedTuple):
             homes={prefix: home for prefix, home in homes.items() if home.region or prefix not in databases},
             drained={region: to for region, to in {**state.drained, **self.drains, self.expel: None}.items() if to},
         )
+
+
+class Conditions(NamedTuple):
+    """What a node knows besides the effective rules.
+
+    Attributes:
+        residency: The current or last change of residency rules.
+        can_withdraw: Whether that change can still be cancelled.
+        stranded: The regions that keep last copies of keys which they may not store.
+        topology: The node's own setting.
+        region: The node's own.
+        tunnelled: The regions that it reaches through Kafka.
+    """
+
+    residency: Plan = NO_PLAN
+    can_withdraw: bool = False
+    stranded: Collection[str] = ()
+    unreachable: Collection[str] = ()
+    topology: Topology = MESH
+    region: str = ""
+    tunnelled: Collection[str] = ()
 
 
 def moved_databases(homes: Mapping[bytes, Home], before: Settings, after: Settings) -> dict[bytes, Home]:

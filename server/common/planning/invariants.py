@@ -6,7 +6,6 @@ A change is refused only for the violations that it adds, so that a cluster can 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import NamedTuple
 
 from everwrite.crdt.database_keys import (
     DATABASES,
@@ -16,11 +15,8 @@ from everwrite.crdt.database_keys import (
     database_prefix,
     instance_id,
 )
-from everwrite.server.common.placement.region_paths import MESH, Topology
 from everwrite.server.common.placement.residency import (
-    NO_PLAN,
     Phase,
-    Plan,
     Rule,
     Rules,
     excluded,
@@ -28,31 +24,15 @@ from everwrite.server.common.placement.residency import (
     stored_nowhere,
     unshared,
 )
-from everwrite.server.common.planning.changes import Change
+from everwrite.server.common.planning.changes import Change, Conditions
+from everwrite.server.common.planning.preconditions import unmet_preconditions
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules
 from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes, topology_in
 from everwrite.server.common.settings.instance_settings import instances_in
 from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.settings.scope_settings import prefix_changes
 
-__all__ = ["Conditions", "violations"]
-
-
-class Conditions(NamedTuple):
-    """What a node knows besides the effective rules.
-
-    Attributes:
-        residency: The current or last change of residency rules.
-        can_withdraw: Whether that change can still be cancelled.
-        stranded: The regions that keep last copies of keys which they may not store.
-        topology: The node's own setting.
-    """
-
-    residency: Plan = NO_PLAN
-    can_withdraw: bool = False
-    stranded: Collection[str] = ()
-    unreachable: Collection[str] = ()
-    topology: Topology = MESH
+__all__ = ["violations"]
 
 
 def violations(before: ClusterState, change: Change, now: Conditions) -> Iterator[str]:
@@ -60,11 +40,18 @@ def violations(before: ClusterState, change: Change, now: Conditions) -> Iterato
     after = change.applied_to(before)
     if change.expel:
         # Homes and instances of a lost region can be moved afterwards.
-        yield from _last_copies(change, after.regions, now)
+        yield from _expulsion_conflicts(change, after.regions, now)
+        return
+    if unmet := [*unmet_preconditions(before, after, change, now)]:
+        yield from unmet
         return
     yield from _residency_conflicts(before, after, now)
     yield from _scope_conflicts(before, after)
-    yield from _added(before, after)
+    yield from (added := _added(before, after))
+    if change.settings is not None and not added and any(path.endswith(".home") for path in change.settings):
+        # After a move the setting names another home than the table, and a restore would return to it.
+        for text in _added(before._replace(homes=None), after._replace(homes=None)):
+            yield f"{text}. The home in the settings counts too"
     if change.settings is not None and before.homes != after.homes:
         # Homes move before the settings change, and would move back before these are rolled back.
         for between in (before._replace(homes=after.homes), after._replace(homes=before.homes)):
@@ -103,7 +90,7 @@ def _of_homes(rules: EffectiveRules) -> Iterator[str]:
         if keys.is_regional:
             yield f"{name} cannot have a home and be regional, since each region writes its own keys: remove one first"
         elif home not in rules.regions:
-            yield f"there is no region {home[:100]} to be the home of {name}: there are {', '.join(rules.regions)}"
+            continue  # expelled, so only a move helps
         elif home not in keys.stored_in:
             yield f"{home} may not store {name}, so it cannot be its home: first move the home, or allow {home}"
         elif automatic and len(keys.stored_in) == 1 < len(rules.regions):
@@ -164,6 +151,24 @@ def _residency_conflicts(before: ClusterState, after: ClusterState, now: Conditi
         plan = plan.followed_by(new)
     if blocked := plan.blocked_path(topology_in(after.settings) or now.topology, after.regions):
         yield f"{blocked}: choose hubs that store these keys, or set replication.topology=mesh"
+
+
+def _expulsion_conflicts(change: Change, others: Collection[str], now: Conditions) -> Iterator[str]:
+    region = change.expel
+    if region == now.region:
+        yield f"this node is of region {region} itself: ask one of another region"
+        return
+    # First, because the remedy needs the region's nodes.
+    yield from _last_copies(change, others, now)
+    if change.force:
+        return
+    if region not in now.unreachable:
+        yield f"region {region} is connected: stop its nodes first, or use force"
+    if away := sorted({*others} & {*now.unreachable}):
+        yield (
+            f"{', '.join(away)} can't be reached either, and must be informed before another region is expelled: "
+            "wait until it is back, or use force"
+        )
 
 
 def _last_copies(change: Change, others: Collection[str], now: Conditions) -> Iterator[str]:

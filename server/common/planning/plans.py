@@ -12,9 +12,9 @@ from typing import NamedTuple
 import msgspec
 
 from everwrite.crdt.database_keys import DATABASES, client_key
-from everwrite.server.common.planning.changes import Change
+from everwrite.server.common.planning.changes import Change, Conditions
 from everwrite.server.common.planning.effects import Kind, Step, is_deleted, limit_text, steps_of
-from everwrite.server.common.planning.invariants import Conditions, violations
+from everwrite.server.common.planning.invariants import violations
 from everwrite.server.common.planning.sizes import Size, Sizes, bytes_text, total
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules, Range
 from everwrite.server.common.settings.global_settings import Value, differences, regional_in, regional_prefixes

@@ -355,49 +355,30 @@ def differences(before: Settings, after: Settings) -> list[tuple[str, Value | No
     ]
 
 
-def check(settings: Settings, before: Settings, *, regions: Collection[str], resolvers: Collection[str]) -> None:
-    """Raise ConfigError unless what is new since `before` may hold everywhere.
+def check(settings: Settings, before: Settings, *, resolvers: Collection[str]) -> None:
+    """Raise ConfigError unless the settings are well-formed, as far as they are new since `before`.
 
-    `regions` are those there are, `resolvers` those that a node may run.
+    `resolvers` are those that a node may run. The planner judges what depends on the cluster.
     """
     new = {path: value for path, value in settings.items() if path not in before or before[path] != value}
     for path, value in new.items():
         if taken(path, value) != value:
             raise ConfigError(f"{path} = {value!r}: must be {_kind_of(path).allowed}")
-    for region in nested(new).get("regions", {}):
-        if region not in regions:
-            raise ConfigError(
-                f"regions.{region}: there is no such region: there are {', '.join(sorted(regions))}; remove it with "
-                f"regions.{region}.weight="
-            )
     check_limits(settings)
-    topology = topology_in(new)
-    if topology is not None and (unknown := sorted({*topology.regions} - {*regions})):
-        raise ConfigError(f"replication.topology names {', '.join(unknown)}: there are {', '.join(sorted(regions))}")
     for number in range(1, DATABASES):
         if settings.get(f"databases.{number}.failover") == "automatic" and f"databases.{number}.home" not in settings:
             raise ConfigError(
                 f"databases.{number}.failover = automatic needs databases.{number}.home: set or remove both"
             )
-        if (home := new.get(f"databases.{number}.home")) is not None and home not in regions:
-            raise ConfigError(
-                f"databases.{number}.home = {str(home)[:100]}: there is no such region: there are "
-                f"{', '.join(sorted(regions))}"
-            )
     for number in regional_in(settings):
-        if f"databases.{number}.home" in settings:
-            raise ConfigError(
-                f"databases.{number}.scope = regional conflicts with databases.{number}.home: each region writes its "
-                "own instance of a regional database, but only one region writes a database with a home"
-            )
         for prefix in _buckets(settings):
             if prefix.startswith(database_prefix(number)):
                 raise ConfigError(
                     f"databases.{number}.scope = regional conflicts with the bucket {prefix!r}, which names keys of "
                     "the global database: use the prefix as clients name it"
                 )
-    _check_prefix_scopes(settings, before, regions)
-    check_rules(settings, before, regions)
+    _check_prefix_scopes(settings)
+    check_rules(settings)
     held = policies_in(before)
     for prefix, policy in policies_in(settings).items():
         if policy != held.get(prefix):
@@ -406,8 +387,8 @@ def check(settings: Settings, before: Settings, *, regions: Collection[str], res
         raise ConfigError(f"the settings have {size} bytes in total, and the limit is {BYTES_MAX}: remove some")
 
 
-def _check_prefix_scopes(settings: Settings, before: Settings, regions: Collection[str]) -> None:
-    keepers, former = regional_prefixes(settings), regional_prefixes(before)
+def _check_prefix_scopes(settings: Settings) -> None:
+    keepers = regional_prefixes(settings)
     if len(keepers) > REGIONAL_PREFIXES_MAX:
         raise ConfigError(f"{len(keepers)} prefixes are regional, and the limit is {REGIONAL_PREFIXES_MAX}")
     for prefix, bucket in _buckets(settings).items():
@@ -420,18 +401,10 @@ def _check_prefix_scopes(settings: Settings, before: Settings, regions: Collecti
                     f"{path}.scope conflicts with buckets.{outer.decode()}.scope = regional, which covers its keys: "
                     "remove one of them"
                 )
-    for prefix, keeper in keepers.items():
-        path = f"buckets.{prefix.decode()}"
+    for prefix in keepers:
         if prefix.startswith(b"\0"):
+            path = f"buckets.{prefix.decode()}"
             raise ConfigError(f"{path!r}: a regional prefix cannot begin with a zero byte, which marks stored keys")
-        if former.get(prefix, keeper) != keeper:
-            raise ConfigError(
-                f"{path}.keeper cannot change while the prefix is regional, because it determines where the keys are "
-                "stored: make the prefix global first"
-            )
-        if keeper and prefix not in former and keeper not in regions:
-            known = ", ".join(sorted(regions))
-            raise ConfigError(f"{path}.keeper = {keeper[:100]}: there is no such region: there are {known}")
 
 
 def policies_in(settings: Settings) -> dict[bytes, Policy]:

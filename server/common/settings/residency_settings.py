@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.errors import ConfigError
 from everwrite.server.common.placement.residency import Rule, Rules
 
-__all__ = ["check_rules", "forwarded_keys", "is_residency", "normalize_regions", "normalize_standby", "rules_in"]
+__all__ = [
+    "check_rules",
+    "forwarded_keys",
+    "is_residency",
+    "named_regions",
+    "normalize_regions",
+    "normalize_standby",
+    "rules_in",
+]
 
 RULES_MAX: Final = 64
 _NONE: Final = "none"
@@ -67,21 +75,23 @@ def forwarded_keys(settings: Mapping[str, object]) -> KeyFilter:
     )  # fmt: skip
 
 
-def check_rules(settings: Mapping[str, object], before: Mapping[str, object], regions: Collection[str]) -> None:
-    """Raise ConfigError for rules that are malformed, or are new and name an unknown region."""
-    rules, former = dict(_rules(settings)), dict(_rules(before))
+def named_regions(path: str, value: object) -> set[str]:
+    """The regions in a setting `regions` or `standby`; none for any other setting."""
+    rules = rules_in({path: value}) if path.endswith((".regions", ".standby")) else ()
+    standby = (name for rule in rules for owner, others in rule.standby or () for name in (owner, *others))
+    return {*standby, *(name for rule in rules for name in rule.regions)}
+
+
+def check_rules(settings: Mapping[str, object]) -> None:
+    """Raise ConfigError for malformed rules."""
+    rules = dict(_rules(settings))
     if len(rules) > RULES_MAX:
         raise ConfigError(f"{len(rules)} buckets and databases have residency rules, and the limit is {RULES_MAX}")
     for stem, rule in rules.items():
         regional = settings.get(f"{stem}.scope") == "regional"
-        named = {*rule.regions, *(name for owner, others in rule.standby or () for name in (owner, *others))}
         if rule.prefix.startswith(b"\0"):
             raise ConfigError(f"{stem!r}: a restricted prefix cannot begin with a zero byte, which marks stored keys")
-        if rule != former.get(stem) and (unknown := sorted(named - {*regions})):
-            raise ConfigError(f"{stem}: there is no region {unknown[0][:100]}: there are {', '.join(sorted(regions))}")
         if rule.standby is not None and not regional:
             raise ConfigError(f"{stem}.standby needs {stem}.scope = regional: set or remove both")
         if f"{stem}.elsewhere" in settings and (regional or not rule.regions):
             raise ConfigError(f"{stem}.elsewhere needs {stem}.regions, and a scope that is not regional")
-        if rule.regions and (home := settings.get(f"{stem}.home")) not in (None, *rule.regions):
-            raise ConfigError(f"{stem}.home = {home} conflicts with {stem}.regions: a home stores its keys")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -96,11 +96,16 @@ class Wish(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=2
 
 
 class Proposal(NamedTuple):
-    """A change of the settings before the vote on it. `change` is what the planner has yet to check, if anything."""
+    """A change of the settings before the vote on it. `change` is what the planner has yet to check, if anything.
 
+    The contexts in `attempt` end with the outcome of this vote.
+    """
+
+    wish: Wish
     before: Settings
     after: Settings
     change: Change | None
+    attempt: ExitStack
 
 
 class _Answer(msgspec.Struct, array_like=True, frozen=True):
@@ -217,8 +222,6 @@ class ConfigAgent:
             membership.topology = topology_in(settings)
 
         membership.config_voters = self._local_voters
-        health.shedding = coordination.shedding
-        health.unwell = lambda unwell: coordination.keep_answers(unwell=unwell)
         self.followers.append(follow)
         follow(self.document.settings)
 
@@ -387,34 +390,37 @@ class ConfigAgent:
                         )
                     if before.leader == wish.leader:
                         return True
-                    after = before.led_by(wish.leader)
+                    await self._settle(before.led_by(wish.leader), deadline)
                 elif before.leader != self._region:
                     return False
-                else:
-                    settings = self._wished(wish, before)
-                    if settings == before.settings:
-                        return True
-                    await self._check(wish, before.settings, settings)
-                    if self.document != before:
-                        continue
-                    after = before.with_settings(settings, self._store.now_ms(), f"{self._region}/{self._node}")
-                await self._settle(after, deadline)
-                if not wish.leader and after.history[-1] in self.document.history:
-                    for hook in self.after_change:
-                        await hook(before.settings, after.settings)
+                elif await self._attempt(wish, deadline):
                     return True
+
+    async def _attempt(self, wish: Wish, deadline: float) -> bool:
+        """Have the settings changed as wished. False: another document came first."""
+        before = self.document
+        if (settings := self._wished(wish, before)) == before.settings:
+            return True
+        # A takeover or hand-back was planned as a whole, and must not be refused halfway.
+        change = self.change_of(wish) if with_instances_of(before.settings, settings) == before.settings else None
+        with ExitStack() as attempt:
+            for check_change in self.before_change:
+                await check_change(Proposal(wish, before.settings, settings, change, attempt))
+            if self.document != before:
+                return False
+            after = before.with_settings(settings, self._store.now_ms(), f"{self._region}/{self._node}")
+            await self._settle(after, deadline)
+            if after.history[-1] not in self.document.history:
+                return False
+            for hook in self.after_change:
+                await hook(before.settings, after.settings)
+            return True
 
     def change_of(self, wish: Wish) -> Change:
         """What a wish would change in the current settings. Raises ConfigError."""
         settings = self._wished(wish, self.document)
         omitted = () if wish.settings is None else self.document.settings.keys() - {*settings, *wish.changes}
         return Change(settings, omitted, force=not wish.cautious)
-
-    async def _check(self, wish: Wish, before: Settings, after: Settings) -> None:
-        # A takeover or hand-back was planned as a whole, and must not be refused halfway.
-        change = self.change_of(wish) if with_instances_of(before, after) == before else None
-        for hook in self.before_change:
-            await hook(Proposal(before, after, change))
 
     def _wished(self, wish: Wish, before: Document) -> dict[str, Value]:
         """The settings that shall hold. Raises ConfigError."""
@@ -427,8 +433,7 @@ class ConfigAgent:
             # Who takes back a setting doesn't want a node back that was replaced since.
             settings = with_rings_of(found.settings, before.settings)
         settings = ordered(with_instances_of(settings, before.settings), wish.changes, before.settings, *self.rings())
-        regions = {self._region, *self._regions()}
-        check(settings, before.settings, regions=regions, resolvers=self._resolvers)
+        check(settings, before.settings, resolvers=self._resolvers)
         return settings
 
     # -- how it is decided ------------------------------------------------------------------------

@@ -75,7 +75,7 @@ class PresetAgent:
         if self._region != (document.leader or min(regions)) or self._node != min([self._node, *self._neighbours()]):
             return
         if missing.changes:
-            await self._configuration.change(Wish({**missing.changes}, expected=document.version))
+            await self._configuration.change(Wish({**missing.changes}, expected=document.version, cautious=True))
         elif not missing.homes:
             for name in self._names:
                 self._store.system_set(_APPLIED + name.encode(), b"\1")

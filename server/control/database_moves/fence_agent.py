@@ -19,8 +19,7 @@ from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.late_sets import LateSet
 from everwrite.server.control.database_moves.late_writes import LateWrites
 from everwrite.server.control.database_moves.messages import Late
-from everwrite.server.control.operations.registry import LongOperation
-from everwrite.server.control.operations.runner import UNTIL_WOKEN, Runner
+from everwrite.server.control.operations.runner import UNTIL_WOKEN, LongOperation, Runner
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
 from everwrite.server.requests.homes.home_table import Stage
 from everwrite.server.requests.homes.moves import Fence, Move, name_of

@@ -109,7 +109,6 @@ class Standby:
     async def run(self) -> None:
         """Carry out orders until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._fences.run)
             async for order, task in self._receive:
                 nursery.start_soon(self._run_task, order, task)
 

@@ -256,8 +256,6 @@ class Transfers:
     async def _check(self, before: Instance, order: Transfer) -> None:
         """Refuse an order for what regions and clients are doing now."""
         takes_over = order.to != order.region
-        if self._region in self._drained():
-            raise ConfigError(f"{self._region} is drained: run `everwrite region restore {self._region}` first")
         if order.force:
             return
         findings = await self._databases.survey(before.id)

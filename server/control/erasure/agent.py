@@ -18,8 +18,8 @@ from everwrite.errors import EverwriteError, StorageError
 from everwrite.replica.erasing import purge_tombstones, stored_names
 from everwrite.replica.shredding import drop_keys
 from everwrite.server.commands.handlers.erasures import POSTED, Erasure, Mark, Order, Stage, orders_in
+from everwrite.server.common.placement.barrier import awaited_nodes
 from everwrite.server.common.util.cadence import poll_interval
-from everwrite.server.control.operations.runner import Runner
 from everwrite.server.replication.protocol.reports import origin_names
 
 if TYPE_CHECKING:
@@ -93,15 +93,12 @@ class _Job:
         self.retry_at = now + min(max(RETRY_SECONDS, (now - self.changed_at) / 4), RETRY_SECONDS_MAX)
 
 
-class ErasureAgent(Runner):
+class ErasureAgent:
     """`run_commands` is that of `KeyJobs`. `flush()` has the replicator send what the agent has logged.
 
     Attributes:
         listed: By id, the first stored keys that recent dry runs have found. The log would take them to all regions.
     """
-
-    kind = "erasure"
-    start_seconds = poll_interval(busy=False)
 
     def __init__(
         self,
@@ -202,11 +199,13 @@ class ErasureAgent(Runner):
 
     def _all_reached(self, job: _Job) -> bool:
         """Whether every data node has marked this node's stage, and all their earlier writes are here."""
-        stage, others = Stage(job.reached), self._collection.other_members()
+        stage, own = Stage(job.reached), self._membership.identity
+        marks, stores = job.erasure.marks(stage), self._collection.reporters()
+        stores[f"{own.region}/{own.node}"] = self._store.store_id
         return (
-            others is not None
+            bool(self._collection.epochs())
             and self._membership.quiet()
-            and others <= job.erasure.marks(stage).keys()
+            and not awaited_nodes(self._membership.rings(), lambda node: stores.get(node) in marks)
             and covers(self._store.applied, job.erasure.positions(stage))
         )
 

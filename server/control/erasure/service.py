@@ -8,12 +8,14 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+import trio
 
 from everwrite.crdt.database_keys import DATABASES, database_number
 from everwrite.errors import ConfigError, StorageError
 from everwrite.server.commands.handlers.erasures import Erasure, Order, Stage, orders_in, post_order
 from everwrite.server.common.placement.barrier import participants
-from everwrite.server.control.operations.registry import LongOperation
+from everwrite.server.common.util.cadence import poll_interval
+from everwrite.server.control.operations.runner import LongOperation, Runner
 from everwrite.server.replication.protocol.reports import origin_names
 
 if TYPE_CHECKING:
@@ -52,11 +54,14 @@ class ErasureStatus(msgspec.Struct):
     values_removed: list[str]
 
 
-class Erasures:
+class Erasures(Runner):
     """`kafka`: whether this node replicates through Kafka.
 
     `selected(number)` is the id of the database that this region's clients get under a number.
     """
+
+    kind = "erasure"
+    start_seconds = poll_interval(busy=False)
 
     def __init__(
         self,
@@ -70,6 +75,10 @@ class Erasures:
     ) -> None:
         self.agent, self._store, self._membership = agent, store, membership
         self._selected, self._written, self._kafka = selected, written, kafka
+
+    async def step(self, nursery: trio.Nursery) -> float:
+        """Advance this node's part of each erasure."""
+        return await self.agent.step(nursery)
 
     def start(
         self, keys: Sequence[bytes], prefix: bytes | None, databases: Collection[int], *, dry_run: bool = False
@@ -137,7 +146,7 @@ class Erasures:
                 erasure, stores = Erasure(self._store, order.id), {*self._members().values()}
                 done = sum(stores <= erasure.marks(stage).keys() for stage in _PHASES)
                 yield LongOperation(
-                    f"erasure:{order.id}", "named keys" if order.prefix_bytes is None else "a prefix",
+                    f"{self.kind}:{order.id}", "named keys" if order.prefix_bytes is None else "a prefix",
                     [*_PHASES.values(), "finish"][done], done, len(_PHASES),
                     {node: text for node, text in status.pending.items() if text}, "its first step deletes the keys",
                 )  # fmt: skip

@@ -2,62 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 
-import msgspec
+import trio
 from msgspec.structs import replace
 
 from everwrite.errors import ConfigError, StorageError
+from everwrite.server.control.operations.runner import LongOperation, Runner
 
-__all__ = ["LongOperation", "Operations", "merged"]
-
-
-class LongOperation(msgspec.Struct, frozen=True):
-    """An unfinished operation, whose `id` is KIND or KIND:NAME. It has `done` some of a `total` of steps.
-
-    `waiting_for`: the nodes, as REGION/NODE, or regions, each with what it is doing.
-    `final`: why it cannot be cancelled; null if it can.
-    """
-
-    id: str
-    subject: str
-    phase: str
-    done: int
-    total: int
-    waiting_for: dict[str, str]
-    final: str | None
+__all__ = ["Operations", "merged"]
 
 
 class Operations:
-    """What one node knows of the running operations.
+    """The `runners` of one node."""
 
-    Attributes:
-        sources: Each lists those of one kind.
-        cancellers: By kind, a function that cancels the operation with a name.
-    """
+    def __init__(self, *runners: Runner) -> None:
+        self.runners = runners
 
-    def __init__(
-        self,
-        sources: Iterable[Callable[[], Iterable[LongOperation]]] = (),
-        cancellers: Mapping[str, Callable[[str], Awaitable[None]]] = {},
-    ) -> None:
-        self.sources, self.cancellers = [*sources], cancellers
+    async def run(self) -> None:
+        """Run all of them, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            for runner in self.runners:
+                nursery.start_soon(runner.run)
 
     def listed(self) -> list[LongOperation]:
-        """All of them."""
+        """The unfinished operations that this node knows."""
         found: list[LongOperation] = []
-        for source in self.sources:
+        for runner in self.runners:
             with suppress(StorageError):  # a failed store must still report
-                found += source()
+                found += runner.operations()
         return found
 
-    async def cancel(self, operation: LongOperation) -> None:
-        """Return to the state before an operation. Raises `ConfigError` if that is too late, or `Unavailable`."""
-        kind, _, name = operation.id.partition(":")
-        if operation.final is not None or kind not in self.cancellers:
-            raise ConfigError(f"{operation.id} cannot be cancelled: {operation.final or 'ask an upgraded node'}")
-        await self.cancellers[kind](name)
+    async def cancel(self, name: str) -> None:
+        """Return to the state before the operation with this id. Raises `EverwriteError`."""
+        if (operation := next((each for each in self.listed() if each.id == name), None)) is None:
+            raise ConfigError(f"{name} has ended meanwhile")
+        operation.check_cancellable()
+        kind, _, subject = name.partition(":")
+        await next(each for each in self.runners if each.kind == kind).cancel(subject)
 
 
 def merged(reported: Iterable[LongOperation]) -> list[LongOperation]:

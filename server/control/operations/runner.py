@@ -1,22 +1,45 @@
-"""The loop of every long operation. Its state is in the store, so a restarted node just takes the next step."""
+"""The loop and interface of every long operation. Its state is stored, so a restarted node takes the next step."""
 
 from __future__ import annotations
 
 import logging
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from typing import ClassVar, Final
 
+import msgspec
 import trio
 
-from everwrite.errors import StorageError
+from everwrite.errors import ConfigError, StorageError
 from everwrite.server.common.util.cadence import next_beat, next_poll
 
-__all__ = ["UNTIL_WOKEN", "Runner"]
+__all__ = ["UNTIL_WOKEN", "LongOperation", "Runner"]
 
 UNTIL_WOKEN: Final = math.inf
 POLL_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 5.0
+
+
+class LongOperation(msgspec.Struct, frozen=True):
+    """An unfinished operation, whose `id` is KIND or KIND:NAME. It has `done` some of a `total` of steps.
+
+    `waiting_for`: the nodes, as REGION/NODE, or regions, each with what it is doing.
+    `final`: why it cannot be cancelled; null if it can.
+    """
+
+    id: str
+    subject: str
+    phase: str
+    done: int
+    total: int
+    waiting_for: dict[str, str]
+    final: str | None
+
+    def check_cancellable(self) -> None:
+        """Raise `ConfigError` if it is `final`."""
+        if self.final is not None:
+            raise ConfigError(f"{self.id} cannot be cancelled: {self.final}")
 
 
 class Runner(ABC):
@@ -33,6 +56,14 @@ class Runner(ABC):
 
         Returns the seconds between steps, or None if only a change of the logs or the links can bring more work.
         """
+
+    @abstractmethod
+    def operations(self) -> Iterable[LongOperation]:
+        """The unfinished operations that this node knows. Raises `StorageError`."""
+
+    async def cancel(self, name: str, /) -> None:
+        """Return to the state before an operation that this node lists without `final`. Raises `EverwriteError`."""
+        raise ConfigError(f"no {self.kind} operation can be cancelled")
 
     def wake(self, *_: object) -> None:
         """Take the next step now."""

@@ -9,8 +9,8 @@ from typing import Final
 import trio
 
 from everwrite.errors import ConfigError
-from everwrite.server.common.planning.changes import Change
-from everwrite.server.common.planning.invariants import Conditions, violations
+from everwrite.server.common.planning.changes import Change, Conditions
+from everwrite.server.common.planning.invariants import violations
 from everwrite.server.common.planning.plans import ChangePlan, Draft
 from everwrite.server.common.planning.sizes import Sizes
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules

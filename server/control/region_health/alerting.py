@@ -80,8 +80,10 @@ class StoredNotices:
 class Telling:
     """See the module. `notices` None: only what this node itself has told is known."""
 
-    def __init__(self, cluster: str, place: tuple[str, str], health: Health, alerts: Alerts) -> None:
-        self.notices: Notices | None = None
+    def __init__(
+        self, cluster: str, place: tuple[str, str], health: Health, alerts: Alerts, notices: Notices | None
+    ) -> None:
+        self.notices = notices
         self._cluster = cluster
         self._own = "/".join(place)
         self._health = health

@@ -18,8 +18,7 @@ import trio
 
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.common.util.spawning import spawn
-from everwrite.server.control.operations.registry import LongOperation
-from everwrite.server.control.operations.runner import UNTIL_WOKEN, Runner
+from everwrite.server.control.operations.runner import UNTIL_WOKEN, LongOperation, Runner
 from everwrite.server.replication.protocol.request_kinds import HAND_OVER
 from everwrite.server.requests.quorum.rpc import Request, call_peers, everybody
 

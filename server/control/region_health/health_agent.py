@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from everwrite.errors import EverwriteError
 from everwrite.server.common.util.cadence import Lull, beat_after, next_beat
 from everwrite.server.control.region_health.alert_delivery import Alerts
-from everwrite.server.control.region_health.alerting import Telling
+from everwrite.server.control.region_health.alerting import Notices, Telling
 from everwrite.server.control.region_health.endpoints import Place, RoundTrips
 from everwrite.server.control.region_health.failed_regions import Failure, counting
 from everwrite.server.control.region_health.health import (
@@ -55,7 +55,6 @@ from everwrite.util.quantities import plural
 from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:
-    from everwrite.server.control.region_health.manual_failover import Failing
     from everwrite.server.requests.reactor.shedding import Shedding
 
 __all__ = ["DiskProbe", "Evidence", "HealthAgent"]
@@ -235,6 +234,11 @@ class HealthAgent:
     """See the module.
 
     `regions`: the nodes that can be asked, by region, those of this one besides; `call` asks one, as `Remote.call`.
+    `declared` gives the failures that operators have declared, and `drained` the stand-in of each drained region.
+    `shedding` refuses requests sooner while the region is degraded. `unwell` is told whether it is not healthy.
+
+    Attributes:
+        failure_followers: Each is told the name of a region that has just become unhealthy.
     """
 
     def __init__(
@@ -248,6 +252,11 @@ class HealthAgent:
         regions: Callable[[], Mapping[str, Sequence[str]]],
         call: Callable[[str, int, bytes, float, Callable[[Outcome], object]], object],
         alerts: Alerts,
+        notices: Notices | None = None,
+        declared: Callable[[], Mapping[str, Failure]] = dict,
+        drained: Callable[[], Mapping[str, str]] = dict,
+        shedding: Shedding | None = None,
+        unwell: Callable[[bool], object] = bool,
     ) -> None:
         self._cluster, self._region, self._node = cluster, region, node
         self._evidence = evidence
@@ -257,16 +266,8 @@ class HealthAgent:
         self._round_trips = RoundTrips()
         self._disk = DiskProbe(data, evidence.commit)
         self.slow_disk = SlowDisk()
-        # What operators do, and have declared, and who is told of a region that has become unhealthy.
-        self.failing: Failing
-        self.declared: Callable[[], Mapping[str, Failure]] = dict
-        # The regions that are drained, each with the one that writes for it.
-        self.drained: Callable[[], Mapping[str, str]] = dict
-        # What refuses requests of low priority, sooner while the region is degraded.
-        self.shedding: Shedding | None = None
-        # What is told whether the region is unwell.
-        self.unwell: Callable[[bool], object] = lambda _unwell: None
-        self.ended: Callable[[str], object] = lambda _region: None
+        self.declared, self.drained, self.shedding, self.unwell = declared, drained, shedding, unwell
+        self.failure_followers: list[Callable[[str], object]] = []
         self.bootstrapping: Callable[[float], bool] = lambda _now: False
         # Gives `Report.rosters`; its argument says whether to include the other regions.
         self.rosters: Callable[[bool], dict[str, Roster]] = lambda _elsewhere: {}
@@ -282,7 +283,7 @@ class HealthAgent:
         self._down_at: dict[str, float] = {}  # when it last found each down
         self._lacks: tuple[str, ...] = ()  # see `Report`
         self._comparing = False
-        self.telling = Telling(cluster, (region, node), self.health, alerts)
+        self.telling = Telling(cluster, (region, node), self.health, alerts, notices)
         self._nursery: trio.Nursery | None = None
         self.lull = Lull()
         self._local, self._beat_at = LocalHealth(), -math.inf
@@ -569,7 +570,8 @@ class HealthAgent:
         if failure is not None and event["at_ms"] - failure.at_ms > NEWS_SECONDS * 1000:
             return  # declared long ago: it is news for this node alone, which has just started
         if change.after is State.UNHEALTHY:
-            self.ended(change.region)
+            for follower in self.failure_followers:
+                follower(change.region)
 
     def note(self, region: str, signal: str, reasons: Sequence[str], **more: Any) -> None:
         """Keep an event of a region that changes nothing about how it counts."""
@@ -597,11 +599,6 @@ class HealthAgent:
     def listeners(self) -> list[dict[str, str]]:
         """What /v1/listeners shows."""
         return self.addresses.shown()
-
-    @property
-    def missed_writes(self) -> Mapping[str, int]:
-        """By region, how many writes had not left one when it ended, and came once it was back."""
-        return self.failing.missed.counts
 
     def status(self) -> dict[str, Any]:
         """What /v1/health shows."""

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from everwrite.errors import Unavailable
-from everwrite.server.control.region_health.alerting import StoredNotices
 from everwrite.server.control.region_health.failed_regions import Failure, counting, end_failure, failures, note_failure
 from everwrite.server.control.region_health.health import Finding
 from everwrite.server.control.region_health.plan import Action, Obstacle, Situation, failing_obstacles, plan
@@ -63,11 +62,7 @@ class Failing:
             positions=positions,
             complete=self._complete,
         )
-        health.declared = lambda: failures(store)
-        health.drained = homes.drained
-        health.ended = self._ended
-        health.failing = self
-        health.telling.notices = StoredNotices(store, store.commit, changed)
+        health.failure_followers.append(self._ended)
 
     # -- by hand ----------------------------------------------------------------------------------
 

@@ -22,8 +22,7 @@ from everwrite.server.common.settings.global_config import IMPOSED_EPOCHS
 from everwrite.server.common.settings.global_settings import Settings
 from everwrite.server.common.settings.residency_settings import is_residency, rules_in
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish
-from everwrite.server.control.operations.registry import LongOperation
-from everwrite.server.control.operations.runner import UNTIL_WOKEN, Runner
+from everwrite.server.control.operations.runner import UNTIL_WOKEN, LongOperation, Runner
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:

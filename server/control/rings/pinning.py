@@ -12,8 +12,7 @@ from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.placement.barrier import participants
 from everwrite.server.common.settings.global_settings import Settings, regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import instance_in
-from everwrite.server.control.operations.registry import LongOperation
-from everwrite.server.control.operations.runner import Runner
+from everwrite.server.control.operations.runner import LongOperation, Runner
 from everwrite.server.replication.protocol.online_pins import with_pins
 
 if TYPE_CHECKING:

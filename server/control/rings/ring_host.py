@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from typing import Any
 
 import everwrite
 from everwrite.crdt.placement import PlacementRule
+from everwrite.errors import StorageError
 from everwrite.server.common.placement import driver
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import Ring
@@ -16,6 +18,7 @@ from everwrite.server.control.config_sync.roll import newest_stores
 from everwrite.server.control.region_health.drains import Drains
 from everwrite.server.control.region_health.failed_regions import end_failure
 from everwrite.server.control.rings.convergence import Convergence
+from everwrite.server.control.rings.former_nodes import record_change
 from everwrite.server.replication.leadership.leadership import Leadership
 from everwrite.server.replication.protocol.expulsions import expel, expelled_stores, stores_of
 from everwrite.server.replication.replicator.replication import Replicator
@@ -85,6 +88,10 @@ class LocalRing:
 
     def change(self, change: Change) -> driver.Request:
         """Have a change made."""
+        # The driver reports a bad change, and a node may have to be replaced because its disk is full.
+        with suppress(ValueError, StorageError):
+            if self.ring is not None and record_change(self._store, self.ring, change):
+                self._transport.local_write()
         return self._transport.change_ring(change)
 
     def forget(self, request: driver.Request) -> None:
@@ -156,30 +163,18 @@ class LocalRegions:
     def expel(self, region: str, *, force: bool, dry_run: bool = False) -> str | None:
         """Expel a region, or with `dry_run` only check. Returns the reason for a refusal, or None."""
         stores = stores_of(self._store, region, self._replicator.peers)
-        if region == self._replicator.identity.region:
-            return f"this node is of region {region} itself: ask one of another region"
         if not stores:
             return f"no store of a region {region} is known here: there is nothing to expel"
-        forwards, rings = self._replicator.forwards, self._replicator.membership.rings()
-        reachable = forwards.reachable(rings)
-        # First, because the remedy needs the region's nodes.
         if obstacle := self._violation(RuleChange(expel=region, force=force)):
             return obstacle
-        if reachable.get(region) and not force:
-            return f"region {region} is connected: stop its nodes first, or use force"
-        away = [name for name, nodes in reachable.items() if not nodes and name != region]
-        if away and not force:
-            return (
-                f"{', '.join(away)} can't be reached either, and must be informed before another region is expelled: "
-                "wait until it is back, or use force"
-            )
         if dry_run:
             return None
         expel(self._store, region, stores)
         # A region that rejoins under its name is neither failed nor drained.
         end_failure(self._store, region)
         # While the drain lasts, a takeover also fences the unreplicated writes of its stand-in.
-        if self._drained().get(region) not in away:
+        reachable = self._replicator.forwards.reachable(self._replicator.membership.rings())
+        if reachable.get(self._drained().get(region, "")) != []:
             self._drop_drain(region)
         self._transport.local_write()
         return None

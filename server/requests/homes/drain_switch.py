@@ -22,10 +22,7 @@ __all__ = ["DrainSwitch"]
 
 
 class DrainSwitch:
-    """`leave_stand_in` is that of `DrainEnd`, and `violation` that of `Planner`.
-
-    `tunnelled(region)`: whether a region is reached through Kafka.
-    """
+    """`leave_stand_in` is that of `DrainEnd`, and `violation` that of `Planner`."""
 
     def __init__(
         self,
@@ -34,10 +31,9 @@ class DrainSwitch:
         *,
         leave_stand_in: Callable[[Move, str, bool], Awaitable[str]],
         violation: Callable[[Change], str],
-        tunnelled: Callable[[str], bool],
     ) -> None:
-        self._store, self._homes, self._table, self._region = store, homes, homes.table, homes.region
-        self._leave_stand_in, self._violation, self._tunnelled = leave_stand_in, violation, tunnelled
+        self._store, self._homes, self._table = store, homes, homes.table
+        self._leave_stand_in, self._violation = leave_stand_in, violation
 
     async def drain(
         self, region: str, to: str | None, *, force: bool = False, warn: Callable[[str], object] = lambda _text: None
@@ -74,13 +70,5 @@ class DrainSwitch:
 
     def check_drain(self, region: str, to: str | None) -> None:
         """Raise `Unavailable` when `drain` would refuse that, whoever can be reached."""
-        self._homes.refresh()
-        self._homes.check_region(region, writes=False)
-        if to is not None:
-            self._homes.check_region(to)
-            if to == region or region in self._table.drained().values():
-                raise refused(f"{region} can't be drained to {to}: it takes the writes of another region")
-            if self._region in (region, to) and (self._tunnelled(region) or self._tunnelled(to)):
-                raise refused(f"a drain needs a direct link, but {region} reaches {to} through Kafka")
-            if violation := self._violation(Change(drains={region: to})):
-                raise refused(violation)
+        if violation := self._violation(Change(drains={region: to})):
+            raise refused(violation)

@@ -455,6 +455,6 @@ def _mark_name(move: Move, fence: Fence, stage: Stage, store_id: int) -> bytes:
     return b"fence/%s/%016x/%012x/" % (stage.encode(), fence.epoch, store_id) + move.prefix
 
 
-def _rank(move: Move) -> tuple[Order, int, bool]:
-    # The copy of a move that release 0.3 has stored lacks its fences and last writer.
-    return move.order, len(move.fences), bool(move.last_writer)
+def _rank(move: Move) -> tuple[Order, int, bool, bool]:
+    # The copy of a move that release 0.3 has stored lacks its fences and last writer, and that of 0.4 its intent.
+    return move.order, len(move.fences), bool(move.last_writer), move.intent is not None

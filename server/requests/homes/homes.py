@@ -186,7 +186,7 @@ class Homes:
         """The homes of buckets and databases by stored prefix, for the effective rules."""
         self.refresh()
         return {
-            move.prefix: Home(move.region, bool(move.voters))
+            move.prefix: Home(move.region, bool(move.next_voters))
             for move, _ in self.table.moves()
             if move.region is not None
         }
@@ -270,13 +270,6 @@ class Homes:
         """See `HomeTable.has_ended`."""
         self.refresh()
         return self.table.has_ended(drain)
-
-    def check_region(self, region: str, *, writes: bool = True) -> None:
-        """Raise `Unavailable` for an unknown region, or a drained one that `writes` for others."""
-        if region not in (known := {self.region, *self.regions()}):
-            raise refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
-        if writes and region in self.table.drained():
-            raise refused(f"region {region} is drained: it writes nothing until `everwrite region restore {region}`")
 
     async def tell_all(self, move: Move, regions: Collection[str], *, force: bool) -> dict[int, int]:
         """Have all nodes of these regions go by a move. Returns what they have applied."""

@@ -13,6 +13,7 @@ import trio
 
 from everwrite.errors import ConfigError, EverwriteError, Unavailable
 from everwrite.replica.store import take_timestamp
+from everwrite.server.common.planning.preconditions import VOTERS_MIN, failover_obstacle
 from everwrite.server.common.util.cadence import beat_after, next_poll
 from everwrite.server.requests.homes.broadcast import LEASES, Broadcast
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, LeaseRequest, Vote
@@ -36,7 +37,6 @@ __all__ = ["LeaseAgent"]
 
 logger = logging.getLogger("everwrite.homes")
 
-VOTERS_MIN: Final = 3
 VOTERS_SECONDS: Final = 1.0
 
 
@@ -95,16 +95,12 @@ class LeaseAgent:
         Raises `ConfigError` if they are too few or lack direct links, and `Unavailable` unless all their nodes answer.
         """
         regions = self._regions()
-        if len(regions) < VOTERS_MIN:
-            raise ConfigError(
-                f"automatic failover needs at least {VOTERS_MIN} regions, so that a majority survives the loss of one; "
-                f"there are only {', '.join(regions)}: choose manual failover"
-            )
+        # No plan precedes a change of the voters that follows the regions.
+        if obstacle := failover_obstacle(regions, [*filter(self._tunnelled, self._broadcast.regions())]):
+            raise ConfigError(obstacle)
         if len(self._allowed(prefix)) < 2:
             raise ConfigError(f"no second region may store {name_of(prefix)}: allow one, or choose manual failover")
         for region in regions:
-            if region != self._broadcast.region and self._tunnelled(region):
-                raise ConfigError(f"automatic failover needs direct links, but {region} is reached through Kafka")
             answers = await self._sync.fetch(region)
             if answers is None or answers.silent:
                 who = f"region {region}" if answers is None else f"{region}/{answers.silent[0]}"

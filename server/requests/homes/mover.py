@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -13,7 +14,7 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.settings.effective_rules import Home
 from everwrite.server.requests.homes.homes import UNDO_SECONDS, Homes, refused
-from everwrite.server.requests.homes.moves import complete, database_with, name_of
+from everwrite.server.requests.homes.moves import Intent, Move, Owner, complete, database_with, name_of
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -22,18 +23,20 @@ __all__ = ["Mover"]
 
 
 class Mover:
-    """`electorate` is that of `LeaseAgent`, and `check_change` is `Planner.check`."""
+    """The coordinator at `node`. `electorate` is that of `LeaseAgent`, and `check_change` is `Planner.check`."""
 
     def __init__(
         self,
         store: Database,
         homes: Homes,
         *,
+        node: str,
         electorate: Callable[[bytes], Awaitable[tuple[str, ...]]],
         check_change: Callable[[Change], Awaitable[None]],
     ) -> None:
         self._store, self._homes, self._table, self._region = store, homes, homes.table, homes.region
         self._electorate, self._check_change = electorate, check_change
+        self._place, self._running = (homes.region, node), Counter[bytes]()
 
     async def move(
         self,
@@ -48,24 +51,19 @@ class Mover:
         """Make a region the home of the keys that begin with `prefix`; an empty one: all are.
 
         Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
-        then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
+        then the home is where it was. If an earlier move wasn't finished, nobody writes the keys until one is.
         `automatic`: whether the home fails over by itself; None: as before. `fenced`: keep the old home's late writes
         apart, instead of merging them. Raises `ConfigError` if either is impossible, or if the planner refuses a
         move that is not `planned` as part of a larger change. Returns the result of `await_repair`.
         """
-        known = sorted({self._region, *self._homes.regions()})
         self._homes.refresh()
-        if region:
-            self._homes.check_region(region)
         if not planned:
             home = self._homes.current().get(prefix, Home("")).moved(region, automatic)
-            await self._check_change(Change(homes={prefix: home}, force=force))
+            await self._check_change(Change(homes={prefix: home}, force=force, seal=fenced))
         # Undoing a move renews the old home, so a node that may have missed a forced move must not begin one.
-        if not force and (away := [name for name in known if not self._homes.regions().get(name, [name])]):
+        if not force and (away := sorted(name for name, nodes in self._homes.regions().items() if not nodes)):
             raise refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
         voters = await self._voters(prefix, region, force=force, automatic=automatic)
-        if fenced and not (force and region and self._table.newest(prefix).region):
-            raise ConfigError("only a forced move from one home to another can be sealed")
         # A new row takes its keys out of the fences of the row around it.
         if (outer := self._table.moves_of([prefix])[0]) is not None and outer.prefix != prefix:
             await self._homes.await_repair(outer.prefix, "", every_node=True)
@@ -77,9 +75,54 @@ class Mover:
             raise refused(f"{name_of(prefix)} is being copied after its last move: try again")
         # In a database without a home, the homes of buckets apply again.
         owner = region or (None if database_with(prefix) else "")
-        move = self._table.begin(prefix, owner, take_timestamp(self._store), fenced=fenced)
+        former = None if before.cut is None else Owner(before.region, before.voters)
+        intent = Intent(self._place, voters, self._reached() * force, former)
+        await self._carry_out(prefix, owner, intent, take_timestamp(self._store), fenced=fenced)
+        return merged
+
+    def is_moving(self, prefix: bytes) -> bool:
+        """Whether this node is making a move of a prefix."""
+        return self._running[prefix] > 0
+
+    async def resume(self, interrupted: Move) -> None:
+        """Finish the newest move of a prefix, which has an intent. Raises `Unavailable`."""
+        assert interrupted.intent is not None
+        # The lowest epoch that is possible, so that any later move of an operator wins.
+        intent = replace(interrupted.intent, coordinator=self._place)
+        await self._carry_out(interrupted.prefix, interrupted.region, intent, 0)
+
+    async def revert(self, interrupted: Move, *, force: bool) -> None:
+        """Replace an unfinished move by one to its `former` owner. Raises `ConfigError` or `Unavailable`."""
+        assert interrupted.intent is not None
+        former = interrupted.intent.former
+        assert former is not None
+        home = Home(former.region or "", bool(former.voters))
+        await self._check_change(Change(homes={interrupted.prefix: home}, force=True))
+        if self._table.newest(interrupted.prefix) != interrupted:
+            raise ConfigError("the move has gone on meanwhile: see `everwrite home list`")
+        intent = Intent(self._place, former.voters, self._reached() * force, None)
+        await self._carry_out(interrupted.prefix, former.region, intent, take_timestamp(self._store))
+
+    def _reached(self) -> tuple[str, ...]:
+        return tuple(sorted({self._region, *(name for name, nodes in self._homes.regions().items() if nodes)}))
+
+    async def _carry_out(
+        self, prefix: bytes, owner: str | None, intent: Intent, timestamp: int, *, fenced: bool = False
+    ) -> None:
+        before, force = self._table.newest(prefix), bool(intent.forced_with)
+        move = replace(self._table.begin(prefix, owner, timestamp, fenced=fenced), intent=intent)
+        self._running[prefix] += 1
         try:
-            cut = await self._homes.tell_all(move, known, force=force)
+            cut = await self._stop_writes(before, move, force=force)
+            # Only this step has voters: no election may begin while a node can still write under a manual move.
+            await self._homes.announce(replace(complete(move, cut), voters=intent.voters, acknowledged=not force))
+        finally:
+            self._running -= Counter([prefix])
+
+    async def _stop_writes(self, before: Move, move: Move, *, force: bool) -> dict[int, int]:
+        known = sorted({self._region, *self._homes.regions()})
+        try:
+            return await self._homes.tell_all(move, known, force=force)
         except EverwriteError:
             # Who can't be reached has heard of nothing, and goes on as it was. So may the others: no region but the
             # old home has written these keys. That isn't known when somebody else's move wasn't finished.
@@ -88,12 +131,9 @@ class Mover:
                 with trio.move_on_after(UNDO_SECONDS, shield=True):
                     await self._homes.tell_all(undone, known, force=True)
             raise
-        # Only this step has voters: no election may begin while a node can still write under a manual move.
-        await self._homes.announce(replace(complete(move, cut), voters=voters, acknowledged=not force))
-        return merged
 
     async def _voters(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> tuple[str, ...]:
-        voters = self._table.newest(prefix).voters
+        voters = self._table.newest(prefix).next_voters
         if not (bool(voters and region) if automatic is None else automatic):
             return ()
         if not region:

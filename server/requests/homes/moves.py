@@ -25,7 +25,18 @@ from everwrite.crdt.database_keys import (
     without_generation,
 )
 
-__all__ = ["Fence", "Move", "Order", "begin", "complete", "database_with", "is_of_instance", "name_of"]
+__all__ = [
+    "Fence",
+    "Intent",
+    "Move",
+    "Order",
+    "Owner",
+    "begin",
+    "complete",
+    "database_with",
+    "is_of_instance",
+    "name_of",
+]
 
 Order = tuple[int, int, bool]
 
@@ -42,6 +53,26 @@ class Fence(msgspec.Struct, array_like=True, frozen=True):
     ends: dict[int, int] = {}
 
 
+class Owner(msgspec.Struct, array_like=True, frozen=True):
+    """The `region` and `voters` of a complete move."""
+
+    region: str | None
+    voters: tuple[str, ...]
+
+
+class Intent(msgspec.Struct, array_like=True, frozen=True):
+    """What another node needs to finish or cancel an operator's move, which the node `coordinator` has begun.
+
+    `voters`: those of the complete move. `forced_with`: the regions that a forced move has reached; empty if every node
+    has to take part. `former`: the owner before it, unless another move was unfinished.
+    """
+
+    coordinator: tuple[str, str]
+    voters: tuple[str, ...]
+    forced_with: tuple[str, ...]
+    former: Owner | None
+
+
 class Move(msgspec.Struct, array_like=True, frozen=True):
     """The owner of the keys that begin with `prefix` is `region`, once it has applied `cut`.
 
@@ -49,7 +80,8 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     break ties. `drained`: a region; then the move is about all writes of its clients, the prefix is empty, and the
     region None ends the drain. `voters`: the regions that grant its leases, if it is automatic. `acknowledged`: every
     node has stopped writing under earlier moves. `seal_ms`: when release 0.3 last deposed the database's home `former`.
-    `last_writer`: the region that wrote under the last complete move before it.
+    `last_writer`: the region that wrote under the last complete move before it. Only a move without a cut has
+    an `intent`.
     """
 
     prefix: bytes
@@ -64,11 +96,17 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     former: str = ""
     fences: tuple[Fence, ...] = ()
     last_writer: str = ""
+    intent: Intent | None = None
 
     @property
     def order(self) -> Order:
         """The highest one counts."""
         return self.epoch, self.by, self.cut is not None
+
+    @property
+    def next_voters(self) -> tuple[str, ...]:
+        """Its voters once it is complete."""
+        return self.voters if self.intent is None else self.intent.voters
 
     @property
     def is_at_own_region(self) -> bool:
@@ -100,7 +138,7 @@ def complete(move: Move, applied: Mapping[int, int]) -> Move:
     kept = [fence for fence in move.fences if move.region and (fence.cut is not None or fence.region != move.region)]
     # An earlier owner may never have reached its own cut.
     fences = tuple(replace(each, cut=cut if each.cut is None else _within(each.cut, cut)) for each in kept)
-    return replace(move, cut=cut, fences=fences)
+    return replace(move, cut=cut, fences=fences, intent=None)
 
 
 def _within(vector: Mapping[int, int], limit: Mapping[int, int]) -> dict[int, int]:

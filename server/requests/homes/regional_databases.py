@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.quorum.remote import Remote
     from everwrite.server.requests.reactor.frontend import Frontend
 
-__all__ = ["Findings", "RegionalDatabases"]
+__all__ = ["Findings", "RegionalDatabases", "scope_paths"]
 
 SURVEY_SECONDS: Final = 3.0
 # Of the time for a survey, the part that a node gives itself and its neighbours.
@@ -147,8 +147,8 @@ class RegionalDatabases:
         self._regions, self._neighbours, self._version = regions, neighbours, version
         self._arrivals, self._stores, self._covers = arrivals, stores, covers
         self._generations, self._has_late_writes, self._partitions = generations, has_late_writes, partitions
-        # While this node surveys a change of scope: its paths, whether it is decided, and the regions yet to answer.
-        self.changing: tuple[str, bool, set[str]] | None = None
+        # While this node surveys a change of scope, the regions that have yet to answer.
+        self.awaited_regions: set[str] = set()
         self._settings: Settings = {}
         # The global databases whose copies are on their way.
         self._awaited: list[Instance] = []
@@ -275,9 +275,9 @@ class RegionalDatabases:
         survey = _survey_of(before, after)
         if not (path := survey.paths):
             return
-        findings = await self._survey_change(survey, path, is_decided=False)
+        findings = await self._survey_change(survey)
         if findings.objections or findings.silent:
-            await self._ask_all(replace(survey, refused=True))
+            await self.release(before, after)
         if findings.objections:
             raise ConfigError(f"{path} was not changed: {findings.objections[0]}")
         if findings.silent:
@@ -294,7 +294,7 @@ class RegionalDatabases:
         """
         survey = _survey_of(before, after)
         applied = _Survey(version=self._version())
-        if not (survey.paths and (await self._survey_change(applied, survey.paths, is_decided=True)).silent):
+        if not (survey.paths and (await self._survey_change(applied)).silent):
             return
         keepers = {each.keeper for each in survey.prefixes if each.regional and each.keeper}
         for name in (await self.survey()).silent if keepers else ():
@@ -305,13 +305,16 @@ class RegionalDatabases:
                     received=0, required=1,
                 )  # fmt: skip
 
-    async def _survey_change(self, survey: _Survey, paths: str, *, is_decided: bool) -> Findings:
-        awaited = {self._region, *self._regions()}
-        self.changing = paths, is_decided, awaited
+    async def release(self, before: Settings, after: Settings) -> None:
+        """Lift the fences of a change of scope that is not made."""
+        await self._ask_all(replace(_survey_of(before, after), refused=True))
+
+    async def _survey_change(self, survey: _Survey) -> Findings:
+        self.awaited_regions = awaited = {self._region, *self._regions()}
         try:
             return await self._ask_all(survey, answered=awaited.discard)
         finally:
-            self.changing = None
+            awaited.clear()
 
     def _objections(self, survey: _Survey) -> Iterator[str]:
         """What the planner cannot know: keys that were written since it has counted, and late writes."""
@@ -435,6 +438,11 @@ class RegionalDatabases:
             stored=[(each, name) for each in survey.watched if self._has_keys(database_prefix(each))],
             behind=[name] if self._stores and lack_of_writes(self._store, survey.positions) else [],
         )
+
+
+def scope_paths(before: Settings, after: Settings) -> str:
+    """The settings `scope` that differ; empty if none does."""
+    return _survey_of(before, after).paths
 
 
 def _survey_of(before: Settings, after: Settings) -> _Survey:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 import trio
@@ -10,6 +11,8 @@ from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.cadence import next_beat, next_poll
 from everwrite.server.control.region_health.alert_delivery import Alerts
+from everwrite.server.control.region_health.alerting import StoredNotices
+from everwrite.server.control.region_health.failed_regions import failures
 from everwrite.server.control.region_health.full_disks import FullDisks
 from everwrite.server.control.region_health.health_agent import HealthAgent
 from everwrite.server.control.region_health.health_signals import LocalEvidence
@@ -65,6 +68,11 @@ class Failover:
             },
             call=remote.call,
             alerts=Alerts(config.alert_command, config.alert_webhook),
+            notices=StoredNotices(store, store.commit, transport.local_write),
+            declared=partial(failures, store),
+            drained=regions.homes.drained,
+            shedding=coordination.shedding,
+            unwell=lambda unwell: coordination.keep_answers(unwell=unwell),
         )
         remote.instant_servers[HEALTH] = self.health.serve
         replicas = ReplicaCheck(coordination, membership, Level.parse(config.consistency))

@@ -8,7 +8,9 @@ from functools import partial
 import trio
 
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish
+from everwrite.server.control.config_sync.config_agent import ConfigAgent
+from everwrite.server.control.planning.planner import Planner
+from everwrite.server.control.planning.redis_limits import set_limits
 from everwrite.server.requests.eviction.service import Eviction, UseCarrier
 from everwrite.server.requests.eviction.trimming import Trimming
 from everwrite.server.requests.quorum.remote import Remote, request_of
@@ -25,6 +27,7 @@ def assemble_eviction(
     redis: RedisServer,
     remote: Remote,
     configuration: ConfigAgent,
+    planner: Planner,
     carrier: UseCarrier,
     drained: Callable[[], Collection[str]],
 ) -> Eviction:
@@ -39,7 +42,7 @@ def assemble_eviction(
         lambda: core.membership.residency.active,
     )
     add_eviction(redis.control, eviction)
-    redis.control.parameters.change_settings = lambda changes: configuration.change(Wish(dict(changes)))
+    redis.control.parameters.change_settings = partial(set_limits, configuration, planner)
     configuration.followers.append(eviction.follow)
     eviction.follow(configuration.document.settings)
     return eviction

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from everwrite.server.common.placement.region_paths import Topology
-from everwrite.server.common.planning.invariants import Conditions
+from everwrite.server.common.planning.changes import Conditions
 from everwrite.server.common.settings.effective_rules import ClusterState
 from everwrite.server.common.settings.policies import configured_policies, stored_policies
 from everwrite.server.control.config_sync.config_agent import ConfigAgent
@@ -28,6 +29,7 @@ def assemble_planner(
     residency: ResidencyAgent,
     databases: RegionalDatabases,
     jobs: KeyJobs,
+    is_tunnelled: Callable[[str], bool],
 ) -> Planner:
     """Build the node's planner."""
     config, membership, topology = core.config, core.membership, Topology.parse(core.config.topology)
@@ -43,9 +45,11 @@ def assemble_planner(
 
     def conditions() -> Conditions:
         unreachable = [region for region, nodes in core.reachable().items() if not nodes] + [*membership.left_out]
+        tunnelled = [*filter(is_tunnelled, core.reachable_members())]
         return Conditions(
-            membership.residency.plan, residency.can_withdraw(), residency.stranded(), unreachable, topology
-        )
+            membership.residency.plan, residency.can_withdraw(), residency.stranded(), unreachable, topology,
+            config.region, tunnelled,
+        )  # fmt: skip
 
     return Planner(
         config.region,

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from collections.abc import Mapping
 
 import trio
 
@@ -16,20 +15,23 @@ from everwrite.server.control.config_sync.preset_agent import PresetAgent
 from everwrite.server.control.database_moves.early_states import EarlyStates
 from everwrite.server.control.database_moves.fence_agent import FenceAgent
 from everwrite.server.control.database_moves.first_settings import FirstSettings
+from everwrite.server.control.database_moves.home_moves import HomeMoves
 from everwrite.server.control.database_moves.intents import Intents
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.database_moves.late_sets import LateSets
+from everwrite.server.control.database_moves.scope_changes import ScopeChanges
 from everwrite.server.control.database_moves.service import Standby
 from everwrite.server.control.database_moves.takeovers import Takeovers
 from everwrite.server.control.database_moves.transfers import Transfers
 from everwrite.server.control.erasure.agent import ErasureAgent
 from everwrite.server.control.erasure.service import Erasures
 from everwrite.server.control.healing.shredding import Shredding
-from everwrite.server.control.operations.registry import LongOperation, Operations
+from everwrite.server.control.operations.registry import Operations
 from everwrite.server.control.region_health.drains import Drains
 from everwrite.server.control.residency.agent import ResidencyAgent
 from everwrite.server.control.rings.convergence import Convergence
 from everwrite.server.control.rings.ring_host import LocalComparing, LocalRegions
+from everwrite.server.control.rings.ring_keeper import RingKeeper
 from everwrite.server.replication.protocol.request_kinds import POSITIONS, PROVE
 from everwrite.server.requests.homes.broadcast import Broadcast
 from everwrite.server.requests.homes.database_homes import move_databases
@@ -44,7 +46,6 @@ from everwrite.server.runtime.subsystems.configuration import assemble_configura
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.multi_node import MultiNode
-from everwrite.server.runtime.subsystems.operations import home_moves, ring_changes, scope_changes
 from everwrite.server.runtime.subsystems.planning import assemble_planner
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.routing import Routing
@@ -95,7 +96,9 @@ class Regions:
         )
         self.residency, self.erasures = self._residency(core, redis, messaging, routing, jobs)
         self.databases = self._databases(core, redis, messaging, routing, late_sets)
-        self.planner = assemble_planner(core, configuration, self.homes, self.residency, self.databases, jobs)
+        self.planner = assemble_planner(
+            core, configuration, self.homes, self.residency, self.databases, jobs, transport.is_tunnelled
+        )
         self.first_settings = FirstSettings(
             store, configuration, replicator.peers, remote.ask,
             lambda on: redis.frontend.pause_clients(on, on, "settings"),
@@ -105,15 +108,18 @@ class Regions:
 
         broadcast = Broadcast(remote, place=place, regions=core.reachable_members, neighbours=core.other_nodes)
         self.move_sync, self.home_leases = self._home_agents(core, messaging, routing, broadcast)
-        self.mover = Mover(store, self.homes, electorate=self.home_leases.electorate, check_change=self.planner.check)
-        configuration.before_change.extend([self._check_settings, self._move_databases])
+        self.mover = Mover(
+            store, self.homes, node=config.node, electorate=self.home_leases.electorate, check_change=self.planner.check
+        )
+        living = self._living_data_nodes
+        scopes = ScopeChanges(store, configuration, self.databases, place, living, transport.local_write)
+        configuration.before_change.extend([self._check_settings, scopes.prepare, self._move_databases])
         drain_end = DrainEnd(
             self.homes, routing.forwarder, broadcast, multi_node.watermarks.acknowledged, lambda: membership.stores
         )
         self.drain_switch = DrainSwitch(
-            store, self.homes,
-            leave_stand_in=drain_end.leave_stand_in, violation=self.planner.violation, tunnelled=transport.is_tunnelled,
-        )  # fmt: skip
+            store, self.homes, leave_stand_in=drain_end.leave_stand_in, violation=self.planner.violation
+        )
         self.drains = Drains(
             self.homes, self.drain_switch, self.rights, remote,
             region=config.region, node=config.node, neighbours=core.other_nodes,
@@ -134,31 +140,29 @@ class Regions:
         )
         self.fences, self.standby, self.takeovers = self._takeovers(core, messaging, routing, jobs, late_sets)
         membership.awaits_repair = routing.fence_guard.holds_horizon
-        self.operations = self._operations(core)
+        self.operations = Operations(
+            self.residency, self.erasures, self.fences, self.takeovers, self.drains, scopes,
+            HomeMoves(self.homes, self.mover, self.move_sync, place, living),
+            RingKeeper(store, configuration, routing.ring, config.node, living),
+        )  # fmt: skip
         # The parts with a background task.
         self.agents = (
-            self.move_sync, self.home_leases, self.convergence, self.homes, self.drains, self.configuration,
-            self.rights, self.databases, self.standby, self.first_settings, self.presets, self.residency,
-            self.erasures.agent, self.takeovers,
+            self.move_sync, self.home_leases, self.convergence, self.homes, self.configuration, self.rights,
+            self.databases, self.standby, self.first_settings, self.presets, self.operations,
         )  # fmt: skip
+
+    def _living_data_nodes(self) -> set[str]:
+        """Of this region, with this node if it is one."""
+        region = self.homes.region
+        return self.homes.reachable()[region].intersection(self.homes.data_nodes(region))
 
     async def _check_settings(self, proposal: Proposal) -> None:
         if proposal.change is not None:
             await self.planner.check(proposal.change)
-        await self.databases.check(proposal.before, proposal.after)
 
     async def _move_databases(self, proposal: Proposal) -> None:
         """The last hook, because it acts: no later check may refuse the change."""
         await move_databases(self.homes, self.mover, proposal.before, proposal.after)
-
-    def _operations(self, core: Core) -> Operations:
-        cancellable = self.residency, self.takeovers, self.drains
-        sources: list[Callable[[], Iterable[LongOperation]]] = [
-            *(each.operations for each in cancellable), self.erasures.operations, self.fences.operations,
-            partial(ring_changes, core.membership), partial(scope_changes, self.databases),
-            partial(home_moves, self.homes),
-        ]  # fmt: skip
-        return Operations(sources, {each.kind: each.cancel for each in cancellable})
 
     def _residency(
         self, core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, jobs: KeyJobs
@@ -262,4 +266,4 @@ class Regions:
             lambda: membership.stores,
             lambda: homes.table.confirmed and not self.first_settings.holds,
         )
-        return fences, standby, Takeovers(configuration, homes, standby, transfers, intents)
+        return fences, standby, Takeovers(configuration, homes, standby, transfers, intents, self._living_data_nodes)

@@ -11,6 +11,8 @@ from everwrite.server.common.settings.coverage import Coverage
 from everwrite.server.common.util.addresses import is_loopback
 from everwrite.server.control.healing.manual_repair import ManualRepair
 from everwrite.server.control.healing.scrubber import Scrubber
+from everwrite.server.control.operations.registry import Operations
+from everwrite.server.control.planning.stranded import StrandedKeys
 from everwrite.server.control.rings.pinning import Pinning
 from everwrite.server.replication.protocol.request_kinds import BACKUP
 from everwrite.server.requests.conflicts.lost_writes import LostWrites
@@ -89,6 +91,8 @@ class Web:
         self.standby, self.erasures = regions.standby, regions.erasures
         self.policies, self.journal = conflicts.policies, conflicts.journal
         self.feed, self.health, self.intake, self.lab = events.feed, failover.health, intake, lab
+        self.failing, self.missed_writes = failover.failing, lambda: failover.failing.missed.counts
+        self.stranded = StrandedKeys(store, self.planner)
 
         self.sharing = UnsafeSharing(
             store,
@@ -124,8 +128,7 @@ class Web:
         )
         self.pinning = Pinning(core.replicator, messaging.transport, self.inspector, regions.configuration)
         self.pin = self.pinning.pin
-        self.operations = regions.operations
-        self.operations.sources.append(self.pinning.operations)
+        self.operations = Operations(*regions.operations.runners, self.pinning)
         if failover.auto_join is not None:
             failover.auto_join.traffic = self.multi_key_traffic
         self.address_lookup = AddressLookup(core.replicator.peers, self.inspector)

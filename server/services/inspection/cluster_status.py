@@ -11,7 +11,7 @@ from everwrite.server.common.placement.residency import Rules, recovery_lag
 from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.presets.remedies import Race
 from everwrite.server.common.settings.version import Release
-from everwrite.server.control.operations.registry import LongOperation
+from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.replication.protocol.messages import Basis, Version
 
 __all__ = ["Link", "NodeReport", "RingSummary", "Vitals", "links_of", "summarize"]

@@ -15,12 +15,14 @@ import hiredis
 import msgspec
 import trio
 
-from everwrite.errors import EverwriteError, Unavailable
+from everwrite.errors import ConfigError, EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.common.placement.residency import recovery_lag
 from everwrite.server.common.placement.view import ring_shown
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import RELEASE, software_version
-from everwrite.server.control.operations.registry import LongOperation, Operations, merged
+from everwrite.server.control.operations.registry import Operations, merged
+from everwrite.server.control.operations.resumption import COORDINATING
+from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.replication.protocol.cluster_version import REFUSAL_CAUSE
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import INSPECT
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.config_sync.preset_agent import PresetAgent
     from everwrite.server.control.database_moves.service import Standby
     from everwrite.server.control.erasure.service import Erasures
+    from everwrite.server.control.planning.stranded import StrandedKeys
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
     from everwrite.server.replication.replicator.replication import Replicator
@@ -60,6 +63,8 @@ __all__ = ["InspectedNode", "Inspector"]
 T = TypeVar("T")
 
 CALL_SECONDS: Final = 2.0
+# Less than the command line waits.
+CANCEL_SECONDS: Final = 25.0
 # Enough for a hierarchical topology: own hub, the other hub, a node of the region, and the node itself.
 HOPS_MAX: Final = 4
 # Any number of dashboards cause at most one collection in this time.
@@ -105,6 +110,8 @@ class InspectedNode(Protocol):
     @property
     def home_leases(self) -> LeaseAgent: ...
     @property
+    def stranded(self) -> StrandedKeys: ...
+    @property
     def erasures(self) -> Erasures: ...
     @property
     def operations(self) -> Operations: ...
@@ -129,6 +136,7 @@ class _Query(msgspec.Struct, frozen=True, omit_defaults=True):
     passed_on: bool = False
     topic: str = ""
     via: tuple[str, ...] = ()  # the regions that the answer passes through
+    cancel: str = ""  # the id of an operation to cancel instead
 
 
 class Inspector:
@@ -187,6 +195,32 @@ class Inspector:
     async def operations(self) -> tuple[list[LongOperation], list[str]]:
         """The unfinished operations from new reports of all nodes, and the nodes that have listed none."""
         return _operations_in((await self._collect())[0])
+
+    async def cancel(self, name: str) -> LongOperation | None:
+        """Have a node that lists an operation cancel it. None if none does.
+
+        Raises `ConfigError` if that is too late, `Unavailable`, or `WriteTimeout` if the outcome is unknown.
+        """
+        reports, routes = await self._collect()
+        if (operation := next((each for each in _operations_in(reports)[0] if each.id == name), None)) is None:
+            return None
+        operation.check_cancellable()
+        nodes = [node for node, report in reports.items() if name in {each.id for each in _listed(report) or ()}]
+        node = min(nodes, key=lambda each: (operation.waiting_for.get(each) != COORDINATING, len(routes[each]), each))
+        if node == self._name:
+            await self._node.operations.cancel(name)
+            return operation
+        answer = await self._send(routes[node], _Query(cancel=name), CANCEL_SECONDS)
+        if isinstance(answer, Outcome):
+            text = f"{node} has not confirmed the cancellation ({answer.refused}): see `everwrite operations`"
+            raise WriteTimeout(f"{text} (received 0, required 1)", received=0, required=1)
+        try:
+            is_refused, error = msgspec.msgpack.decode(answer, type=tuple[bool, str])
+        except msgspec.DecodeError:
+            raise ConfigError(f"nothing was cancelled: a node of release 0.4 relays to {node}, so ask there") from None
+        if error:
+            raise ConfigError(error) if is_refused else Unavailable(error, required=1, alive=0)
+        return operation
 
     def connected(self) -> list[str]:
         """The nodes that `ask` can reach."""
@@ -323,6 +357,12 @@ class Inspector:
             if isinstance(answer, Outcome):
                 raise Unavailable(answer.refused, required=1, alive=0)
             return answer
+        if query.cancel:
+            try:
+                await self._node.operations.cancel(query.cancel)
+            except EverwriteError as error:
+                return msgspec.msgpack.encode((isinstance(error, ConfigError), str(error)))
+            return msgspec.msgpack.encode((False, ""))
         if query.topic in self.topics:
             result = self.topics[query.topic]()
             for region in {*query.via} - {self._node.config.region} if query.topic in self.redactions else ():
@@ -378,7 +418,7 @@ class Inspector:
             preset_problem=node.presets.problem(),
             unsafe_sharing=[str(each) for each in node.sharing.active()],
             races=[each.race for each in node.sharing.active()],
-            takeovers=node.standby.problems(),
+            takeovers=node.standby.problems() + node.stranded.problems(),
             failover_problems=node.home_leases.problems(),
             lost_writes=node.lost_writes.problems(),
             missing_writes=node.replicator.filling.problems(),
@@ -404,6 +444,9 @@ class Inspector:
 
 
 def _operations_in(reports: Mapping[str, NodeReport | str]) -> tuple[list[LongOperation], list[str]]:
-    listed = {name: each.operations for name, each in reports.items() if isinstance(each, NodeReport)}
-    missing = sorted(name for name in reports if listed.get(name) is None)
-    return merged(each for operations in listed.values() for each in operations or ()), missing
+    missing = sorted(name for name, report in reports.items() if _listed(report) is None)
+    return merged(each for report in reports.values() for each in _listed(report) or ()), missing
+
+
+def _listed(report: NodeReport | str) -> list[LongOperation] | None:
+    return report.operations if isinstance(report, NodeReport) else None

@@ -35,6 +35,7 @@ from everwrite.server.services.web.database_routes import StandbyHost, database_
 from everwrite.server.services.web.erasure_routes import ErasingNode, erasure_routes
 from everwrite.server.services.web.error_responses import ApiError, response_to
 from everwrite.server.services.web.execution import Buckets
+from everwrite.server.services.web.failover_routes import FailingHost
 from everwrite.server.services.web.feed_routes import feed_routes
 from everwrite.server.services.web.home_routes import HomesHost, MoverHost, home_routes
 from everwrite.server.services.web.lab_routes import lab_routes
@@ -104,6 +105,8 @@ class HttpNode(
     @property
     def health(self) -> HttpHealth: ...
     @property
+    def failing(self) -> FailingHost: ...
+    @property
     def homes(self) -> HttpHomes: ...
     @property
     def mover(self) -> MoverHost: ...
@@ -150,7 +153,7 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
         ),
         *repair_routes(node.repairs),
         *ring_routes(node.ring, node.multi_key_traffic, node.pin),
-        *region_routes(node.regions, node.health),
+        *region_routes(node.regions, node.health, node.failing),
         *home_routes(node.homes, node.mover),
         *database_routes(node.standby),
         *conflict_routes(node.policies, node.journal, node.configuration, lambda: node.frontend.key_map),

@@ -8,7 +8,7 @@ answer, never shown as 0. `docs/reference.py` generates `docs/reference/metrics.
 from __future__ import annotations
 
 import platform
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -83,11 +83,6 @@ class MeasuredHealth(Protocol):
         """How each region counts, as a number."""
         ...
 
-    @property
-    def missed_writes(self) -> Mapping[str, int]:
-        """How many writes had not left each region that has ended."""
-        ...
-
 
 class MeasuredForwarder(Protocol):
     """The part of `forwarding.HomeForwarder` with figures."""
@@ -149,6 +144,8 @@ class MeasuredNode(Protocol):
     def ring(self) -> MeasuredRing: ...
     @property
     def monitor(self) -> MeasuredMonitor: ...
+    @property
+    def missed_writes(self) -> Callable[[], Mapping[str, int]]: ...
     def status(self) -> Mapping[str, Any]: ...
 
 
@@ -604,7 +601,7 @@ class _NodeCollector(Collector):
         yield from _labelled(HOME_SECONDS, (((name,), seconds) for name, seconds in forwarder.seconds.items()))
         yield from _labelled(REGION_STATE, (((name,), code) for name, code in self.node.health.codes().items()))
         yield from _labelled(REGION_CHANGES, self.node.health.changes.items())
-        missed = self.node.health.missed_writes
+        missed = self.node.missed_writes()
         yield from _labelled(REGION_MISSED, (((name,), count) for name, count in missed.items()))
         yield from _labelled(CONFLICTS_KEPT, self.node.journal.kept.items())
         yield from _sharing(self.node.sharing)

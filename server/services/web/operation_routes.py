@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from everwrite.server.control.operations.registry import LongOperation, Operations
+from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.specs import describe
 
@@ -25,8 +25,6 @@ class OperatingNode(Protocol):
 
     @property
     def inspector(self) -> Inspector: ...
-    @property
-    def operations(self) -> Operations: ...
 
 
 class OperationList(msgspec.Struct):
@@ -54,10 +52,8 @@ def operation_routes(node: OperatingNode) -> list[Route]:
     async def cancel(request: Request) -> Response:
         """Cancel an operation that has not taken an irreversible step."""
         body = await json_body(request, Cancellation, '{"id": "residency"}')
-        operation = next((each for each in (await node.inspector.operations())[0] if each.id == body.id), None)
-        if operation is None:
+        if (operation := await node.inspector.cancel(body.id)) is None:
             raise HTTPException(404, f"no operation {body.id[:100]!r} is running: see `everwrite operations`")
-        await node.operations.cancel(operation)
         return json_response(msgspec.to_builtins(operation))
 
     return [Route("/v1/operations", show), Route("/v1/operations/cancel", cancel, methods=["POST"])]

@@ -76,9 +76,9 @@ def _change_of(body: PlanRequest, node: PlanningNode) -> Change:
             instance=order.applied_to(instance_in(state.settings, order.number, order.region)), force=order.force
         )
     if body.drain:
-        return Change(drains={_known(body.drain.region, state): _known(body.drain.to, state)})
+        return Change(drains={body.drain.region: body.drain.to})
     if body.restore:
-        return Change(drains={_known(body.restore.region, state): None})
+        return Change(drains={body.restore.region: None})
     if body.expel:
         return Change(expel=_known(body.expel.region, state), force=body.expel.force)
     change, version = Change(force=all(each.force for each in body.homes)), node.configuration.document.version
@@ -89,7 +89,7 @@ def _change_of(body: PlanRequest, node: PlanningNode) -> Change:
             )
         change = node.configuration.change_of(body.config.wish())
     homes = {each.stored_prefix: _home_of(each, state) for each in body.homes}
-    return change._replace(homes=homes, seal=any(each.seal and each.force for each in body.homes))
+    return change._replace(homes=homes, seal=any(each.seal for each in body.homes))
 
 
 def _home_of(move: HomeMove, state: ClusterState) -> Home:

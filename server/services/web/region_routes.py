@@ -47,9 +47,6 @@ class RegionsHost(Protocol):
 class HealthHost(Protocol):
     """What a node gives of the regions' health."""
 
-    @property
-    def failing(self) -> FailingHost: ...
-
     def status(self) -> dict[str, Any]:
         """See docs/reference/http.md."""
         ...
@@ -90,7 +87,7 @@ class Share(msgspec.Struct, forbid_unknown_fields=True):
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
-def region_routes(host: RegionsHost, health: HealthHost) -> list[Route]:
+def region_routes(host: RegionsHost, health: HealthHost, failing: FailingHost) -> list[Route]:
     """The routes below /v1/regions, /v1/health, /v1/listeners and /v1/share."""
 
     async def show(_request: Request) -> Response:
@@ -155,7 +152,7 @@ def region_routes(host: RegionsHost, health: HealthHost) -> list[Route]:
         Route("/v1/share", show_share),
         Route("/v1/share", set_share, methods=["POST"]),
         Route("/v1/regions", show),
-        *failing_routes(health.failing, host.shown),
+        *failing_routes(failing, host.shown),
         Route("/v1/regions/expel", expel, methods=["POST"]),
         Route("/v1/regions/drain", draining),
         Route("/v1/regions/drain", drain, methods=["POST"]),

@@ -91,7 +91,7 @@ def apply(
     keeper = keeper or (regions[0] if len(regions) == 1 else "")
     settings = settings_by_path(config["settings"])
     changes, homeless, kept = plan(presets.values(), settings, homed, keeper)
-    check(settings | changes, settings, regions=regions, resolvers=())
+    check(settings | changes, settings, resolvers=())
     moves = [{"prefix": prefix, "region": home, "failover": failover} for prefix in homeless]
 
     def tell(line: str) -> None:

@@ -11,6 +11,7 @@ from tests.cluster.consistency.test_regional_databases import make_regional, sto
 from tests.cluster.consistency.test_takeover import done, refusal, run
 from tests.cluster.processes import HOST, Region, client, everwrite, http_get, running_lab, running_node
 from tests.support import eventually
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +51,19 @@ def test_its_stand_in_can_be_drained(lab):
     eventually(lambda: not any(each["drained_to"] for each in json.loads(http_get(*regions)[1])))
     run(lab, "eu-west", "region", "drain", "eu-west", "--to=us-east")
     run(lab, "eu-west", "region", "restore", "eu-west")
+
+
+def test_the_status_reports_its_keys(lab):
+    status = json.loads(http_get(lab.port("eu-west", "http"), "/v1/cluster")[1])
+    found = re.findall(r"`everwrite database take-over (\d+) apac", str(status["problems"]))
+    assert sorted(found) == [*"01234"]
+
+
+def test_a_ring_change_is_cancelled_from_another_region(lab):
+    run(lab, "eu-west", "ring", "apply", f"--add=absent={HOST}:{free_port()}")
+    assert "waits for eu-west/absent: unreachable" in run(lab, "us-east", "operations")
+    run(lab, "us-east", "operations", "--cancel=ring:eu-west")
+    eventually(lambda: "absent" not in run(lab, "eu-west", "ring", "show"))
 
 
 def test_a_later_backup_restores_its_keys(lab, tmp_path):

@@ -157,7 +157,7 @@ def test_forwarded_writes_with_declared_keys_do_not_wait_for_a_backlog(tmp_path:
 def test_a_database_has_a_home_unless_it_is_regional(nodes: list[Node]) -> None:
     a, b, c = nodes
     assert reply_of(c, "INCR", "id", database=2) == 1
-    assert "there is no such region: there are a, b, c" in configure(a, {"databases.2.home": "d"})
+    assert "there is no region d: the regions are a, b, c" in configure(a, {"databases.2.home": "d"})
     assert configure(a, {"databases.2.home": "b", "databases.3.scope": "regional"}) == ""
     assert [reply_of(node, "INCR", "id", database=2) for node in (a, b, c, a)] == [2, 3, 4, 5]
     with a.client(db=2) as client:
@@ -166,8 +166,8 @@ def test_a_database_has_a_home_unless_it_is_regional(nodes: list[Node]) -> None:
         assert client.flushdb()
     assert reply_of(b, "DBSIZE", database=2) == 0
 
-    assert "conflicts with databases.2.home" in configure(a, {"databases.2.scope": "regional"})
-    assert "conflicts with databases.3.home" in configure(a, {"databases.3.home": "a"})
+    assert "database 2 cannot have a home and be regional" in configure(a, {"databases.2.scope": "regional"})
+    assert "database 3 cannot have a home and be regional" in configure(a, {"databases.3.home": "a"})
     with pytest.raises(urllib.error.HTTPError) as refusal:
         move(c, database=3, region="a")
     with refusal.value as error:

@@ -4,8 +4,7 @@ from collections import Counter
 
 from everwrite.crdt.database_keys import client_key, database_of, database_prefix
 from everwrite.server.common.placement.residency import Plan, excluded
-from everwrite.server.common.planning.changes import Change
-from everwrite.server.common.planning.invariants import Conditions
+from everwrite.server.common.planning.changes import Change, Conditions
 from everwrite.server.common.planning.plans import Draft
 from everwrite.server.common.planning.sizes import Size
 from everwrite.server.common.settings.effective_rules import ClusterState
@@ -23,6 +22,7 @@ class Model:
 
     def __init__(self, pairs=""):
         self.state, self.copies, self.silent = ClusterState({}, [*"abc"], homes={}), {}, ""
+        self.tunnelled = ""
         self.apply(self.setting(pairs))
 
     def setting(self, pairs, **more):
@@ -31,9 +31,12 @@ class Model:
     def plan(self, change):
         """Raises ConfigError for malformed settings."""
         if change.settings is not None:
-            check(change.settings, self.state.settings, regions=self.state.regions, resolvers=())
+            check(change.settings, self.state.settings, resolvers=())
         stranded = {at for key, regions in self.copies.items() for at in regions - self.allowed(key)}
-        draft = Draft(self.state, change, Conditions(Plan(new=self._rules), stranded=stranded, unreachable=self.silent))
+        now = Conditions(
+            Plan(new=self._rules), False, stranded, [*self.silent], region="a", tunnelled=[*self.tunnelled]
+        )
+        draft = Draft(self.state, change, now)
         for prefix in draft.prefixes:
             draft.compare(prefix)
         counts = Counter(

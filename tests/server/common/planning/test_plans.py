@@ -2,6 +2,7 @@
 
 import pytest
 
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.settings.effective_rules import Home
 from everwrite.server.common.settings.instance_settings import Instance
@@ -124,3 +125,53 @@ def test_an_invariant_holds_whichever_change_comes_last():
                 model.apply(change)
             refusals.add(plan.refusals[0])
         assert len(refusals) == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [
+        ("regions.mars.weight=1", "regions.mars.weight: there is no region mars: the regions are a, b, c"),
+        ("replication.topology=hub:a,mars", "no region mars"),
+        ("buckets.x.regions=a,mars", "no region mars"),
+        ("buckets.q:.standby=mars:a", "no region mars"),
+        ("databases.1.standby=a:mars", "no region mars"),
+        ("databases.2.home=mars", "no region mars"),
+        ("buckets.x.scope=regional buckets.x.keeper=mars", "no region mars"),
+        ("buckets.q:.keeper=b", "cannot change while the prefix is regional"),
+        ("databases.1.home=a", "cannot have a home and be regional"),
+        (Change(homes={b"h": Home("mars")}, force=True), "no region mars"),
+        (Change(homes={b"h": Home("c")}), "a drained region writes nothing"),
+        (Change(homes={b"h": Home("a")}, force=True, seal=True), "from one home to another"),
+        (Change(drains={"mars": None}), "no region mars"),
+        (Change(drains={"a": "mars"}), "no region mars"),
+        (Change(drains={"a": "c"}), "region c is drained"),
+        (Change(drains={"b": "a"}), "it takes the writes of another region"),
+        (Change(instance=Instance(1, "c")), "c is drained: run `everwrite region restore c`"),
+        (Change(expel="a", force=True), "this node is of region a"),
+        (Change(expel="c"), "c is connected"),
+    ],
+)
+def test_a_plan_has_the_refusals_of_its_command(change, cause):
+    model = Model("databases.1.scope=regional buckets.q:.scope=regional")
+    model.apply(TAKEOVER)
+    model.apply(Change(drains={"c": "b"}))
+    assert cause in model.refusal(model.setting(change) if isinstance(change, str) else change)
+
+
+def test_a_plan_knows_which_regions_can_take_part():
+    model, automatic = Model(), Change(homes={b"h": Home("a", automatic=True)})
+    model.silent, model.tunnelled = "bc", "b"
+    assert "b can't be reached either" in model.refusal(Change(expel="c"))
+    assert not model.refusal(Change(expel="c", force=True))
+    assert "a reaches b through Kafka" in model.refusal(Change(drains={"a": "b"}))
+    assert "b is reached through Kafka" in model.refusal(automatic)
+    model.apply(Change(expel="b"))
+    assert "needs at least 3 regions" in model.refusal(automatic)
+    assert "needs at least 3" in model.refusal(model.setting("databases.2.home=a databases.2.failover=automatic"))
+
+
+def test_the_home_in_the_settings_counts_after_a_move():
+    model = Model("databases.2.home=a")
+    model.apply(Change(homes={database_prefix(2): Home("b")}))
+    assert "The home in the settings counts too" in model.refusal(model.setting("databases.2.regions=b"))
+    assert not model.refusal(model.setting("databases.2.regions=b databases.2.home=b"))

@@ -14,7 +14,7 @@ from tests.support import ROOT
 
 def test_all_presets_are_valid_together_and_a_second_run_changes_nothing():
     changes, homes, kept = plan(catalog().values(), {}, [], "eu")
-    check(changes, {}, regions=["eu"], resolvers=[])
+    check(changes, {}, resolvers=[])
     assert (homes, kept) == (["LIMITS:", "redbeat:"], {})
     assert plan(catalog().values(), changes, homes, "us") == ({}, [], {})
 

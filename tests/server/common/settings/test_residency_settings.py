@@ -43,7 +43,7 @@ SETTINGS = parse_pairs(
     ],
 )
 def test_a_key_obeys_all_of_its_rules(database, name, regions, forwarded):
-    check(SETTINGS, {}, regions="abc", resolvers=())
+    check(SETTINGS, {}, resolvers=())
     key = database_prefix(database) + name
     for each in (key, RECORD_MARK + bytes(14) + key):
         assert "".join(region for region in "abc" if each not in excluded(rules_in(SETTINGS), region)) == regions
@@ -53,7 +53,7 @@ def test_a_key_obeys_all_of_its_rules(database, name, regions, forwarded):
 @pytest.mark.parametrize("pair", ["regions=a,,b", "regions=a b", "standby=a", "standby=a:b;a:c", "elsewhere=forward"])
 def test_malformed_rules_are_refused(pair):
     with pytest.raises(ConfigError, match=r"buckets\.x"):
-        check(parse_pairs([f"buckets.x.{pair}"]), {}, regions="abc", resolvers=())
+        check(parse_pairs([f"buckets.x.{pair}"]), {}, resolvers=())
 
 
 @pytest.mark.parametrize(("regions", "seconds"), [("a,b", 9.0), ("a,c", 1.0), ("a", 1.0), ("b", 1.0)])

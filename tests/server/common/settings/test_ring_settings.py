@@ -20,7 +20,7 @@ US = initial_ring("us", [RingNode("x", "x:1"), RingNode("y", "y:1", roles=("api"
 
 def wish(before: Settings, *pairs: str, eu: Ring = EU) -> Settings:
     after = ordered(before, parse_pairs(pairs), before, {"eu": eu, "us": US}, ())
-    check(after, before, regions=("eu", "us"), resolvers=())
+    check(after, before, resolvers=())
     return after
 
 

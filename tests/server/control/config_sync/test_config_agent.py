@@ -216,8 +216,8 @@ def test_what_cant_be_is_refused_wherever_it_is_asked_for() -> None:
             agent = world.agents[place]
             with pytest.raises(VersionError, match="version 1 is current, not 7"):
                 await agent.change(Wish({"features.alerts": False}, expected=7))
-            with pytest.raises(ConfigError, match="no such region"):
-                await agent.change(weight(1, "mars"))
+            with pytest.raises(ConfigError, match="no such setting"):
+                await agent.change(Wish({"features.colour": True}))
             with pytest.raises(ConfigError, match="mars can't lead"):
                 await agent.change(Wish(leader="mars"))
             with pytest.raises(ConfigError, match="no version 5"):

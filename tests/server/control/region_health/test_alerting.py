@@ -75,8 +75,7 @@ def telling(alerts: Alerts, ledger: Ledger, seconds: Sequence[tuple[float, Repor
 
     async def run() -> None:
         health = Health("us", "us-0", trio.current_time())
-        node = Telling("shop", ("us", "us-0"), health, alerts)
-        node.notices = ledger
+        node = Telling("shop", ("us", "us-0"), health, alerts, ledger)
         async with trio.open_nursery() as nursery:
             for lasts, report in seconds:
                 end = trio.current_time() + lasts

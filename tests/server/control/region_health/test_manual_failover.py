@@ -88,7 +88,7 @@ def test_people_are_told_unless_they_were_long_ago(seconds_ago: int, tmp_path: P
         node = agent(tmp_path, FakeEvidence(), {}, told)
         now_ms = open_store(1).now_ms()
         node.declared = lambda: {"eu": Failure("ada", now_ms - seconds_ago * 1000, "no power")}
-        node.ended = ended.append
+        node.failure_followers.append(ended.append)
         node.telling.notices = ledger = Ledger()
         if seconds_ago:
             ledger.told["eu"] = Notice("unhealthy", now_ms - seconds_ago * 1000, "us/us-0")
@@ -194,18 +194,18 @@ def test_over_http() -> None:
         return call(node, "POST", f"/v1/regions/{path}", body)
 
     status, planned = post("plan", b'{"action": "fail", "region": "apac"}')
-    assert (status, planned["possible"], node.health.failing.failed) == (200, True, {})
+    assert (status, planned["possible"], node.failing.failed) == (200, True, {})
     assert post("fail", b'{"region": "apac", "by": "ada", "reason": "no power"}') == (200, node.regions.shown())
-    assert node.health.failing.failed == {"apac": ("ada", "no power")}
+    assert node.failing.failed == {"apac": ("ada", "no power")}
     status, refusal = post("fail", b'{"region": "us-east"}')
     assert (status, refusal["error"]["code"]) == (409, "region_refused")
     assert post("restore", b'{"region": "apac"}')[0] == 200
     assert post("restore", b'{"region": "mars"}')[0] == 503
-    assert call(node, "GET", "/v1/regions/missed") == (200, node.health.failing.missed.shown())
+    assert call(node, "GET", "/v1/regions/missed") == (200, node.failing.missed.shown())
     for path, body in [
         ("fail", b""), ("fail", b'{"region": "apac", "by": ""}'), ("restore", b'{"region": 1}'), ("plan", b"{}"),
         ("plan", b'{"action": "drain", "region": "apac"}'), ("plan", b'{"action": "fail", "region": "a", "to": "b"}'),
         ("plan", b'{"action": "explode", "region": "apac"}'),
     ]:  # fmt: skip
         assert post(path, body)[0] == 400, body
-    assert node.health.failing.failed == {}
+    assert node.failing.failed == {}

@@ -41,7 +41,7 @@ def test_a_sealed_database_survives_the_settings() -> None:
     copied = "7:9 ffffffffffffffff:8000000000000001"
     instance = Instance(2, ALL_REGIONS, generation=3, sealed_ms=1_800_000_000_001, previous=1, copied=copied)
     settings = changed({}, instance.changes())
-    check(settings, {}, regions=["a"], resolvers=[])
+    check(settings, {}, resolvers=[])
     assert (instances_in(settings), instance.copy_positions) == ([instance], {2**64 - 1: 2**63 + 1, 7: 9})
     assert database_ids(settings, "a")[1:4] == [1, 2 + (3 << 24), 3]
 
@@ -171,8 +171,6 @@ def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
             await trio.sleep(1.1)
             return world.writers()
 
-        with pytest.raises(ConfigError, match="from one home to another"):
-            await mover.move(PREFIX, "b", force=True, fenced=True)
         await mover.move(b"jobs:", "b", force=True, fenced=True)
         await mover.move(b"jobs:", "c")
         (fence,) = (move := homes.table.newest(b"jobs:")).fences

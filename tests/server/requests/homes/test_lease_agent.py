@@ -39,7 +39,7 @@ def test_automatic_failover_is_refused_with_its_cause() -> None:
     play("a0 b0", two_regions)
     play("a0 b0 c0 c1", three_regions)
     with pytest.raises(ConfigError, match=r"needs databases\.2\.home"):
-        check({"databases.2.failover": "automatic"}, {}, regions="abc", resolvers=())
+        check({"databases.2.failover": "automatic"}, {}, resolvers=())
 
 
 def test_a_home_without_a_majority_stops_until_it_is_forced_to_be_manual() -> None:

@@ -60,7 +60,7 @@ class Node:
             store, self.homes, self.broadcast, self.sync, stores=True, data_nodes=lambda: [name, *neighbours()],
             living=coordination.living_neighbours, tunnelled=lambda _region: False,
         )  # fmt: skip
-        self.mover = Mover(store, self.homes, electorate=self.leases.electorate, check_change=AsyncMock())
+        self.mover = Mover(store, self.homes, node=name, electorate=self.leases.electorate, check_change=AsyncMock())
 
     async def run(self) -> None:
         with self.scope:

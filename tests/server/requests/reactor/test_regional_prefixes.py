@@ -179,9 +179,6 @@ def test_only_regional_keys_are_forwarded_with_a_context(tmp_path):
         ("j:x.scope=global", "conflicts with buckets.j:.scope"),
         ("k.scope=regional", "conflicts with buckets.k.scope"),
         ("x.keeper=a", "needs buckets.x.scope"),
-        ("ka:.keeper=b", "cannot change"),
-        ("j:.keeper=b", "cannot change"),
-        ("x.scope=regional x.keeper=c", "no such region"),
         ("\0.scope=regional", "zero byte"),
         pytest.param(" ".join(f"{each}:.scope=regional" for each in range(125)), "the limit is 128", id="many"),
     ],
@@ -189,4 +186,4 @@ def test_only_regional_keys_are_forwarded_with_a_context(tmp_path):
 def test_a_conflicting_setting_is_refused(change, cause):
     settings = changed(SETTINGS, parse_pairs(f"buckets.{each}" for each in change.split()))
     with pytest.raises(ConfigError, match=cause):
-        check(settings, SETTINGS, regions="ab", resolvers=())
+        check(settings, SETTINGS, resolvers=())

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from everwrite.errors import ConfigError, ServerError
-from everwrite.server.common.planning.invariants import Conditions
+from everwrite.server.common.planning.changes import Conditions
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.effective_rules import Home
 from everwrite.server.common.settings.global_settings import (
@@ -96,17 +96,15 @@ def test_tables_and_paths_say_the_same() -> None:
 def test_settings_are_checked_together() -> None:
     def refused(settings: dict[str, Any]) -> str:
         with pytest.raises(ConfigError) as caught:
-            check(settings, {}, regions=["eu", "us"], resolvers=["m:f"])
+            check(settings, {}, resolvers=["m:f"])
         return str(caught.value)
 
     custom = {"regions.eu.weight": 1.0, "buckets.a.policy": "custom", "buckets.a.resolver": "m:f"}
-    check(custom, {}, regions=["eu"], resolvers=["m:f"])
+    check(custom, {}, resolvers=["m:f"])
     # What held before is none of the change's business, and may be a later release's.
     later = {**custom, "features.later": 1}
-    check({**later, "regions.us.weight": 2.0}, later, regions=["us"], resolvers=[])
+    check({**later, "regions.us.weight": 2.0}, later, resolvers=[])
     assert nested({"features.alerts": False, "features.alerts.mail": True}) == {"features": {"alerts": False}}
-    assert "there is no such region: there are eu, us" in refused({"regions.mars.weight": 1.0})
-    assert "replication.topology names mars: there are eu, us" in refused({"replication.topology": "hub: us, mars"})
     assert "needs a resolver" in refused({"buckets.a.policy": "custom"})
     assert "isn't among those" in refused({"buckets.a.policy": "custom", "buckets.a.resolver": "os:system"})
     assert "the limit is 32768" in refused({f"buckets.{number:0400}.policy": "lww" for number in range(100)})

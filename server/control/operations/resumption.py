@@ -1,0 +1,68 @@
+"""Resumes the operations that one node coordinates, after that node has crashed."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping
+from typing import Final, Generic, NamedTuple, TypeVar
+
+import trio
+
+from everwrite.errors import EverwriteError
+
+__all__ = ["COORDINATING", "Place", "Resumption"]
+
+# What the coordinator of an operation is doing. A cancellation goes to that node.
+COORDINATING: Final = "coordinating"
+# For the links of a restarted node to come up. The pause doubles after each failure.
+RESUME_SECONDS: Final = 5.0
+
+K = TypeVar("K", bound=Hashable)
+Place = tuple[str, str]
+
+
+class _Attempt(NamedTuple):
+    due_at: float
+    pause_seconds: float = RESUME_SECONDS
+    error: str = ""
+
+
+class Resumption(Generic[K]):
+    """An operation resumes at its coordinator or, while that is down, at the first data node of the same region.
+
+    Args:
+        place: This node's region and name.
+        living: Gives the reachable data nodes of this region, with this node if it is one.
+        resume: Continues the operation with a key. It is tried again if it raises `EverwriteError`.
+    """
+
+    def __init__(
+        self,
+        place: Place,
+        living: Callable[[], Collection[str]],
+        resume: Callable[[K], Awaitable[object]],
+        pause_seconds_max: float,
+    ) -> None:
+        self._place, self._living, self._resume, self._pause_seconds_max = place, living, resume, pause_seconds_max
+        self._attempts: dict[K, _Attempt] = {}
+
+    async def step(self, unfinished: Mapping[K, Place]) -> None:
+        """Resume those operations that are due here. `unfinished` has the coordinator of each that is not running."""
+        first = _Attempt(trio.current_time() + RESUME_SECONDS)
+        self._attempts = {key: self._attempts.get(key, first) for key, at in unfinished.items() if self._falls_here(at)}
+        for key, attempt in [*self._attempts.items()]:
+            if trio.current_time() >= attempt.due_at:
+                try:
+                    await self._resume(key)
+                except EverwriteError as error:
+                    pause = min(2 * attempt.pause_seconds, self._pause_seconds_max)
+                    cause = str(error).partition(" (required")[0]
+                    self._attempts[key] = _Attempt(trio.current_time() + pause, pause, cause)
+
+    def waiting_for(self, key: K, coordinator: Place) -> dict[str, str]:
+        """The `LongOperation.waiting_for` of an operation."""
+        error = self._attempts[key].error if key in self._attempts else ""
+        return {"/".join(coordinator): COORDINATING} | ({"a retry": error} if error else {})
+
+    def _falls_here(self, coordinator: Place) -> bool:
+        (region, node), living = coordinator, self._living()
+        return (region, node if node in living else min(living, default="")) == self._place
