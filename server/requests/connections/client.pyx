@@ -274,6 +274,11 @@ cdef class Client:
         return self.connection != NULL and is_blocked(self.connection)
 
     @property
+    def in_exec(self):
+        """Whether its current command is one of a transaction, whose reply is an element of that to EXEC."""
+        return self.connection != NULL and self.connection.transaction.results.size != 0
+
+    @property
     def queued(self):
         """The number of commands queued since MULTI; -1 outside a transaction."""
         if self.connection == NULL or not self.connection.transaction.open:

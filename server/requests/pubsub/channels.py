@@ -92,15 +92,16 @@ class Channels:
         for name in args[1:]:
             check_length(name, pattern=kind == PATTERN)
         names = self._by_client.setdefault(client, ({}, {}, {}))
-        client.subscribed = True
+        client.subscribed, replies = True, []
         for name in args[1:]:
             if name not in names[kind]:
                 names[kind][name] = None
                 self._subscribers[kind].setdefault(name, {})[client] = None
                 self._router.subscribe((kind, name), 1)
-            # Pushes wait for the end of the command, so the first messages queue up behind this one.
-            self._pushes.send(client, _confirmation(client, "subscribe", kind, name, names))
-        return self._confirm(client, lambda: b"")
+            replies.append(_confirmation(client, "subscribe", kind, name, names))
+        # Pushes wait for the end of the command, so the first messages queue up behind these.
+        reply = self._announce(client, replies)
+        return self._confirm(client, lambda: reply)
 
     def _unsubscribe(self, kind: int, client: Client, args: list[bytes]) -> object:
         names = self._by_client.get(client, ({}, {}, {}))
@@ -117,10 +118,16 @@ class Channels:
             self._remove(client, kind, removed)
             if not any(names):
                 self.forget(client)
-            self._pushes.send(client, b"".join(replies))
-            return b""
+            return self._announce(client, replies)
 
         return self._confirm(client, finish)
+
+    def _announce(self, client: Client, confirmations: list[bytes]) -> bytes:
+        """Push confirmations, or in a transaction return them as the reply, where they keep their place."""
+        if client.in_exec:
+            return b"".join(confirmations)
+        self._pushes.send(client, b"".join(confirmations))
+        return b""
 
     def _remove(self, client: Client, kind: int, names: Iterable[bytes]) -> None:
         subscribers = self._subscribers[kind]

@@ -1,7 +1,7 @@
 """Answers clients from within a script that has run for longer than `busy-reply-threshold`.
 
-The round that runs the script is still open, so nothing here uses the store, and the connections of that round, whose
-replies are not committed yet, are left alone. So is every connection that is owed a reply.
+The round that runs the script is still open, so nothing here uses the store, and the connections of that round whose
+replies wait for its commit are left alone. So is every connection that is owed a reply.
 """
 
 cimport cython
@@ -27,6 +27,7 @@ cdef class BusyReplies(BusyHandler):
     cdef bint wrote
     cdef bint stops
 
+    cdef void _send_earlier_replies(self) noexcept nogil
     cdef void _answer_peers(self) noexcept with gil
     cdef const char* _kill(self, bint is_function) noexcept nogil
     cdef void _receive(self, Connection* c) noexcept nogil

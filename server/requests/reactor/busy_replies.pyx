@@ -17,9 +17,10 @@ from everwrite.server.common.util.poller cimport POLL_EVENTS_MAX, PollEvent, pol
 from everwrite.server.requests.connections.access cimport anonymous_excess, judge_command
 from everwrite.server.requests.connections.buffer_budget cimport budget_exceeded
 from everwrite.server.requests.connections.connection cimport (
-    OUTPUT_SOFT_BYTES_MAX, RECEIVE_BYTES, Connection, Source, SourceKind, has_sequel, input_drop, input_waiting,
-    is_dead, is_open, must_wait, output_waiting,
+    OUTPUT_SOFT_BYTES_MAX, RECEIVE_BYTES, Connection, Source, SourceKind, has_sequel, has_socket, input_drop,
+    input_waiting, is_dead, is_open, monotonic_ns, must_wait, output_waiting,
 )
+from everwrite.server.requests.connections.counts cimport record_latency
 from everwrite.server.requests.connections.pending cimport pending_end
 from everwrite.server.requests.connections.sockets cimport close_after_output, connection_receive
 from everwrite.server.requests.connections.tls cimport tls_receive, uses_tls
@@ -70,6 +71,7 @@ cdef class BusyReplies(BusyHandler):
         cdef Source* source
         cdef int i
         self.is_function, self.wrote, self.stops = is_function, wrote, False
+        self._send_earlier_replies()
         # The poller is level-triggered, so the next round gets the events that are skipped here.
         for i in range(poller_take(self.connections.poller, events, POLL_EVENTS_MAX)):
             source = <Source*>events[i].owner
@@ -83,6 +85,27 @@ cdef class BusyReplies(BusyHandler):
         if self.answer_kills is not None and not self.stops:
             self._answer_peers()
         return self.stops
+
+    cdef void _send_earlier_replies(self) noexcept nogil:
+        """End the round for the clients that it has served before the script, if their replies need no commit."""
+        cdef size_t i, kept = 0
+        cdef Connection* c
+        # While clients are woken, a second one is in the middle of its turn. Without a syncer, no reply has a span.
+        if self.executor.waking or (self.executor.replies.syncer is None and self.executor.follows_write):
+            return
+        for i in range(self.connections.touched.size):
+            c = self.connections.touched.items[i]
+            if c == self.executor.script_scope.connection or c.held.spans.size or must_wait(c) or not (
+                is_open(c) and has_socket(c)
+            ):
+                self.connections.touched.items[kept] = c
+                kept += 1
+                continue
+            self.connections.take_touched(i)
+            self.executor.replies.let_go(c)
+            record_latency(c, &self.connections.latencies, monotonic_ns())
+            self.connections.flush(c)
+        self.connections.touched.size = kept
 
     cdef void _answer_peers(self) noexcept with gil:
         try:

@@ -66,6 +66,7 @@ cdef class Executor:
     cdef const Command* token_command
     cdef int prefetched                 # commands of the pipeline, from the current one on
     cdef bint took_long                 # the last command may have
+    cdef bint follows_write             # the round had written when the running command began
 
     # Begin a round that runs commands until the monotonic time `ends_ns`.
     cdef void begin_round(self, int64_t ends_ns) noexcept nogil

@@ -9,8 +9,9 @@ from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_
 from everwrite.server.commands.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, authorize_nested
 from everwrite.server.commands.handlers.noop_writes cimport NOOP_RUNS, NoopRun
 from everwrite.server.commands.resp.dispatch cimport (
-    Command, Family, arity_fits, check_call, command_of, find_command, reply_unknown, run_command,
+    Call, Command, Family, arity_fits, check_call, command_of, find_command, reply_unknown, run_command,
 )
+from everwrite.server.commands.resp.memory_limits cimport MemoryLimits, oom_error
 from everwrite.server.commands.resp.replies cimport forget_damage, is_word
 from everwrite.server.commands.resp.resp cimport (
     REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_array, reply_bulk, reply_error, reply_integer, reply_raw,
@@ -61,7 +62,7 @@ from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QU
 from everwrite.server.requests.routing.script_scope cimport ScriptScope
 from everwrite.server.requests.routing.sessions cimport session_begin
 from everwrite.server.requests.routing.stopped_store cimport correct_disk_error, reply_stopped, stopped_by_damage
-from everwrite.server.requests.routing.transactions cimport VERB_MULTI, fail_transaction
+from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_MULTI, fail_transaction
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 
@@ -103,6 +104,19 @@ cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t repl
         return False
     discard_credit(c)
     return True
+
+
+cdef bint _queues_into_full_database(Executor executor, const Connection* c, const Command* command) noexcept nogil:
+    """Whether EXEC would refuse the parsed command for maxmemory. False if another node may run it."""
+    cdef Call call
+    if executor.call.memory == NULL or executor.quorums.members > 1 or executor.levels.home_count:
+        return False
+    if executor.transactions.verb_of(command) != VERB_EFFECT or not arity_fits(command, c.parser.count):
+        return False
+    executor.round.lock()
+    executor.evictions.before_command()
+    call.args, call.count, call.database = c.parser.args, c.parser.count, c.transaction.database
+    return (<MemoryLimits>executor.call.memory).refuses(command, &call)
 
 
 @cython.final
@@ -261,7 +275,7 @@ cdef class Executor:
         cdef const Command* command
         cdef Slice rest = slice_of(text.data, available)
         cdef size_t start = c.output.size, credit = c.read.credit
-        cdef bint runs, current
+        cdef bint runs, current, retried = c.pending.awaits == AWAITS_ATTEMPT and c.blocking.ticket
         cdef int level, verdict
         self.forwarder.ahead = 0
         if carries_contexts(c) and not adopt_context(c, strip_context(&c.parser)):
@@ -302,7 +316,11 @@ cdef class Executor:
             self._divert(c, command, verdict, text)
         if is_parked(c):
             return 0
-        self.stats.note(c, command, start, text, runs)
+        if runs and c.batch.token and command != NULL and self.blocking.may_block[command.index] and self.call.blocks:
+            # Its sender attempts it again, and the reply that says so is no error.
+            self.stats.note(c, NULL, c.output.size, text, runs)
+        else:
+            self.stats.note(c, NULL if retried else command, start, text, runs)
         if sent:
             self.stats.show(c, slice_of(text.data, text.size + self.forwarder.ahead))
         if c.pending.awaits and not (must_wait(c) or c.captured.size):
@@ -320,6 +338,10 @@ cdef class Executor:
         elif (c.socket.clustered or c.socket.sentinel) and sent and self.redirects.refuses(c, command):
             fail_transaction(c)
             self._refuse(c, self.redirects.error)
+            self.stats.note(c, command, start, text, False)
+        elif c.transaction.open and _queues_into_full_database(self, c, command):
+            fail_transaction(c)
+            self._refuse(c, oom_error())
             self.stats.note(c, command, start, text, False)
         elif self.transactions.concerns(c, command) and self._transact(c, command, text):
             self.stats.note(c, command, start, text, True)
@@ -519,6 +541,7 @@ cdef class Executor:
         self.evictions.before_command()
         forget_damage()
         before = self.store.keyspace.last_timestamp()
+        self.follows_write = before != self.round.timestamp
         if session and carries_contexts(c):
             reply_array(self.call.reply, 2)
         first = c.output.size

@@ -25,7 +25,7 @@ from everwrite.server.replication.replicator.watchdog cimport Watchdog
 from everwrite.server.requests.connections.client cimport session_adopt, session_raise, session_select
 from everwrite.server.requests.connections.connection cimport (
     BYPASS_ALWAYS, BYPASS_NONE, FLAG_BLOCKING, FLAG_RELAY, PENDING_DEFERRED, Connection, Pausing, ServedBatch, Source,
-    SourceKind, has_socket, is_dead, is_open, monotonic_ns, must_wait,
+    SourceKind, has_socket, input_waiting, is_dead, is_open, monotonic_ns, must_wait,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.latency cimport latency_shown, latency_sums_shown
@@ -42,7 +42,7 @@ from everwrite.server.requests.reactor.python_commands cimport PythonCommands
 from everwrite.server.requests.reactor.redirects cimport Redirects
 from everwrite.server.requests.reactor.rounds cimport TICK_NS_MAX, Rounds
 from everwrite.server.requests.reactor.shedding cimport Shedding
-from everwrite.server.requests.routing.blocking cimport Blocking, Waiter
+from everwrite.server.requests.routing.blocking cimport Blocking, Waiter, WaitQueue
 from everwrite.server.requests.routing.followers cimport Followers
 from everwrite.server.requests.routing.forwarding cimport Forwarder
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
@@ -795,13 +795,17 @@ cdef class Frontend:
         cdef Connection* c = connections.first
         blocked = len(self.blocking.clients)
         while c != NULL:
-            blocked += c.pending.state == PENDING_DEFERRED and is_open(c)
+            paused = connections.pause and has_socket(c) and input_waiting(c).size and not must_wait(c)
+            blocked += (c.pending.state == PENDING_DEFERRED or bool(paused)) and is_open(c)
             c = c.lists.next
         calls = [(info.name, stats.calls[index]) for index, info in enumerate(_TABLE)]
         return {
             "connected_clients": connections.connected,
             "blocked_clients": blocked,
             "blocking_keys": len(self.blocking.queues),
+            "blocking_keys_of_groups": sum([
+                any([(<WaitQueue>queue).kind == 0 for queue in queues]) for queues in self.blocking.queues.values()
+            ]),
             "clients_max": connections.clients_max,
             "failed": int(self.replies.store_failed),
             "connections_received": connections.traffic.connections_received,

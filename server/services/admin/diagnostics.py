@@ -271,7 +271,9 @@ class Diagnostics:
         quoted = " ".join(f'"{each.decode("latin-1").translate(ESCAPES)}"' for each in redacted(words))
         line = f"+{at_ns // 10**9}.{at_ns // 1000 % 10**6:06} [{database} {address}] {quoted}\r\n".encode()
         for client in self._monitors:
-            self._push(client, line)
+            # RESET is shown before it runs, and its sender expects the reply next.
+            if row.name != "reset" or client.address != address:
+                self._push(client, line)
 
     # -- statistics
 

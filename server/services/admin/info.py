@@ -152,6 +152,7 @@ def _clients(host: InfoHost) -> Lines:
         "maxclients": figures["clients_max"],
         "blocked_clients": figures["blocked_clients"],
         "total_blocking_keys": figures["blocking_keys"],
+        "total_blocking_keys_on_nokey": figures["blocking_keys_of_groups"],
         "client_buffer_bytes": figures["buffer_bytes"],
     }
 

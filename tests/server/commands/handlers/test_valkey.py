@@ -7,6 +7,7 @@ import random
 import pytest
 
 from tests.server.commands.handlers.test_redis_8 import as_json
+from tests.support import eventually
 from tests.support.differential import commands_of, decode
 from tests.support.serving import served
 
@@ -78,3 +79,34 @@ def test_a_polygon_holds_the_members_of_its_inner_circle_and_none_beyond_its_out
     vertices = [each for corner in range(12) for each in at(1, corner * math.tau / 12)]
     found = decode(peer.ask("geosearch", "g", "bypolygon", 12, *vertices))
     assert sorted(map(int, found)) == [*range(1, 100, 2)]
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_subscription_keeps_its_place_in_a_transaction(peer, protocol):
+    for words in commands_of(f"hello {protocol} / multi / echo a / unsubscribe c / subscribe d / echo b"):
+        peer.ask(*words)
+    assert decode(peer.ask("exec")) == [b"a", [b"unsubscribe", b"c", 0], [b"subscribe", b"d", 1], b"b"]
+
+
+def test_reset_is_the_next_thing_that_a_monitor_reads(peer):
+    assert (peer.ask("monitor"), peer.ask("reset")) == (b"+OK\r\n", b"+RESET\r\n")
+
+
+def test_waiting_clients_in_info(tmp_path):
+    with served(tmp_path) as host, host.connect() as peer, host.connect() as popper, host.connect() as reader:
+
+        def shows(*fields):
+            return all(each.encode() in peer.ask("info", "all") for each in fields)
+
+        peer.ask("xgroup", "create", "x", "g", 0, "mkstream")
+        popper.send(b"blpop l 0\r\n")
+        reader.send(b"xreadgroup group g c block 0 streams x >\r\n")
+        eventually(lambda: shows("total_blocking_keys:2", "total_blocking_keys_on_nokey:1"))
+        peer.ask("rpush", "l", 1)
+        popper.reply()
+        assert shows("cmdstat_blpop:calls=1,", "blocked_clients:1")
+        peer.ask("client", "pause", 60_000, "write")
+        popper.send(b"set k 1\r\n")
+        eventually(lambda: shows("blocked_clients:2"))
+        peer.ask("client", "unpause")
+        assert (popper.reply(), shows("blocked_clients:1")) == (b"+OK\r\n", True)

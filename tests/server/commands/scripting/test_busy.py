@@ -116,3 +116,20 @@ def test_killing_needs_a_login_and_the_right(host: Serving) -> None:
 def test_a_library_cannot_load_for_ever(tmp_path: Path) -> None:
     with served(tmp_path) as host, host.connect() as client:
         assert client.ask("function", "load", f"#!lua name=l\n{SPIN}").startswith(b"-ERR FUNCTION LOAD timeout")
+
+
+@pytest.mark.parametrize("earlier", [("get", "k"), ("set", "k", 1)])
+def test_a_read_in_the_round_of_a_script_is_answered_and_a_write_waits(host: Serving, earlier: tuple[str, ...]) -> None:
+    with host.connect() as runner, host.connect() as before, host.connect() as killer:
+        for client in (runner, before, killer):
+            client.ask("ping")
+        # The end of a pause resumes all clients in one round, the newest first.
+        killer.ask("client", "pause", 300, "all")
+        before.send(request(*earlier))
+        start(host, runner, "eval", SPIN, 0)
+        assert killer.ask("ping") == b"-" + BUSY % b"SCRIPT"
+        if earlier[0] == "get":
+            assert (before.reply(), before.ask("ping")) == (b"$-1\r\n", b"-" + BUSY % b"SCRIPT")
+        assert before.arrived() == []
+        assert killer.ask("script", "kill") == b"+OK\r\n"
+        assert earlier[0] == "get" or before.reply() == b"+OK\r\n"

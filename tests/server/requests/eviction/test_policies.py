@@ -49,12 +49,21 @@ def test_a_partition_refuses_only_a_config_set_that_changes_a_limit(node: Region
     assert b"cut off" in node("config", "set", "maxmemory", "2mb")
 
 
+def test_a_transaction_fails_whole_if_the_limit_is_reached_before_exec(node: Region) -> None:
+    limit(node, KEY_BYTES, "noeviction")
+    with node.host.connect() as early:
+        assert (early.ask("multi"), early.ask("set", "other", 1)) == (b"+OK\r\n", b"+QUEUED\r\n")
+        fill(node, names("k", 2))
+        assert early.ask("exec") == b"-EXECABORT Transaction discarded because of: %b\r\n" % OOM
+
+
 def test_a_transaction_at_the_limit_does_nothing(node: Region) -> None:
     limit(node, KEY_BYTES, "noeviction")
     first, second = keys = names("k", 2)
     fill(node, keys)
-    node.run(f"multi / del {first.decode()} / set other 1")
-    assert node("exec") == b"EXECABORT Transaction discarded because of: " + OOM
+    node.run(f"multi / del {first.decode()}")
+    assert node("set", "other", 1) == OOM
+    assert node("exec") == b"EXECABORT Transaction discarded because of previous errors."
     assert node("ew.once", "i" * 16, "set", "other", 1) == OOM
     assert node.pipeline([("del", second), ("set", "other", 1), ("exists", first)]) == [1, b"OK", 1]
 
