@@ -53,18 +53,24 @@ with connection.schema_editor() as editor:
 save(near, 0)
 assert prices(near) == {0}
 network("heal")
-save(other, 1)
-network("heal")
-
-network("cut")
-filled = None
-with suppress(redis.ResponseError):
-    filled = prices(far)
-assert filled == ({1} if INSIDEOUT else None)
-save(near, 2)
-network("heal")
-assert [prices(pool) for pool in pools] == [{2}] * 3
-network("heal")
+for price, replica_lags in (1, False), (2, True):
+    save(other, 0)
+    network("heal")
+    network("cut")
+    if replica_lags:
+        save(near, price)
+    # The isolated region caches the old rows: before the save, or after it from a database replica.
+    Good.objects.update(price=0)
+    filled = None
+    with suppress(redis.ResponseError):
+        filled = prices(far)
+    assert filled == ({0} if INSIDEOUT else None)
+    Good.objects.update(price=price)
+    if not replica_lags:
+        save(near, price)
+    network("heal")
+    assert [prices(pool) for pool in pools] == [{price}] * 3
+    network("heal")
 
 # The cache still serves, and is still invalidated.
 assert [prices(pool) for pool in pools] == [{2}] * 3
