@@ -46,6 +46,9 @@ cdef enum:
     LARGE_READ_STEP = 128 << 10        # the most that every kernel reads ahead for one hint
     LARGE_READS_MAX = 32
     WARM_BLOCKS = 30                   # loaded together while the cache has room: about one LARGE_READ_STEP
+    # Beyond so many cached bytes only every WARM_BLOCKS-th miss loads its neighbours, so a miss costs two blocks on
+    # average. Filling a large cache at once would take more CPU time than the requests leave.
+    WARM_EAGER_BYTES = 4 << 20
 
 cdef extern from *:
     """
@@ -146,13 +149,18 @@ cdef inline void _sweep_closed(BlockCache cache) noexcept nogil:
             cache.hand += 1
 
 
-cdef void _warm(BlockCache cache, Table* table, size_t number) noexcept nogil:
+cdef void _warm(BlockCache cache, Table* table, size_t number, int status) noexcept nogil:
     """Load the neighbours of a block that was missed, if the whole table would fit. Never waits for the device.
 
-    Neighbours that are not in the page cache are requested, and the next miss among them loads them all. A damaged
+    `status` is that of the block's own read. Neighbours that are not in the page cache are requested with it. A damaged
     one is skipped: the error belongs to the lookup that needs it.
     """
     if cache.bypass or cache.passing or table.mapped != NULL or cache.bytes + cache.reserved + table.size > cache.limit:
+        return
+    if status == Status.OK:
+        if cache.bytes > WARM_EAGER_BYTES and cache.misses % WARM_BLOCKS:
+            return
+    elif status != Status.WOULD_BLOCK or errno != EAGAIN or cache.bytes <= WARM_EAGER_BYTES:
         return
     cdef size_t first = number - number % WARM_BLOCKS
     cdef size_t end = min(first + WARM_BLOCKS, table.slots.count)
@@ -217,7 +225,7 @@ cdef class BlockCache:
         status = self._read(table, number, &block)
         if status == Status.OK:
             block_view(block, out)
-            _warm(self, table, number)
+        _warm(self, table, number, status)
         return status
 
     cdef int fetch_page(self, Table* table, size_t number, Block** out) noexcept nogil:
@@ -231,8 +239,7 @@ cdef class BlockCache:
 
     cdef int load_page(self, Table* table, size_t number, Block** out) noexcept nogil:
         cdef int status = self._read(table, number, out)
-        if status == Status.OK:
-            _warm(self, table, number)
+        _warm(self, table, number, status)
         return status
 
     cdef int _load_mapped(self, Table* table, size_t number, BlockView* out) noexcept nogil:
