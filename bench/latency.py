@@ -25,11 +25,12 @@ from pathlib import Path
 
 import numpy as np
 import open_loop
+import redis
 from open_loop import Latencies, Requests, Workload
 from processes import HOST, environment, replicated_redis
 from region import leader_first, some_of, wait_healthy
 
-from tests.cluster.processes import Node, Region, client, everwrite, http_get
+from tests.cluster.processes import Node, Region, everwrite, http_get
 
 PHASES = ("steady", "compaction", "anti-entropy", "backup", "expiry", "handover", "catch-up")
 PERCENTILES = (50, 99, 99.9, 100)
@@ -62,7 +63,7 @@ def command(port: int, *words: str) -> Callable[[], object]:
     """An event that sends one command."""
 
     def send() -> object:
-        with client(port, socket_timeout=TOOL_SECONDS_MAX) as connection:
+        with redis.Redis(HOST, port, socket_timeout=TOOL_SECONDS_MAX) as connection:
             return connection.execute_command(*words)
 
     return send
