@@ -157,7 +157,7 @@ def measure(subject: Subject, workload: Workload, phases: list[str], seconds: fl
 def table_line(result: Result) -> str:
     """Percentiles in milliseconds."""
     cells = [
-        " · ".join(f"{each:.3g}" for each in np.percentile(latencies.between(0, math.inf), PERCENTILES))
+        " / ".join(f"{each:.3g}" for each in np.percentile(latencies.between(0, math.inf), PERCENTILES))
         for latencies in result.latencies.values()
     ]
     failed = sum(each.errors + each.unanswered for each in result.latencies.values())
@@ -211,7 +211,7 @@ def main() -> None:
     arguments = parser.parse_args()
     workload = Workload(arguments.gets, arguments.sets, arguments.keys, arguments.value_bytes)
     print(", ".join(f"{name}: {value}" for name, value in environment(Path(tempfile.gettempdir())).items()))
-    print("\n| Server | Phase | GET p50 · p99 · p99.9 · max, ms | SET | Errors |\n|---|---|---|---|---|")
+    print("\n| Server | Phase | GET p50 / p99 / p99.9 / max, ms | SET | Errors |\n|---|---|---|---|---|")
     results = []
     for name in arguments.subjects:
         start = everwrite_subject if name == "everwrite" else redis_subject
