@@ -53,6 +53,7 @@ class ClockNode(Node):
     def enter(self) -> float:
         self.clock.simulate(self.wall_ms, int(self.world.now * 1000))
         self.watch.check()
+        self.store.shadow.step()
         self.latest_ms = max(self.latest_ms, self.store.now_ms())
         return self.world.now
 

@@ -65,6 +65,7 @@ class EngineDisk:
         self.files = MemoryFiles()
         self.max_clock_drift_ms = 500
         self.boots = 0  # of the machine; 0: the store keeps no watermark
+        self.may_be_damaged = False
         self.next_crash: str | None = None  # "kill" or "power cut"; otherwise either
         self._memtable_bytes = random.choice((4 << 10, 16 << 10, 1 << 20))
         self._segment_bytes = random.choice((4 << 10, 16 << 10, 1 << 20))
@@ -86,7 +87,8 @@ class EngineDisk:
                 log_keep_bytes=self._log_keep_bytes,
                 pack_bytes=REPRESENTATIONS[self.number % len(REPRESENTATIONS)],
                 boot_id=self.boots.to_bytes(16) if self.boots else None,
-            )
+            ),
+            may_be_damaged=self.may_be_damaged,
         )
 
     def close(self, store: EngineStore) -> None:

@@ -44,7 +44,7 @@ REFUSALS = {
 class EngineStore:
     """What replication uses is the database's own; requests and readings are in the reference's words."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, *, may_be_damaged: bool = False) -> None:
         self.database = database
         # The oracle does not model repairs; tests/simulation/expiry.py checks their outcome.
         database.expiry_conflicts.enabled = False
@@ -57,7 +57,7 @@ class EngineStore:
         self.keeps_siblings = database.store_id % 2 == 0
         if self.keeps_siblings:
             database.set_policies({})
-        self.shadow = Shadow(database)
+        self.shadow = Shadow(database, lazy=may_be_damaged)
 
     def set_time(self, wall_ms: int) -> None:
         """Every event begins with this call."""

@@ -10,6 +10,7 @@ from tests.simulation.bandwidth import BandwidthScenario
 from tests.simulation.clocks import ClockScenario
 from tests.simulation.direct import DirectScenario
 from tests.simulation.disks import EngineDisk, ModelDisk
+from tests.simulation.engine_store import EngineStore
 from tests.simulation.expiry import ExpiryScenario
 from tests.simulation.homes import HomeScenario
 from tests.simulation.leases import LeaseScenario
@@ -45,7 +46,13 @@ class SeedFailed(AssertionError):
 def run_seed(mode: str, store: str, seed: int, tell: Callable[[str], None] | None = None) -> dict[str, int]:
     """One run; returns counts of what happened. `tell` gets the transcript, line by line."""
     try:
-        return MODES[mode](seed, STORES[store], tell).run()
+        scenario = MODES[mode](seed, STORES[store], tell)
+        counts = scenario.run()
+        # The mode `direct` has no nodes, and ends with the same scan of its own.
+        for node in getattr(scenario, "nodes", ()):
+            if isinstance(node.store, EngineStore):
+                node.store.shadow.step(scan=True)
+        return counts
     except Exception as error:
         # Whatever a run raises is a finding.
         command = f"python -m tests.simulation --mode {mode} --store {store} --seed {seed}"

@@ -10,13 +10,16 @@ UNREPORTED = b"\0ew.once\0"
 
 
 class Shadow:
-    """Reads a key when the stream names it, and compares the result with a full scan."""
+    """Reads a key when the stream names it, and compares the result with a full scan.
 
-    def __init__(self, database):
-        self.database = database
+    It starts from a scan, and again after a reset. On a disk with read faults it is `lazy`: a scan at every start would
+    warm the block cache and hide them. Until its next periodic scan it then knows only the keys that the stream names.
+    """
+
+    def __init__(self, database, *, lazy=False):
+        self.database, self.lazy = database, lazy
         self.cursor = ChangeCursor(database, durable=False)
-        # None until the next scan. One at every start would warm the block cache, and hide injected read errors.
-        self.keys = None if database.applied else {}
+        self.keys, self.is_complete = {}, not database.applied
         self.steps = 0
 
     def step(self, *, scan=False):
@@ -24,19 +27,20 @@ class Shadow:
         changes = self.cursor.next_changes(1 << 30)
         if not self.cursor.is_current:
             return  # inside a transaction
+        if changes is None:
+            self.keys, self.is_complete = {}, False
         try:
-            if changes is None or self.keys is None:
-                self.keys = None
-                if scan or self.steps % STEPS_PER_SCAN == 0:
-                    self.keys = self.scan(())
-                return
-            for key in {change[0] for change in changes}:
+            for key in {change[0] for change in changes or ()}:
                 self.keys[key] = self.read(key)
-            if scan or self.steps % STEPS_PER_SCAN == 0:
-                for key, found in self.scan(self.keys).items():
-                    assert self.keys.get(key) == found, f"the stream has missed a change of {key}: now {found}"
+            if scan or self.steps % STEPS_PER_SCAN == 0 or not (self.is_complete or self.lazy):
+                scanned = self.scan(self.keys)
+                for key in scanned if self.is_complete else self.keys:
+                    assert self.keys.get(key) == scanned[key], (
+                        f"the stream has missed a change of {key}: {scanned[key]}"
+                    )
+                self.keys, self.is_complete = scanned, True
         except (ClosedError, CorruptionError, StorageError):
-            self.keys = None
+            self.keys, self.is_complete = {}, False
 
     def scan(self, known):
         names = {*known, *(key for key, _ in access.keys(self.database, b"", 1 << 20))}

@@ -127,6 +127,7 @@ class StorageNode(LeaseNode):
         self.journal += notes
 
     def start(self) -> None:
+        self.disk.may_be_damaged = True
         if self.bad_disk:
             self.durable = {}
         try:

@@ -41,6 +41,7 @@ class HealingNode(LeaseNode):
             self.damaged, self._rebuild_at = True, math.inf
 
     def start(self) -> None:
+        self.disk.may_be_damaged = True
         if not self.damaged or self.repair():
             super().start()
         else:

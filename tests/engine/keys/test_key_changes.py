@@ -106,13 +106,15 @@ def test_consumers_read_at_their_own_pace_and_only_a_stalled_one_is_reset():
     assert (stalled.next_hashes(), stalled.next_hashes()) == (None, b"")
 
 
-def test_the_simulators_shadow_notices_a_missing_record():
+@pytest.mark.parametrize(("lazy", "lost"), [(False, b"old"), (False, b"new"), (True, b"new")])
+def test_the_simulators_shadow_notices_a_missing_record_right_after_a_restart(lazy, lost):
     store = open_store()
-    shadow = Shadow(store)
+    store[b"old"] = b"1"
+    shadow = Shadow(store, lazy=lazy)
     shadow.step()
-    store[b"k"] = b"1"
-    shadow.step(scan=True)
-    drop_keys(store, [b"k"])
+    store[b"new"] = b"1"
+    shadow.step()
+    drop_keys(store, [lost])
     shadow.cursor.next_changes()
     with pytest.raises(AssertionError, match="missed a change"):
         shadow.step(scan=True)
