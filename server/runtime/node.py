@@ -234,7 +234,7 @@ class Node:
             self.failover.health.addresses.own = own_listeners(config, self.ports)
             names = None
             if config.dns is not None:
-                names = NodeNames(config.dns, self.failover.health, self.regions.configuration)
+                names = NodeNames(config.dns, self.failover.health, self.regions.configuration, self.core.overuse.note)
                 opened.callback(names.close)
                 self.ports["dns"] = names.port
             async with trio.open_nursery() as nursery:
@@ -269,7 +269,8 @@ class Node:
                 for task in self._background_tasks():
                     nursery.start_soon(task)
                 if agent:
-                    nursery.start_soon(AgentCheck(self.web, trio.current_time()).run, trio_listeners(agent))
+                    check = AgentCheck(self.web, trio.current_time(), self.core.overuse.note)
+                    nursery.start_soon(check.run, trio_listeners(agent))
                 if names is not None:
                     nursery.start_soon(names.run)
                 await nursery.start(self.web.http.serve, trio_listeners(http))

@@ -25,6 +25,7 @@ from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.common.placement.ring import PARTITIONS_MIN
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.fair_shares import Overuse
 from everwrite.server.replication.protocol.effects import Effect, LeadersChanged
 from everwrite.server.replication.protocol.messages import Forward
 from everwrite.server.replication.protocol.request_flags import RELAY
@@ -65,6 +66,7 @@ class NodeCore(Core):
     def __init__(self, node: ServingNode) -> None:
         self.store, self.replicator, self.membership = node.store.database, node.replicator, node.replicator.membership
         self.identity, self.healer, settings = node.identity, SimpleNamespace(poll=bool), node.settings
+        self.overuse = Overuse()
         self.config = NodeConfig(
             region=node.identity.region, node=node.identity.node, partitions=PARTITIONS_MIN, buckets=node.buckets,
             request_timeout_ms=int(settings.request_timeout * 1000), max_clock_drift_ms=settings.max_clock_drift_ms,

@@ -1,4 +1,7 @@
-"""Password checks for both client protocols. Failures are throttled per address and never block the event loop."""
+"""Password checks for both client protocols. Failures are throttled per address and never block the event loop.
+
+Each password is hashed once, right or wrong. Clients that repeat an outdated one neither queue nor count as guessers.
+"""
 
 from __future__ import annotations
 
@@ -9,20 +12,25 @@ from typing import Final
 
 import trio
 
+from everwrite.errors import shown_key
 from everwrite.server.commands.auth.audit import Audit
 from everwrite.server.commands.auth.directory import NO_PASSWORD, Directory
 from everwrite.server.commands.auth.passwords import SALT_BYTES, derive, digest_of
 from everwrite.server.commands.auth.rules import DEFAULT, User
+from everwrite.server.common.util.fair_shares import FairLimiter, OnOveruse, host_of, ignore_overuse
 
 __all__ = ["Logins", "TooManyLogins"]
 
-# The n-th failure in a row from an address is answered after DELAY_SECONDS * 2**(n - 1), up to DELAY_SECONDS_MAX.
+# The n-th wrong guess in a row from an address is answered after DELAY_SECONDS * 2**(n - 1), up to DELAY_SECONDS_MAX.
 DELAY_SECONDS: Final = 0.02
 DELAY_SECONDS_MAX: Final = 1.0
 FORGET_SECONDS: Final = 60.0
-WAITING_MAX: Final = 256  # logins from one address
+# Different passwords from one address that await their check, in all and for one user name.
+WAITING_MAX: Final = 256
+WAITING_BY_NAME_MAX: Final = 64
+REPEATS_MAX: Final = 4096  # logins that await the same check
 ADDRESSES_MAX: Final = 4096
-VERIFIED_MAX: Final = 4096
+CACHED_MAX: Final = 4096  # of right passwords, and of wrong ones
 
 
 class TooManyLogins(Exception):
@@ -30,11 +38,28 @@ class TooManyLogins(Exception):
 
 
 @dataclass(slots=True)
+class _Check:
+    name: bytes
+    done: trio.Event = field(default_factory=trio.Event)
+    repeats: int = 0
+
+
+@dataclass(slots=True)
 class _Source:
-    turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
-    waiting: int = 0
+    """An address. `checks` are those under way, by `_attempt`."""
+
+    turns: FairLimiter = field(default_factory=lambda: FairLimiter(1))
+    checks: dict[bytes, _Check] = field(default_factory=dict)
     failures: int = 0
     failed_at: float = 0.0
+
+    @property
+    def is_guessing(self) -> bool:
+        return self.failures > 0 and trio.current_time() - self.failed_at < FORGET_SECONDS
+
+
+def _is_among(stored: bytes, user: User) -> bool:
+    return any(hmac.compare_digest(stored, each) for each in user.passwords)
 
 
 def _salt_of(user: User | None) -> bytes:
@@ -45,12 +70,14 @@ def _salt_of(user: User | None) -> bytes:
 class Logins:
     """Checks passwords. A *credential* names the password that a login used, so that its removal can end the login."""
 
-    def __init__(self, directory: Directory, audit: Audit) -> None:
+    def __init__(self, directory: Directory, audit: Audit, on_overuse: OnOveruse = ignore_overuse) -> None:
         self.hashing = trio.CapacityLimiter(1)  # bounds the memory and CPU that anonymous clients can use
-        self._directory, self._audit = directory, audit
+        self._directory, self._audit, self._on_overuse = directory, audit, on_overuse
         self._sources: dict[str, _Source] = {}
-        # The stored form of passwords that were verified, by a keyed hash: a pool's reconnections cost no scrypt.
-        self._verified: dict[bytes, bytes] = {}
+        self._turns = FairLimiter(1)
+        # The stored forms of passwords by `_attempt`, in LRU order. Two caches, so that guesses evict no right one.
+        self._right: dict[bytes, bytes] = {}
+        self._wrong: dict[bytes, bytes] = {}
         self._key = secrets.token_bytes(32)
 
     def recall(self, name: bytes, password: bytes) -> bytes | None:
@@ -63,8 +90,8 @@ class Logins:
             return NO_PASSWORD
         if name == DEFAULT and any(hmac.compare_digest(digest, each) for each in directory.local_digests):
             return digest
-        stored = self._verified.get(hmac.digest(self._key, user.salt + digest, "sha256"))
-        return stored if stored in user.passwords else None
+        stored = self._cached(self._attempt(name, digest))
+        return stored if stored is not None and _is_among(stored, user) else None
 
     async def verify(self, name: bytes, password: bytes, client: str, context: str) -> bytes | None:
         """The credential, or None after a delay if the login fails, which is audited.
@@ -73,72 +100,102 @@ class Logins:
         """
         if (credential := self.recall(name, password)) is not None:
             return credential
-        source = self._source(client.rpartition(":")[0])
-        source.waiting += 1
+        self._directory.refresh()
         try:
-            async with source.turn:
-                credential = await self._check(name, password)
-            if credential is None:
-                self._audit_failure(name, client, context)
-                # Outside the turn: behind a proxy all clients share one address.
-                await self._penalize(source)
-            return credential
-        finally:
-            source.waiting -= 1
+            guesser = await self._await_hash(name, digest_of(password), host_of(client))
+        except TooManyLogins:
+            self._note_failure(name, client)
+            raise
+        if (credential := self.recall(name, password)) is None:
+            self._audit_failure(name, client, context)
+            if guesser is None:
+                await trio.sleep(DELAY_SECONDS)
+            else:
+                await self._penalize(guesser)  # outside the turn: behind a proxy all clients share one address
+        return credential
 
     def verify_blocking(self, name: bytes, password: bytes, client: str) -> bytes | None:
         """As `verify`, in the calling thread: for a login while a script keeps the event loop from running.
 
-        No reply can be delayed then, so after a failure the address gets `TooManyLogins` for DELAY_SECONDS_MAX.
+        No reply can be delayed then, so after a wrong guess the address gets `TooManyLogins` for DELAY_SECONDS_MAX.
         """
-        source = self._source(client.rpartition(":")[0])
+        source, digest = self._source(host_of(client)), digest_of(password)
         if source.failures and trio.current_time() - source.failed_at < DELAY_SECONDS_MAX:
             raise TooManyLogins("a login from this address has just failed; try again later")
-        if (credential := self.recall(name, password)) is not None:
-            return credential
-        user = self._directory.users.get(name)
-        credential = self._compare(name, password, user, derive(_salt_of(user), digest_of(password)))
-        if credential is None:
+        attempt, user = self._attempt(name, digest), self._directory.users.get(name)
+        if is_new := self.recall(name, password) is None and self._cached(attempt) is None:
+            self._keep(attempt, derive(_salt_of(user), digest), user)
+        if (credential := self.recall(name, password)) is None:
             self._audit_failure(name, client, "toplevel")
-            source.failures, source.failed_at = source.failures + 1, trio.current_time()
+            if is_new:
+                source.failures, source.failed_at = source.failures + 1, trio.current_time()
         return credential
+
+    def _note_failure(self, name: bytes, client: str) -> None:
+        shown = f"user {shown_key(name)}" if name in self._directory.users else "an unknown user"
+        self._on_overuse("logins failed", f"{host_of(client)} as {shown}")
 
     def _audit_failure(self, name: bytes, client: str, context: str) -> None:
         # An unknown name may be a password in the wrong place.
         known = name in self._directory.users
         self._audit.denied(name if known else b"(unknown)", client, context, "auth", b"AUTH")
+        self._note_failure(name, client)
 
-    async def _check(self, name: bytes, password: bytes) -> bytes | None:
-        self._directory.refresh()
-        if (credential := self.recall(name, password)) is not None:
-            return credential
-        user = self._directory.users.get(name)
-        stored = await trio.to_thread.run_sync(derive, _salt_of(user), digest_of(password), limiter=self.hashing)
-        return self._compare(name, password, user, stored)
+    def _attempt(self, name: bytes, digest: bytes) -> bytes:
+        """A keyed hash of a password and its user. Without the name, timing would show which users do not exist."""
+        return hmac.digest(self._key, _salt_of(self._directory.users.get(name)) + digest + name, "sha256")
 
-    def _compare(self, name: bytes, password: bytes, user: User | None, stored: bytes) -> bytes | None:
-        """The credential, if `stored`, the derived form of the password, is one of the user's."""
-        if user is None or not any(hmac.compare_digest(stored, each) for each in user.passwords):
-            return None
-        if len(self._verified) >= VERIFIED_MAX:
-            del self._verified[next(iter(self._verified))]
-        self._verified[hmac.digest(self._key, user.salt + digest_of(password), "sha256")] = stored
-        # The user may have changed meanwhile.
-        return self.recall(name, password)
+    def _cached(self, attempt: bytes) -> bytes | None:
+        cache = self._right if attempt in self._right else self._wrong
+        if (stored := cache.pop(attempt, None)) is not None:
+            cache[attempt] = stored
+        return stored
+
+    def _keep(self, attempt: bytes, stored: bytes, user: User | None) -> None:
+        cache = self._right if user is not None and _is_among(stored, user) else self._wrong
+        if len(cache) >= CACHED_MAX:
+            del cache[next(iter(cache))]
+        cache[attempt] = stored
+
+    async def _await_hash(self, name: bytes, digest: bytes, host: str) -> _Source | None:
+        """Wait until a password's hash is cached. Returns its source, unless it repeats another login's."""
+        while self._cached(attempt := self._attempt(name, digest)) is None:
+            source = self._source(host)
+            if (check := source.checks.get(attempt)) is None:
+                await self._hash(source, attempt, name, digest)
+                if attempt == self._attempt(name, digest):  # else the salt has changed meanwhile
+                    return source
+            elif check.repeats >= REPEATS_MAX:
+                raise TooManyLogins("too many logins with this password wait to be checked; try again later")
+            else:
+                check.repeats += 1
+                await check.done.wait()
+        return None
+
+    async def _hash(self, source: _Source, attempt: bytes, name: bytes, digest: bytes) -> None:
+        names = [each.name for each in source.checks.values()]
+        if len(names) >= WAITING_MAX or names.count(name) >= WAITING_BY_NAME_MAX:
+            raise TooManyLogins("too many logins from this address wait to be checked; try again later")
+        source.checks[attempt], user = _Check(name), self._directory.users.get(name)
+        try:
+            # The users of an address take turns, and all guessing addresses together take turns with the others.
+            async with source.turns.turn(name), self._turns.turn(source.is_guessing):
+                if self._cached(attempt) is None:
+                    stored = await trio.to_thread.run_sync(derive, _salt_of(user), digest, limiter=self.hashing)
+                    self._keep(attempt, stored, user)
+        finally:
+            source.checks.pop(attempt).done.set()
 
     def _source(self, host: str) -> _Source:
         if host not in self._sources and len(self._sources) >= ADDRESSES_MAX:
-            idle = next((each for each, source in self._sources.items() if not source.waiting), None)
+            idle = next((each for each, source in self._sources.items() if not source.checks), None)
             if idle is None:
                 raise TooManyLogins("too many logins wait to be checked; try again later")
             del self._sources[idle]
-        source = self._sources.setdefault(host, _Source())
-        if source.waiting >= WAITING_MAX:
-            raise TooManyLogins("too many logins from this address wait to be checked; try again later")
-        return source
+        if host not in self._sources:
+            self._sources[host] = _Source()
+        return self._sources[host]
 
     async def _penalize(self, source: _Source) -> None:
-        now = trio.current_time()
-        source.failures = source.failures + 1 if now - source.failed_at < FORGET_SECONDS else 1
-        source.failed_at = now
+        source.failures, source.failed_at = source.failures + 1 if source.is_guessing else 1, trio.current_time()
         await trio.sleep(min(DELAY_SECONDS * 2 ** min(source.failures - 1, 16), DELAY_SECONDS_MAX))

@@ -14,6 +14,7 @@ import trio
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.placement.steering import ramp
 from everwrite.server.common.util.accepting import serve
+from everwrite.server.common.util.fair_shares import ConnectionLimit, OnOveruse, ignore_overuse
 from everwrite.server.control.region_health.health import Finding, State
 
 __all__ = ["AgentCheck", "CheckedNode", "line"]
@@ -93,10 +94,10 @@ class CheckedNode(Protocol):
 class AgentCheck:
     """Answers for a node. One that has just started was out of service until then."""
 
-    def __init__(self, node: CheckedNode, now: float) -> None:
+    def __init__(self, node: CheckedNode, now: float, on_overuse: OnOveruse = ignore_overuse) -> None:
         self._node = node
         self._out = now  # when the node was last seen out of service, or its region down
-        self._askers = 0
+        self._askers = ConnectionLimit("agent check connections", ASKERS_MAX, on_overuse)
 
     def answer(self, now: float) -> bytes:
         """What is said at this moment."""
@@ -138,12 +139,8 @@ class AgentCheck:
         await serve(self._serve, listeners)
 
     async def _serve(self, stream: trio.SocketStream) -> None:
-        if self._askers >= ASKERS_MAX:
-            await trio.aclose_forcefully(stream)
-            return
-        self._askers += 1
         try:
-            with trio.move_on_after(ASKER_SECONDS):
+            with self._askers.hold(stream), trio.move_on_after(ASKER_SECONDS):
                 async with stream:
                     await stream.send_all(self.answer(trio.current_time()))
                     await stream.send_eof()
@@ -152,5 +149,3 @@ class AgentCheck:
                         pass
         except trio.BrokenResourceError:
             return  # gone before it had heard all
-        finally:
-            self._askers -= 1

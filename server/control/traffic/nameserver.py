@@ -16,6 +16,7 @@ from everwrite.server.common.dns.cache import KeptReplies
 from everwrite.server.common.dns.datagrams import Datagrams
 from everwrite.server.common.dns.message import SERVFAIL, refusal
 from everwrite.server.common.dns.zone import Zone
+from everwrite.server.common.util.fair_shares import ConnectionLimit, OnOveruse, ignore_overuse
 
 __all__ = ["NameServer"]
 
@@ -40,11 +41,13 @@ class NameServer:
     `alone`: hardly anything else is done in this process, so that nobody minds when its loop stands still for a moment.
     """
 
-    def __init__(self, zone: Zone, random: Random | None = None, *, alone: bool = False) -> None:
+    def __init__(
+        self, zone: Zone, random: Random | None = None, *, alone: bool = False, on_overuse: OnOveruse = ignore_overuse
+    ) -> None:
         self.zone = zone
         self._alone = alone
         self._kept = KeptReplies(zone, random or Random())
-        self._connections = 0
+        self._connections = ConnectionLimit("DNS connections", CONNECTIONS_MAX, on_overuse)
         self._sockets: tuple[socket.socket, trio.socket.SocketType] | None = None
 
     def listen(self, host: str, port: int) -> int:
@@ -104,33 +107,28 @@ class NameServer:
                 logger.error("can't take a connection: %s [event=accept_failed]", error)
                 await trio.sleep(0.1)
                 continue
-            if self._connections >= CONNECTIONS_MAX:
-                stream.close()
-                continue
-            self._connections += 1
             nursery.start_soon(self._serve_stream, trio.SocketStream(stream), address)
 
     async def _serve_stream(self, stream: trio.SocketStream, address: Any) -> None:
         held = b""
-        try:
-            async with stream:
-                while True:
-                    with trio.fail_after(IDLE_SECONDS):
-                        while len(held) < 2 or len(held) < 2 + int.from_bytes(held[:2]):
-                            piece = await stream.receive_some(65536)
-                            if not piece:
-                                return
-                            held += piece
-                        end = 2 + int.from_bytes(held[:2])
-                        reply = self._answer(held[2:end], address[0], udp=False)
-                        held = held[end:]
-                        if reply is None:
+        with (
+            stream.socket,
+            self._connections.hold(stream),
+            suppress(trio.BrokenResourceError, trio.TooSlowError, OSError),
+        ):
+            while True:
+                with trio.fail_after(IDLE_SECONDS):
+                    while len(held) < 2 or len(held) < 2 + int.from_bytes(held[:2]):
+                        piece = await stream.receive_some(65536)
+                        if not piece:
                             return
-                        await stream.send_all(len(reply).to_bytes(2) + reply)
-        except (trio.BrokenResourceError, trio.TooSlowError, OSError):
-            return
-        finally:
-            self._connections -= 1
+                        held += piece
+                    end = 2 + int.from_bytes(held[:2])
+                    reply = self._answer(held[2:end], address[0], udp=False)
+                    held = held[end:]
+                    if reply is None:
+                        return
+                    await stream.send_all(len(reply).to_bytes(2) + reply)
 
 
 def _open(host: str, port: int) -> tuple[socket.socket, trio.socket.SocketType]:

@@ -7,6 +7,7 @@ import trio
 from everwrite.server.common.dns.setup import default_server_addresses, zone_of
 from everwrite.server.common.settings.global_settings import Settings, nested
 from everwrite.server.common.settings.node_config import Dns
+from everwrite.server.common.util.fair_shares import OnOveruse
 from everwrite.server.control.config_sync.config_agent import ConfigAgent
 from everwrite.server.control.region_health.health_agent import HealthAgent
 from everwrite.server.control.traffic.geoip import GeoFile
@@ -23,7 +24,7 @@ class NodeNames:
     Raises ConfigError, PortInUseError, StorageError.
     """
 
-    def __init__(self, config: Dns, health: HealthAgent, configuration: ConfigAgent) -> None:
+    def __init__(self, config: Dns, health: HealthAgent, configuration: ConfigAgent, on_overuse: OnOveruse) -> None:
         zone = zone_of(
             config.zone,
             config.regions,
@@ -41,7 +42,7 @@ class NodeNames:
         self._weights = Weights(zone)
         configuration.followers.append(self._weigh)
         self._weigh(configuration.document.settings)
-        self._server = NameServer(zone)
+        self._server = NameServer(zone, on_overuse=on_overuse)
         self._hearing = Hearing(zone, [self._view], health.round_trip)
         self.port = self._server.listen(config.host, config.port)
         self.close = self._server.close

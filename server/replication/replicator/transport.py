@@ -15,7 +15,7 @@ import random
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
@@ -27,6 +27,7 @@ from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.settings.certs import peer_identity
 from everwrite.server.common.util.accepting import serve
 from everwrite.server.common.util.addresses import split_address
+from everwrite.server.common.util.fair_shares import ConnectionLimit, OnOveruse, ignore_overuse
 from everwrite.server.common.util.native_loop import NativeLoop
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.effects import (
@@ -92,6 +93,7 @@ class Transport:
         client_context: ssl.SSLContext | None,
         on_resolve: Callable[[int, int], None],
         tunnel: Tunnel | None = None,
+        on_overuse: OnOveruse = ignore_overuse,
     ) -> None:
         self.replicator = replicator
         self.watchdog = Watchdog(replicator.settings.busy_timeout, replicator.settings.request_timeout)
@@ -108,7 +110,7 @@ class Transport:
         self._dials: dict[int, trio.CancelScope] = {}
         self._monitoring: dict[int, trio.CancelScope] = {}  # by the connection that each one lasts as long as
         self._tunnelled: set[int] = set()  # connections whose peers have no address to monitor
-        self._handshakes = 0
+        self._handshakes = ConnectionLimit("TLS handshakes on the peer port", HANDSHAKES_MAX, on_overuse)
         self._counters: Counter[str] = Counter()
         self._tls_logged_at = float("-inf")
         self._nursery: trio.Nursery | None = None
@@ -270,7 +272,7 @@ class Transport:
     def statistics(self) -> dict[str, int]:
         """Counters of the shell: handshakes, refused clients, bytes that wait."""
         return {
-            "handshakes": self._handshakes,
+            "handshakes": len(self._handshakes),
             "outbox_bytes": sum(connection.outbox.size for connection in self._connections.values()),
             "tls_failures": self._counters["tls_failures"],
             "handshakes_refused": self._counters["handshakes_refused"],
@@ -386,11 +388,6 @@ class Transport:
         connection.end_input()
 
     async def _accept(self, tcp: trio.SocketStream) -> None:
-        if self._handshakes >= HANDSHAKES_MAX:
-            # Who hasn't shown a certificate gets only so much memory, all together.
-            self._counters["handshakes_refused"] += 1
-            await trio.aclose_forcefully(tcp)
-            return
         await self._serve(tcp, None)
 
     async def _accept_tunnelled(self, tunnelled: TunnelConnection) -> None:
@@ -400,10 +397,15 @@ class Transport:
         assert self._server_context is not None, "no listener without certificates"
         tls = TlsSocket(stream, self._server_context, server_side=True)
         # The tunnel has its own limit, so that a flood of records cannot lock out the nodes of this region.
-        self._handshakes += tunnelled is None
+        counted, identity = self._handshakes.hold(stream) if tunnelled is None else nullcontext(), None
         try:
-            with trio.fail_after(HANDSHAKE_SECONDS * (2 if self.replicator.peers.many else 1)):
+            with counted, trio.fail_after(HANDSHAKE_SECONDS * (2 if self.replicator.peers.many else 1)):
+                await trio.lowlevel.checkpoint_if_cancelled()  # a refusal costs no cryptography
                 identity = await self._identify(tls)
+            if identity is None:
+                self._counters["handshakes_refused"] += 1
+                tls.close()
+                return
             if tunnelled is not None:
                 tunnelled.verify(NodeName(identity.region, identity.node))
         except (*CONNECTION_ERRORS, trio.TooSlowError, PeerError) as error:
@@ -413,8 +415,6 @@ class Transport:
         except BaseException:  # cancelled
             tls.close()
             raise
-        finally:
-            self._handshakes -= tunnelled is None
         number, effects = self.replicator.accepted(trio.current_time(), identity)
         await self._run_connection(number, tls, lambda: effects, tunnelled)
 

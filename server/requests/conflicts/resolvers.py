@@ -23,6 +23,7 @@ from everwrite.server.commands.handlers.command_table import keys_of
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.environment import child_environment
 from everwrite.server.common.settings.policies import CUSTOM, Policies
+from everwrite.server.common.util.fair_shares import FairLimiter
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.requests.conflicts.resolver_worker import FRAME, Answer, Question, Sibling
 
@@ -161,7 +162,7 @@ class Resolvers:
                 for region, node in [names.get(each.origin, (None, None))]
             ],
         )
-        answer = await self._ask(question)
+        answer = await self._ask(question, key)
         self.outcomes["resolved" if answer.value is not None else "failed"] += 1
         if answer.value is None:
             if answer.reason != BUSY:
@@ -215,11 +216,11 @@ class Resolvers:
 
     # -- the worker -------------------------------------------------------------------------------
 
-    async def _ask(self, question: Question) -> Answer:
-        """Have a handler's own process resolve siblings: a slow one holds up no others."""
+    async def _ask(self, question: Question, key: bytes = b"") -> Answer:
+        """Ask a handler's own process. Keys take turns, so that the readers of a slow one cannot fill the queue."""
         worker = self._workers.setdefault(question.resolver, _Worker())
         with trio.move_on_after(QUEUE_SECONDS):
-            async with worker.asking:
+            async with worker.asking.turn(key):
                 # Importing a handler takes its time, once.
                 if worker.process is None:
                     loaded = await self._exchange(worker, Question(question.resolver, []), START_SECONDS)
@@ -256,7 +257,7 @@ class _Worker:
     """The process of one handler, if it runs. `asking` is held by whoever talks to it."""
 
     def __init__(self) -> None:
-        self.asking = trio.Lock()
+        self.asking = FairLimiter(1)
         self.process: trio.Process | None = None
 
     async def exchange(self, data: bytes) -> Answer:

@@ -21,6 +21,7 @@ from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.fair_shares import host_of
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.request_kinds import ELSEWHERE, HOME, HOME_PIPELINE, SESSION
 from everwrite.server.requests.deferred.elsewhere import Elsewhere
@@ -167,9 +168,10 @@ class Intake:
     ) -> None:
         """Reply with the result of `run(deadline)`, which admission control holds back unless there are no `keys`."""
         gate, reply = self._coordination.gate, partial(self._frontend.reply, client.id)
+        host = host_of(client.address) if keys else ""
 
         async def answer() -> None:
-            if keys and (why := await gate.enter(keys, seconds_until(deadline), lambda: client.closed)):
+            if keys and (why := await gate.enter(keys, seconds_until(deadline), lambda: client.closed, host)):
                 reply(encode(Error(f"OVERLOADED {why}")))
                 return
             try:
@@ -186,7 +188,7 @@ class Intake:
 
         if self._nursery is None:
             reply(encode(Error("LOADING this node is starting; nothing was done")))
-        elif keys and gate.turns_away(keys):
+        elif keys and gate.turns_away(keys, host):
             reply(encode(Error(f"OVERLOADED {BUSY}")))
         else:
             spawn(self._nursery, answer)

@@ -15,6 +15,7 @@ begun in vain, and those that come later wait until the limit has room again.
 What is over the limit waits, normal requests ahead of those of low priority. Waiting has two bounds, as in Maurer,
 *Fail at Scale*, ACM Queue 13(8), 2015 (after CoDel): a long one for bursts, and a short one while the queue is a
 standing one, that is hasn't been empty for a while. Requests that would wait for longer are refused at once.
+A client host with at most half of the average backlog goes ahead of the others, like a sparse flow in FQ-CoDel.
 
 Invariants: `running` and `aside` are together the requests that were begun and not ended; while some wait, `running` is
 at the limit, or above it.
@@ -24,7 +25,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass
 from typing import Final
 
@@ -72,6 +73,8 @@ class Entry:
     came: float
     until: float
     low: bool
+    host: str = ""
+    sparse: bool = False
     place: Place = Place.WAITS
 
 
@@ -89,6 +92,8 @@ class Admission:
         self.refused = 0
         self.expired = 0
         self._queues: tuple[deque[Entry], deque[Entry]] = deque(), deque()  # normal, low
+        self._sparse: deque[Entry] = deque()  # ahead of them
+        self._backlogs = Counter[str]()  # the waiting requests of each host that has any
         self._expected = 0  # that were let through and are yet to enter
         self._expected_at = -math.inf
         self._empty_at = -math.inf
@@ -109,22 +114,23 @@ class Admission:
     @property
     def waiting(self) -> int:
         """How many requests wait for their turn."""
-        return sum(map(len, self._queues))
+        return len(self._sparse) + sum(map(len, self._queues))
 
-    def wait(self, now: float, *, low: bool = False) -> float:
+    def wait(self, now: float, *, low: bool = False, host: str = "") -> float:
         """About how long a request that comes now would wait.
 
         That is as long as those ahead of it take, going by the last ones, or at least as the next one has waited.
         """
-        longest, ahead = 0.0, self._coming(now)
-        for queue in self._queues if low else self._queues[:1]:
+        is_sparse = self._is_sparse(host, low=low)
+        longest, ahead = 0.0, 0 if is_sparse else self._coming(now)
+        for queue in (self._sparse, *self._queues[: 0 if is_sparse else 1 + low]):
             if queue:
                 longest, ahead = max(longest, now - queue[0].came), ahead + len(queue)
         return max(longest, ahead / self._pace) if self._pace else longest
 
-    def turns_away(self, now: float, *, low: bool = False) -> bool:
+    def turns_away(self, now: float, *, low: bool = False, host: str = "") -> bool:
         """Whether a request that comes now isn't worth waiting, and is refused; counts those that are."""
-        if self.wait(now, low=low) <= self._bound(now, low=low):
+        if self.wait(now, low=low, host=host) <= self._bound(now, low=low):
             return False
         self.refused += 1
         if not low:
@@ -144,19 +150,20 @@ class Admission:
         # Some never do: they can't be parsed.
         return self._expected if now - self._expected_at < WINDOW_SECONDS else 0
 
-    def enter(self, now: float, *, low: bool = False, until: float = math.inf) -> Entry:
+    def enter(self, now: float, *, low: bool = False, until: float = math.inf, host: str = "") -> Entry:
         """Take a request: it is begun, waits, or is refused. Whoever is begun has to `leave`."""
-        entry = Entry(now, until, low)
+        entry = Entry(now, until, low, host, self._is_sparse(host, low=low))
         expected = self._coming(now) > 0
         self._expected -= expected
         if not self.waiting:
             self._empty_at = now
         if not self.waiting and self.running < math.floor(self.limit):
             self._begin(entry)
-        elif (low or not expected) and self.turns_away(now, low=low):
+        elif (low or not expected) and self.turns_away(now, low=low, host=host):
             entry.place = Place.REFUSED
         else:
-            self._queues[low].append(entry)
+            self._queue_of(entry).append(entry)
+            self._backlogs[host] += 1
         return entry
 
     def set_aside(self, now: float, count: int) -> list[Entry]:
@@ -178,8 +185,17 @@ class Admission:
         return self._go_on(now)
 
     def give_up(self, entry: Entry) -> None:
-        """The client of one that waits has gone."""
-        self._queues[entry.low].remove(entry)
+        """Take a waiting request out of its queue."""
+        self._queue_of(entry).remove(entry)
+        self._backlogs[entry.host] -= 1
+        if not self._backlogs[entry.host]:
+            del self._backlogs[entry.host]
+
+    def _queue_of(self, entry: Entry) -> deque[Entry]:
+        return self._sparse if entry.sparse else self._queues[entry.low]
+
+    def _is_sparse(self, host: str, *, low: bool) -> bool:
+        return not low and 0 < 2 * (self._backlogs[host] + 1) * len(self._backlogs) <= self.waiting
 
     def turned(self, now: float, seconds: float) -> list[Entry]:
         """The loop has just taken so much processor time for a turn; to be told every few hundredths of a second while
@@ -243,7 +259,7 @@ class Admission:
     def _go_on(self, now: float) -> list[Entry]:
         """Begin what the limit has room for, and turn down what has waited for too long."""
         settled = []
-        for queue in self._queues:
+        for queue in (self._sparse, *self._queues):
             while queue:
                 entry = queue[0]
                 if entry.until <= now:
@@ -254,7 +270,8 @@ class Admission:
                     self._begin(entry)
                 else:
                     break
-                settled.append(queue.popleft())
+                self.give_up(entry)
+                settled.append(entry)
         if not self.waiting:
             self._empty_at = now
         return settled

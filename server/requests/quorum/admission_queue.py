@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
+from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.server.requests.quorum.admission import ASIDE_MAX, IDLE_TURNS, Admission, Entry, Place
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ IDLE_LOOKS: Final = 10
 BUSY: Final = "the node is overloaded; nothing was done: try again later"
 EXPIRED: Final = "it has waited past its deadline; nothing was done"
 GONE: Final = "the client has disconnected; nothing was done"
+_OVERUSE: Final = "requests were refused by admission control"
 
 
 async def turn_seconds() -> float:
@@ -93,9 +95,9 @@ class _Turns(trio.abc.Instrument):
 class Gate:
     """See the module. `shedding` says which keys have a low priority. `open`, set before anybody comes: all get in."""
 
-    def __init__(self, shedding: Shedding) -> None:
+    def __init__(self, shedding: Shedding, on_overuse: OnOveruse = ignore_overuse) -> None:
         self.open = False
-        self._shedding = shedding
+        self._shedding, self._on_overuse = shedding, on_overuse
         self._admission = Admission()
         self._turns: _Turns | None = None  # while somebody is inside
         self._waiting: dict[Entry, trio.Event] = {}
@@ -156,16 +158,19 @@ class Gate:
         """Whether anybody waits; else nobody is turned away."""
         return self._admission.waiting > 0
 
-    def turns_away(self, keys: Sequence[bytes]) -> bool:
-        """Whether a request that comes now is refused at once; counts those that are."""
-        return not self.open and self._admission.turns_away(trio.current_time(), low=self._is_low(keys))
+    def turns_away(self, keys: Sequence[bytes], host: str = "") -> bool:
+        """Whether a request that comes from `host` now is refused at once; counts those that are."""
+        if self.open or not self._admission.turns_away(trio.current_time(), low=self._is_low(keys), host=host):
+            return False
+        self._on_overuse(_OVERUSE, host)
+        return True
 
     def expect(self) -> None:
         """See `Admission.expect`."""
         self._admission.expect(trio.current_time())
 
     async def enter(
-        self, keys: Sequence[bytes], seconds: float = math.inf, gone: Callable[[], bool] = lambda: False
+        self, keys: Sequence[bytes], seconds: float = math.inf, gone: Callable[[], bool] = lambda: False, host: str = ""
     ) -> str:
         """Wait for a request's turn. Empty: it has come, and `leave` has to follow, in this task; else why it never
         will.
@@ -176,7 +181,7 @@ class Gate:
         if self.open:
             return ""
         now = trio.current_time()
-        entry = self._admission.enter(now, low=self._is_low(keys), until=now + seconds)
+        entry = self._admission.enter(now, low=self._is_low(keys), until=now + seconds, host=host)
         if self._admission.running:
             self._entered.set()
         waits = entry.place is Place.WAITS
@@ -195,6 +200,8 @@ class Gate:
             return GONE
         if entry.place is Place.BEGUN:
             self._hold()
+        elif entry.place is Place.REFUSED:
+            self._on_overuse(_OVERUSE, host)
         return {Place.REFUSED: BUSY, Place.EXPIRED: EXPIRED}.get(entry.place, "")
 
     def leave(self) -> None:

@@ -19,6 +19,7 @@ from everwrite.errors import EverwriteError, Recovering, Unavailable
 from everwrite.replica.read_repair import keys_in
 from everwrite.server.common.placement.ring import NODES_MAX, bitmap_of
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.effects import (
     Answered,
@@ -82,6 +83,7 @@ class Coordination:
         cache_bytes: int = 0,
         cache_ttl_ms: int = 1,
         cache_unwell_factor: int = 1,
+        on_overuse: OnOveruse = ignore_overuse,
     ) -> None:
         self.region = RegionChanged(("",), (True,), (TIMESTAMP_MAX,))
         # HTTP requests that failed for lack of replicas, by error code; the HTTP routes count them.
@@ -114,7 +116,7 @@ class Coordination:
         self._watched: frozenset[str] = frozenset()
         self._configured = buckets
         self.shedding = frontend.shedding
-        self.gate = Gate(frontend.shedding)
+        self.gate = Gate(frontend.shedding, on_overuse)
         self.max_age_ms = self._caching.max_age_ms
         self.set_max_ages = self._caching.set_max_ages
         self._set_levels = partial(

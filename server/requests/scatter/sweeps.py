@@ -6,6 +6,7 @@ leader, quorum and home region, other commands run between the steps, and a flus
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -18,6 +19,7 @@ from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, CommandE
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.batches import batches_of
+from everwrite.server.common.util.fair_shares import FairLimiter, host_of
 from everwrite.server.requests.quorum.remote import request_in
 
 if TYPE_CHECKING:
@@ -58,7 +60,8 @@ class Sweeps:
         # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
         self.scope: Callable[[Client], frozenset[int] | None] = lambda _client: None
         self.partition_of: Callable[[bytes], int] = lambda _key: 0
-        self._send, self._receive = trio.open_memory_channel[tuple[int, Callable[[], Awaitable[bytes]]]](float("inf"))
+        self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[bytes]]]](math.inf)
+        self._turns = FairLimiter(SWEEPS_MAX)
         self.commands: dict[str, Callable[[Client, list[bytes]], object]] = {
             "keys": self._begin_keys,
             "flushdb": self._begin_flush,
@@ -68,16 +71,17 @@ class Sweeps:
     async def run(self) -> None:
         """Run sweeps until cancelled."""
         async with trio.open_nursery() as nursery:
-            for _ in range(SWEEPS_MAX):
-                nursery.start_soon(self._work)
+            async for client, sweep in self._receive:
+                nursery.start_soon(self._work, client, sweep)
 
-    async def _work(self) -> None:
-        async for client_id, sweep in self._receive:
-            try:
+    async def _work(self, client: Client, sweep: Callable[[], Awaitable[bytes]]) -> None:
+        client_id = client.id
+        try:
+            async with self._turns.turn(host_of(client.address)):
                 reply = await sweep()
-            except CommandError as error:
-                reply = encode(error.reply)
-            self._frontend.reply(client_id, reply)
+        except CommandError as error:
+            reply = encode(error.reply)
+        self._frontend.reply(client_id, reply)
 
     def _scope(self, client: Client) -> _Scope:
         client.limit_seconds = 0
@@ -85,7 +89,7 @@ class Sweeps:
         return _Scope(client, client.database, level, self.scope(client))
 
     def _begin_keys(self, client: Client, args: list[bytes]) -> object:
-        self._send.send_nowait((client.id, partial(self._keys, self._scope(client), args[1])))
+        self._send.send_nowait((client, partial(self._keys, self._scope(client), args[1])))
         return LATER
 
     def _begin_flush(self, client: Client, args: list[bytes]) -> object:
@@ -94,7 +98,7 @@ class Sweeps:
         scopes = [self._scope(client)]
         if has_flag(args, "all_databases"):
             scopes = [scopes[0]._replace(database=database) for database in self._frontend.databases]
-        self._send.send_nowait((client.id, partial(self._flush, scopes)))
+        self._send.send_nowait((client, partial(self._flush, scopes)))
         return LATER
 
     async def _keys(self, scope: _Scope, pattern: bytes) -> bytes:

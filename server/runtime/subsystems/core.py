@@ -10,6 +10,7 @@ from everwrite.replica.store import clock_of
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.version import Release, software_version
+from everwrite.server.common.util.fair_shares import Overuse
 from everwrite.server.control.healing.healer import Healer, HealingRecord
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.server.replication.protocol.peer import PeerAddress
@@ -29,6 +30,7 @@ class Core:
     def __init__(self, config: NodeConfig, store: everwrite.Database, healing: HealingRecord | None = None) -> None:
         self.config = config
         self.store = store
+        self.overuse = Overuse()
         self.identity = Identity(config.cluster, config.region, config.node)
         choose_placement(config, store)
         self.clock = ClockWatch(clock_of(store), config.region, lambda: len(self.replicator.peers) > 0)

@@ -39,6 +39,7 @@ class Messaging:
             client_context=certs.client_context(config.certs) if config.certs is not None else None,
             on_resolve=self._resolved,
             tunnel=kafka_tunnel(config),
+            on_overuse=core.overuse.note,
         )
         redis.frontend.set_watchdog(self.transport.watchdog, self.transport.monitors.answer_kills)
         redis.control.kills.request_kill = self.transport.monitors.request_kill

@@ -64,7 +64,7 @@ class RedisServer:
         self.frontend.scripts.memory_limit_bytes = config.script_memory_bytes
         self._follow_regions(core)
         core.replicator.ring_watchers.append(partial(self._follow_regions, core))
-        self.access: Access = Access(self)
+        self.access: Access = Access(self, core.overuse.note)
         self.control.add(AclCommands(self.access, self._run_at_leader).handlers())
         self.control.info_fields["stats"].append(self.access.statistics)
         self.control.info_fields["everwrite"].append(self._known_stores)

@@ -52,6 +52,7 @@ class Routing:
             cache_bytes=config.cache_bytes,
             cache_ttl_ms=config.cache_ttl_ms,
             cache_unwell_factor=config.cache_unwell_factor,
+            on_overuse=core.overuse.note,
         )
         self.coordination.leases = replicator.leases
         replicator.leases.awaits_sync = frontend.awaits_sync

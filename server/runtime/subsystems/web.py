@@ -79,7 +79,7 @@ class Web:
         config, store = core.config, core.store
         self._node, self.status, self.ready_reasons = node, node.status, node.ready_reasons
         self.config, self.store, self.replicator, self.origin_names = config, store, core.replicator, core.origin_names
-        self.frontend, self.access = redis.frontend, redis.access
+        self.frontend, self.access, self.overuse = redis.frontend, redis.access, core.overuse
         self.coordination, self.remote = routing.coordination, routing.remote
         self.scrubber = Scrubber(config, store, core.healer, lambda: conflicts.journal.database)
         self.ring, self.repairs = routing.ring, ManualRepair(messaging.transport, core.healer, self.scrubber)
@@ -120,6 +120,7 @@ class Web:
             messaging.transport.local_write,
             self.scrubber,
             BackupRecords(store, coverage),
+            core.overuse,
         )
         self.big_keys = BigKeys(store)
         self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
@@ -174,6 +175,7 @@ class Web:
             DataFastPath(self, guard),
             never_refused,
             tls.http_context if tls is not None else None,
+            self.overuse.note,
         )
 
     @property

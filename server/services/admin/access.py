@@ -21,6 +21,7 @@ from everwrite.server.commands.resp.arguments import LATER, CommandError
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.config import PASSWORD_VARIABLE
 from everwrite.server.common.settings.file_changes import signature_of
+from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:
@@ -53,12 +54,12 @@ class AccessHost(Protocol):
 class Access:
     """Access control of one node. Raises `ConfigError` if the password file is unusable."""
 
-    def __init__(self, host: AccessHost) -> None:
+    def __init__(self, host: AccessHost, on_overuse: OnOveruse = ignore_overuse) -> None:
         self._frontend, self._file = host.frontend, host.config.password_file
         self.policy = self._frontend.policy
         self.audit = Audit()
         self.directory = Directory(host.store, self.policy)
-        self.logins = Logins(self.directory, self.audit)
+        self.logins = Logins(self.directory, self.audit, on_overuse)
         # Connections that are changing users: they keep their login until they have their reply.
         self.spared: set[int] = set()
         self._reviewed_at = -math.inf

@@ -60,6 +60,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     scrubbed_bytes: int = 0
     repaired_files: int = 0
     damage: list[str] = []
+    overuse: list[str] = []  # what shared resources have refused, and to which clients
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

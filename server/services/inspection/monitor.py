@@ -14,6 +14,7 @@ import trio
 from everwrite.bindings.expired_keys import count_expired
 from everwrite.errors import StorageError
 from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.common.util.fair_shares import Overuse
 from everwrite.server.services.inspection.cluster_status import Vitals
 from everwrite.util.resources import memory_capacity, private_memory
 
@@ -74,8 +75,9 @@ class Monitor:
         written: Callable[[], object],
         scrubber: Scrubber,
         backups: BackupRecords,
+        overuse: Overuse,
     ) -> None:
-        self._scrubber, self._backups = scrubber, backups
+        self._scrubber, self._backups, self._overuse = scrubber, backups, overuse
         self.backup_max_age_seconds = config.backup_max_age_seconds
         self._directory, self._store, self._frontend = config.data, store, frontend
         self._http_responses, self._written = http_responses, written
@@ -133,6 +135,7 @@ class Monitor:
             window_seconds=trio.current_time() - first.at,
             replies=replies - first.replies,
             errors=dict(errors - first.errors),
+            overuse=self._overuse.problems(),
             disk_free_bytes=free,
             disk_capacity_bytes=capacity,
             disk_full_seconds=seconds_until_full(self._headroom),

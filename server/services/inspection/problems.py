@@ -117,6 +117,11 @@ def _errors(status: Any) -> Iterator[str]:
             yield f"node {node} answered {ratio:.0%} of its requests with errors in the last minute: {codes}"
 
 
+def _clients(status: Any) -> Iterator[str]:
+    for node, vitals in _vitals(status):
+        yield from (f"at node {node}, {text}" for text in vitals.get("overuse", ()))
+
+
 def _disk(status: Any) -> Iterator[str]:
     for node, vitals in _vitals(status):
         free, capacity = vitals["disk_free_bytes"], vitals["disk_capacity_bytes"]
@@ -169,6 +174,7 @@ OPTIONAL_CHECKS: Final[dict[str, Callable[[Any], Iterator[str]]]] = {
     "residency": _residency,
     "erasure": lambda status: iter(status.get("erasures", ())),
     "errors": _errors,
+    "clients": _clients,
     "disk": _disk,
     "memory": _memory,
     "backup": _backup,

@@ -22,6 +22,7 @@ import trio
 from starlette.types import ASGIApp
 
 from everwrite.server.common.util.accepting import accept, backlog
+from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.server.services.web.connection import DRAIN_GRACE_SECONDS, Connection
 from everwrite.server.services.web.connection_slots import Places
 from everwrite.server.services.web.exchange import CERTIFIED_KEY, GONE_KEY
@@ -44,7 +45,7 @@ Respond = Callable[[Reply | Exception], None]
 class FastPath(Protocol):
     """Serves complete requests with callbacks instead of a task."""
 
-    def start(self, request: ParsedRequest, certified: bool, respond: Respond, /) -> bool:
+    def start(self, request: ParsedRequest, certified: bool, host: str, respond: Respond, /) -> bool:
         """Take a request, and call `respond` once, now or later. False: nothing was done; the application gets it."""
         ...
 
@@ -54,7 +55,7 @@ class FastPath(Protocol):
 
 
 class _NoFastPath:
-    def start(self, _request: ParsedRequest, _certified: bool, _respond: Respond, /) -> bool:
+    def start(self, _request: ParsedRequest, _certified: bool, _host: str, _respond: Respond, /) -> bool:
         return False
 
     def flush(self) -> None:
@@ -91,13 +92,14 @@ class HttpServer:
         fast_path: FastPath | None = None,
         always: Callable[[bytes], bool] = lambda _path: False,
         tls: Callable[[], ssl.SSLContext] | None = None,
+        on_overuse: OnOveruse = ignore_overuse,
     ) -> None:
         self.app = app
         self.tls = tls
         self.fast_path = fast_path or _NoFastPath()
         self.always = always
         self.limits = limits or Limits()
-        self.places = Places(self.limits.connections_max)
+        self.places = Places(self.limits.connections_max, on_overuse)
         self.lobby = Lobby(self.fast_path.flush)
         self.draining = trio.Event()
         self.closing = False  # `draining` is set; cheaper to ask for each request

@@ -37,7 +37,9 @@ class Connection:
 
     def __init__(self, server: HttpServer, stream: trio.abc.Stream) -> None:
         self.wire = Wire(stream, server.limits)
-        self.place = Place(self.wire.descriptor)
+        self.place = Place(
+            self.wire.descriptor, self.wire.client[0] if self.wire.client else "unknown", self.wire.hang_up
+        )
         self._server = server
         self._limits = server.limits
         self._parser = self.wire.parser

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import enum
 import select
+from collections import Counter
+from collections.abc import Callable
 from operator import attrgetter
 from typing import Final
 
 import trio
+
+from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse, larger_holder
 
 __all__ = ["EXTRA_MAX", "IDLE_SECONDS", "Place", "Places", "Standing"]
 
@@ -15,6 +19,7 @@ __all__ = ["EXTRA_MAX", "IDLE_SECONDS", "Place", "Places", "Standing"]
 EXTRA_MAX: Final = 32
 # Who has been idle for less than this may have a request on its way, as a client has that has just connected.
 IDLE_SECONDS: Final = 1.0
+_OVERUSE: Final = "HTTP connections were refused or closed"
 
 
 class Standing(enum.Enum):
@@ -32,13 +37,13 @@ class Place:
     """One connection, as `Places` knows it.
 
     `scope` is around all that it does, `waiting` around its wait for a request, while there is one. `descriptor` is its
-    socket's, if it has one.
+    socket's, if it has one. `hang_up` ends the connection as if the client at `host` had left.
     """
 
-    __slots__ = ("descriptor", "refused", "scope", "serving", "since", "standing", "waiting")
+    __slots__ = ("descriptor", "hang_up", "host", "refused", "scope", "serving", "since", "standing", "waiting")
 
-    def __init__(self, descriptor: int | None = None) -> None:
-        self.descriptor = descriptor
+    def __init__(self, descriptor: int | None = None, host: str = "", hang_up: Callable[[], object] = bool) -> None:
+        self.descriptor, self.host, self.hang_up = descriptor, host, hang_up
         self.scope = trio.CancelScope()
         self.waiting: trio.CancelScope | None = None
         self.standing = Standing.CLOSED
@@ -52,10 +57,12 @@ class Places:
 
     Invariant: at most `most` are idle or busy, as many have been left by their clients, and EXTRA_MAX are over the
     limit. Besides, there are for a moment those that were closed and have yet to end.
+
+    A host without room takes it from the host with the most connections.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, most: int, on_overuse: OnOveruse = ignore_overuse) -> None:
+        self._most, self._on_overuse = most, on_overuse
         self._by: dict[Standing, dict[Place, None]] = {standing: {} for standing in Standing}
         self._poller = select.poll()
         self._descriptors: dict[int, Place] = {}
@@ -79,7 +86,8 @@ class Places:
         if len(extra) + len(self._by[Standing.FAVOURED]) >= EXTRA_MAX:
             if not extra:
                 return False
-            self._close(next(iter(extra)))
+            held = Counter(each.host for each in extra)
+            self._close(max(extra, key=lambda each: held[each.host]))
         self._move(place, Standing.EXTRA)
         return True
 
@@ -87,6 +95,8 @@ class Places:
         """Forget a connection; to be called before its socket is closed."""
         self._by[place.standing].pop(place, None)
         self._forget_descriptor(place)
+        if place.refused:
+            self._on_overuse(_OVERUSE, place.host)
 
     def rest(self, place: Place) -> None:
         """The connection has no request now; from now on it counts as idle."""
@@ -112,6 +122,8 @@ class Places:
                 self._move(place, Standing.BUSY)
             elif always:
                 self._move(place, Standing.FAVOURED)
+            elif self._take_room(place.host):
+                self._move(place, Standing.BUSY)
             else:
                 return False
         place.refused = False
@@ -148,6 +160,24 @@ class Places:
             return False
         self._close(longest)
         return True
+
+    def _take_room(self, host: str) -> bool:
+        """Close an idle connection of the largest holder, or else its longest request, unless that has just begun."""
+        served = [*self._by[Standing.IDLE], *self._by[Standing.BUSY]]
+        payer = larger_holder(Counter(each.host for each in served), host)
+        can_leave, now = len(self._by[Standing.LEFT]) < self._most, trio.current_time()
+        for each in (each for each in served if each.host == payer and not each.serving):
+            if each.standing is Standing.IDLE:
+                self._close(each)
+            elif can_leave and now - each.since >= IDLE_SECONDS:
+                self._move(each, Standing.LEFT)
+                self._forget_descriptor(each)
+                each.hang_up()
+            else:
+                continue
+            self._on_overuse(_OVERUSE, each.host)
+            return True
+        return False
 
     def _close(self, place: Place) -> None:
         self._move(place, Standing.CLOSED)

@@ -127,7 +127,7 @@ cdef class DataFastPath:
             self.submitted = False
             self.node.intake.flush()
 
-    def start(self, ParsedRequest request not None, bint certified, respond):
+    def start(self, ParsedRequest request not None, bint certified, host, respond):
         """Begin a complete request, unless it needs the application; see `adapter.FastPath`."""
         cdef _Request begun
         cdef bytes key
@@ -146,7 +146,7 @@ cdef class DataFastPath:
         if self.crowded < 0:
             self.crowded = self.gate.crowded
         if self.crowded:
-            return self._refuse_if_overloaded(key, respond)
+            return self._refuse_if_overloaded(key, host, respond)
         if self.shedding.is_low(key):
             return False
         user = self._user_of(request, certified)
@@ -162,9 +162,9 @@ cdef class DataFastPath:
             return False
         return begun.submit(first)
 
-    cdef bint _refuse_if_overloaded(self, bytes key, respond) except -1:
+    cdef bint _refuse_if_overloaded(self, bytes key, host, respond) except -1:
         """While requests wait for admission none may overtake them, and a refusal has to be cheap."""
-        if self.gate.turns_away([key]):
+        if self.gate.turns_away([key], host):
             respond(OVERLOADED)
             return True
         self.gate.expect()

@@ -99,6 +99,7 @@ _ANY_DATABASE: Final = frozenset({b"/v1/changes", b"/v1/cluster/key", b"/v1/clus
 
 # One header each: Chromium does not ask for a password if a header has several challenges.
 _CHALLENGES: Final = (b'Basic realm="Everwrite", charset="UTF-8"', b"Bearer")
+_CLOSE: Final = {"connection": "close"}
 # No page of another origin may load a response as a script, an image or a frame.
 ISOLATION: Final = [
     (b"x-content-type-options", b"nosniff"),
@@ -125,8 +126,8 @@ def command_of(method: str, raw_path: bytes) -> tuple[bytes, ...]:
     return tuple(key if each is KEY else each for each in rule)
 
 
-def _unauthorized(message: str) -> Response:
-    response = error_response(401, "unauthorized", message)
+def _unauthorized(message: str, headers: Mapping[str, str] | None = None) -> Response:
+    response = error_response(401, "unauthorized", message, headers)
     response.raw_headers += [(b"www-authenticate", challenge) for challenge in _CHALLENGES]
     return response
 
@@ -193,9 +194,10 @@ class Guard:
             try:
                 scope[CREDENTIAL_KEY] = await access.logins.verify(user, password, client, "http")
                 if scope[CREDENTIAL_KEY] is None:
-                    return _unauthorized("invalid user or password")
+                    # Clients with an outdated password must not keep the connections that others need.
+                    return _unauthorized("invalid user or password", _CLOSE)
             except TooManyLogins as error:
-                return error_response(429, "too_many_logins", str(error), {"retry-after": "1"})
+                return error_response(429, "too_many_logins", str(error), {"retry-after": "1", **_CLOSE})
         database = None if scope["raw_path"] in _ANY_DATABASE or command[0] == b"EW.WHY" else 0
         if (denial := access.policy.check(user, command, database)) is not None:
             access.audit.denied(user, client, "http", *denial)

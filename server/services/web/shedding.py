@@ -54,7 +54,8 @@ def admitted(app: App, gate: Gate, seconds: float = math.inf) -> App:
         if keys is None:
             await app(scope, receive, send)
             return
-        if why := await gate.enter(keys, seconds, scope.get(GONE_KEY, lambda: False)):
+        host, _ = scope.get("client") or ("unknown", 0)
+        if why := await gate.enter(keys, seconds, scope.get(GONE_KEY, lambda: False), host):
             await _refusal(why)(scope, receive, send)
             return
         try:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import select
+import socket
 import ssl
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -44,6 +46,12 @@ class Wire:
         self.unsent = b""
         self._stream = stream
         self._limits = limits
+
+    def hang_up(self) -> None:
+        """Shut the socket down, so that reads and writes end as if the client had left."""
+        if isinstance(self._stream, trio.SocketStream):
+            with suppress(OSError):  # it has left already
+                self._stream.socket.shutdown(socket.SHUT_RDWR)
 
     async def start_tls(self, context: ssl.SSLContext) -> bool:
         """Run the handshake; False if it fails."""

@@ -23,7 +23,7 @@ __all__ = ["status"]
 
 POLL_SECONDS: Final = 1.0
 # A cluster serves despite these, so they must not stall a deployment that waits for it.
-ADVISORY_CHECKS: Final = ("errors", "disk", "memory", "backup", "sharing", "takeover", "lost", "erasure")
+ADVISORY_CHECKS: Final = ("errors", "clients", "disk", "memory", "backup", "sharing", "takeover", "lost", "erasure")
 
 
 @click.command()

@@ -1,7 +1,10 @@
 """Logins, their revocation, the limits before them, and what is recorded."""
 
 import hashlib
+import json
 import logging
+import socket
+from functools import partial
 
 import pytest
 import trio
@@ -9,7 +12,9 @@ import trio
 from everwrite.errors import ConfigError
 from everwrite.server.commands.auth.logins import Logins
 from everwrite.server.common.settings.config import load
+from everwrite.server.common.util.fair_shares import EVENTS_MIN
 from everwrite.server.services.admin import access
+from everwrite.server.services.inspection.problems import problems_of
 from tests.server.commands.auth.conftest import PASSWORD, running
 from tests.support import eventually
 from tests.support.differential import decode
@@ -200,7 +205,7 @@ def test_the_delay_of_a_failure_does_not_hold_up_a_first_login(secured, monkeypa
 
     monkeypatch.setattr(Logins, "_penalize", penalize)
     with secured.connect() as guesser:
-        guesser.send(request("AUTH", "shop", "guess"))
+        guesser.send(request("AUTH", "shop", "a new guess"))
         eventually(lambda: delayed)
         secured.connect("newcomer").__exit__()
         secured.call(delayed[0].set)
@@ -229,3 +234,13 @@ def test_a_password_permits_any_host(tmp_path):
     assert load(flags={"host": "0.0.0.0", "password_file": str(file)}).config.password_file == file
     with pytest.RaisesGroup(pytest.RaisesExc(ConfigError, match="is empty")), running(tmp_path, password_file=file):
         pass
+
+
+def test_an_old_password_keeps_no_http_connection_and_is_named_by_the_status(secured):
+    secured.set_user("outdated", "on >new")
+    for _ in range(EVENTS_MIN):
+        with socket.create_connection(("127.0.0.1", secured.node.ports["http"]), 30, ("127.0.0.7", 0)) as sock:
+            sock.sendall(b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer outdated:old\r\n\r\n")
+            assert b"".join(iter(partial(sock.recv, 4096), b"")).startswith(b"HTTP/1.1 401 ")
+    status = json.loads(secured.http("GET", "/v1/cluster", "admin")[1])
+    assert any("logins failed" in each and "127.0.0.7 as user 'outdated' (10)" in each for each in problems_of(status))

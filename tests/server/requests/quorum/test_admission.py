@@ -241,3 +241,11 @@ def test_of_many_that_come_in_one_turn_none_is_refused_after_it_was_parsed(parse
         assert {admission.enter(now + 0.05).place for _ in range(through)} == {Place.WAITS}
     else:
         assert not admission.turns_away(now + 0.15), "places of those that never come are free again"
+
+
+def test_a_host_with_a_small_backlog_goes_ahead_of_a_flood():
+    admission = Admission()
+    flood = [admission.enter(0.0, host="flood") for _ in range(300)]
+    quiet = [admission.enter(1.0, host="quiet") for _ in range(3)]
+    assert (admission.wait(1.0, host="flood"), admission.wait(1.0, host="quiet")) == (1.0, 0.0)
+    assert [entry for _ in range(4) for entry in admission.leave(1.0)] == [*quiet, flood[int(admission.limit)]]

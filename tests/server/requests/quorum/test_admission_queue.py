@@ -30,8 +30,8 @@ pytestmark = pytest.mark.trio
 class Busy:
     """A gate behind which all that fits in is under way, and many wait."""
 
-    def __init__(self, gate: Gate) -> None:
-        self.gate = gate
+    def __init__(self, gate: Gate, host: str = "127.0.0.1") -> None:
+        self.gate, self.host = gate, host
         self.waited: list[str] = []
 
     async def fill(self, nursery: trio.Nursery) -> None:
@@ -50,7 +50,7 @@ class Busy:
 
     async def wait(self) -> None:
         """One more request."""
-        self.waited.append(await self.gate.enter([b"k"]))
+        self.waited.append(await self.gate.enter([b"k"], host=self.host))
 
     def empty(self) -> None:
         """All that are inside end."""
@@ -88,7 +88,7 @@ async def test_http_requests_of_keys_are_refused_and_others_are_not() -> None:
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(server.handle, theirs)
-            busy = Busy(gate)
+            busy = Busy(gate, "unknown")
             assert (await ask(PUT)).startswith(b"HTTP/1.1 204 ")
             await busy.fill(nursery)
             odd = GET.replace(b"\r\n\r\n", b"\r\nExpect:\r\n\r\n")

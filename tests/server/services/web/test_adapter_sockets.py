@@ -8,7 +8,7 @@ import os
 import resource
 import socket
 import struct
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 from typing import Any
 
 import pytest
@@ -225,7 +225,7 @@ async def test_a_newcomer_that_makes_room_is_told_so() -> None:
             async with await trio.open_tcp_stream("127.0.0.1", port) as silent:
                 await eventually_async(lambda: server.statistics().connections == 1)
                 for _ in range(EXTRA_MAX):
-                    assert server.places.enter(Place())
+                    assert server.places.enter(Place(host="127.0.0.1"))
                 assert json.loads((await read_response(silent))[1])["error"]["code"] == "too_many_connections"
 
 
@@ -260,7 +260,7 @@ async def test_a_request_that_comes_while_its_connection_makes_room_is_answered(
             assert (await read_response(stream))[0] == 200
         mock_clock.jump(IDLE_SECONDS)
         for stream in streams:
-            assert server.places.enter(Place())
+            assert server.places.enter(Place(host="127.0.0.1"))
             os.write(stream.socket.fileno(), LIVEZ)
         for stream in streams:
             assert (await read_response(stream))[0] == 200
@@ -422,3 +422,36 @@ async def test_who_takes_the_last_descriptor_is_served() -> None:
                     await eventually_async(lambda: server.statistics().responses == {200: 1})
                 finally:
                     resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+@pytest.mark.trio
+async def test_a_host_that_holds_every_connection_loses_one_to_another_host(monkeypatch):
+    monkeypatch.setattr("everwrite.server.services.web.connection_slots.IDLE_SECONDS", 0.0)
+    payers, begun = [], trio.Semaphore(0)
+
+    async def app(_scope, receive, send):
+        begun.release()
+        while (await receive()).get("more_body"):
+            pass
+        await send({"type": "http.response.start", "status": 204})
+        await send({"type": "http.response.body"})
+
+    async def ask(host, body):
+        stream = await trio.open_tcp_stream("127.0.0.1", port, local_address=host)
+        await streams.enter_async_context(stream)
+        await stream.send_all(b"PUT / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n" + body)
+        return stream
+
+    server = HttpServer(app, Limits(connections_max=3), on_overuse=lambda _event, host: payers.append(host))
+    async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
+        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        port, stalled = listeners[0].socket.getsockname()[1], []
+        await nursery.start(server.serve, listeners)
+        for _ in range(3):
+            stalled.append(await ask("127.0.0.2", b""))
+            await begun.acquire()
+        assert (await (await ask("127.0.0.2", b"x")).receive_some()).startswith(b"HTTP/1.1 503 ")
+        assert (await (await ask("127.0.0.3", b"x")).receive_some()).startswith(b"HTTP/1.1 204 ")
+        assert await stalled[0].receive_some() == b""
+        nursery.cancel_scope.cancel()
+    assert payers == ["127.0.0.2"] * 2

@@ -6,12 +6,15 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 from urllib.parse import quote_from_bytes
 
 import msgspec
 import pytest
+import trio
+import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from starlette.types import ASGIApp
@@ -23,7 +26,8 @@ from everwrite.fs.watched_files import WatchedFiles
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.services.web.app import make_app
-from everwrite.server.services.web.data_routes import BODIES_BYTES_MAX, VALUE_BYTES_MAX
+from everwrite.server.services.web.data_routes import BODIES_BYTES_MAX, VALUE_BYTES_MAX, _Bodies
+from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.guard import AUTHORIZE_KEY, RULES, USER_KEY
 from everwrite.server.services.web.specs import KEY_BYTES_MAX
 from everwrite.server.services.web.value_operations import TTL_SECONDS_MAX
@@ -491,3 +495,28 @@ def test_a_read_may_bound_how_old_it_is() -> None:
     assert node.intake.options[1] == 200
     for wrong in ("0", "soon", "3600001"):
         assert error(node, "GET", f"/v1/keys/k?max_staleness={wrong}")[:2] == (400, "bad_request")
+
+
+@pytest.mark.trio
+async def test_a_stalled_upload_makes_room_for_a_small_one(monkeypatch):
+    monkeypatch.setattr("everwrite.server.services.web.data_routes.BODIES_BYTES_MAX", 1000)
+    payers = []
+    bodies = _Bodies(lambda _event, host: payers.append(host))
+
+    def upload(host, size, *, stalls):
+        async def stream():
+            yield b"x" * size
+            if stalls:
+                await trio.sleep_forever()
+
+        return bodies.read(SimpleNamespace(client=SimpleNamespace(host=host), stream=stream), 1000)
+
+    async def stall():
+        with pytest.raises(ApiError, match="values being received"):
+            await upload("stalled", 990, stalls=True)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(stall)
+        await trio.testing.wait_all_tasks_blocked()
+        assert await upload("other", 20, stalls=False) == b"x" * 20
+    assert (payers, len(await upload("other", 1000, stalls=False))) == (["stalled"], 1000)

@@ -127,6 +127,8 @@ def test_it_is_guarded_over_tls(tmp_path, slow):
             assert status("GET", "shop:1") == 200
             assert slow == []
             assert [status("GET", "shop:1", login) for login in ("", "shop:wrong")] == [401, 401]
+            connection.connect()  # a wrong password has closed it
+            connection.sock = wrapped(connection.sock, certified)
             assert status("GET", "other") == status("GET", "shop:1", Origin="https://elsewhere.test") == 403
             assert status("POST", "shop:l/list", body=b'{"values": ["v"], "side": "left"}') == 403
             login = "Basic " + base64.b64encode(b"shop:secret").decode()
