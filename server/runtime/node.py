@@ -63,6 +63,7 @@ from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.reloading import Reloader
 from everwrite.server.runtime.subsystems.routing import Routing
+from everwrite.server.runtime.subsystems.scattering import Scattering
 from everwrite.server.runtime.subsystems.web import DRAIN_HTTP_SECONDS, Web
 from everwrite.server.services.web.lab_routes import LabHost
 from everwrite.storage.checked_table import is_unreadable_table
@@ -102,7 +103,7 @@ class Node:
         self.credentials = Credentials(core, redis, messaging)
         self.routing = routing = Routing(core, redis, messaging)
         self.events = events = Events(self, core, redis, messaging, routing)
-        self.multi_node = multi_node = MultiNode(core, redis, messaging, routing)
+        self.multi_node = multi_node = MultiNode(core, messaging, routing)
         self.regions = regions = Regions(core, redis, messaging, routing, multi_node)
         self.conflicts = conflicts = Conflicts(core, redis, messaging, routing, regions)
         self.failover = failover = Failover(self, core, redis, messaging, routing, multi_node, regions)
@@ -110,7 +111,8 @@ class Node:
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
         self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node)
         self.sessions = intake  # its name up to release 0.3
-        self.locator = assemble_discovery(core, redis, messaging, routing, failover, multi_node)
+        self.locator, scope = assemble_discovery(core, redis, messaging, routing, failover)
+        self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope)
         self.eviction = assemble_eviction(
             core,
             redis,
@@ -123,7 +125,7 @@ class Node:
         routing.configure_admission()
         self.web = Web(
             self, core, redis, messaging, routing, events, regions, conflicts, failover, intake,
-            key_pages=multi_node.key_pages, budget=budget, ports=self.ports, lab=lab,
+            key_pages=self.scattering.key_pages, budget=budget, ports=self.ports, lab=lab,
         )  # fmt: skip
         self.reloader = Reloader(load or (lambda: config), core, redis, self.credentials, failover, self.web)
         self._rebuild = RebuildGate(core, failover, self.web)
@@ -139,7 +141,7 @@ class Node:
             coordination=self.routing.coordination,
             remote=self.routing.remote,
             ring=self.routing.ring,
-            scatter=self.multi_node.scatter,
+            scatter=self.scattering.scatter,
             intake=self.intake,
             policies=self.conflicts.policies,
             resolvers=self.conflicts.resolvers,
@@ -300,7 +302,8 @@ class Node:
             credentials.certificates, coordination, routing.remote, self.intake, routing.serial, routing.recovery,
             multi_node.missed_keys, multi_node.watermarks, *regions.agents,
             conflicts.resolvers, conflicts.journal, failover, failover.health, failover.failing.missed,
-            credentials.tokens, coordination.gate, multi_node.orphan_waits, multi_node.listings, multi_node.sweeps,
+            credentials.tokens, coordination.gate, multi_node.orphan_waits,
+            self.scattering.scatter.list_here, self.scattering.sweeps,
             self.redis.access, self.messaging.pubsub, self.web.backups, failover.auto_join,
             self.web.monitor, self.web.big_keys, self.web.address_lookup,
             self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,

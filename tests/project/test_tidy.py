@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib
 import inspect
 import re
@@ -117,6 +118,63 @@ def test_native_functions_take_the_gil_only_where_they_say_so() -> None:
     paths = [path for path in CODE if path.suffix == ".pyx" and name_of(path) not in SLOW_FILES]
     places = [place for path in paths for place in gil_takers(path)]
     assert not places, "give the block a function of its own, `noexcept with gil`"
+
+
+# Left from before the rule; do not add to them.
+CALLBACK_SLOTS = {
+    "Filling.admits", "Gateways.overloaded", "HealthAgent.bootstrapping", "HealthAgent.rosters", "Leases.awaits_sync",
+    "LogDamage.is_dispensable", "Membership.awaits_repair", "Membership.config_voters", "Membership.holds_moves",
+    "Reconciliations.admit_states", "Reconciliations.covers", "Reconciliations.holds", "Reconciliations.known",
+    "Reconciliations.note_joined", "Reconciliations.unsealable", "Reconciliations.withheld",
+    "RefetchSource.is_damaged", "Report.lag", "Reporter.absent", "Reporter.may_omit", "StateGate.is_exempt",
+    "Survey.entries_fetched", "Tenures.leased", "VoidWrites.keep", "VoidWrites.refill",
+}  # fmt: skip
+
+
+def callback_slots(modules: list[ast.Module]) -> set[str]:
+    """Callable attributes for which `__init__` sets a placeholder, and that other code assigns; as `Class.name`."""
+    nodes = [node for module in modules for node in ast.walk(module)]
+    assignments = (each for node in nodes if isinstance(node, ast.Assign) for each in ast.walk(node))
+    stores = (node for node in assignments if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
+    assigned, found = {node.attr for node in stores if ast.unparse(node.value) != "self"}, set()
+    for owner in (node for node in nodes if isinstance(node, ast.ClassDef)):
+        for init in (each for each in owner.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"):
+            given = {each.arg for each in ast.walk(init.args) if isinstance(each, ast.arg)} - {"self"}
+            given |= {each.id for each in ast.walk(init) if isinstance(each, ast.Name) and type(each.ctx) is ast.Store}
+            for node in (each for each in ast.walk(init) if isinstance(each, (ast.Assign, ast.AnnAssign))):
+                targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+                names = {
+                    each.attr for target in targets for each in ast.walk(target) if isinstance(each, ast.Attribute)
+                }
+                used = {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
+                for name in names & assigned if used.isdisjoint(given) else ():
+                    is_annotated = isinstance(node, ast.AnnAssign) and ast.unparse(node.annotation).startswith(
+                        "Callable"
+                    )
+                    if is_annotated or f"self.{name}(" in ast.unparse(owner):
+                        found.add(f"{owner.name}.{name}")
+    return found
+
+
+def test_objects_get_their_callbacks_when_they_are_constructed() -> None:
+    # A callback that is assigned later is a dependency that the layer test cannot see.
+    paths = [path for path in CODE if path.suffix == ".py" and name_of(path).startswith("server/")]
+    found = callback_slots([ast.parse(path.read_bytes()) for path in paths])
+    assert not found - CALLBACK_SLOTS, "pass it to the constructor, or subscribe to a list if it announces an event"
+
+
+@pytest.mark.parametrize(
+    ("statement", "is_slot"),
+    [
+        ("self.done = bool", True),
+        ("self.count, self.done = 0, None", True),
+        ("self.done: Callable[[], None] | None = None", True),
+        ("self.done = done", False),
+    ],
+)
+def test_callback_slots_are_found(statement: str, is_slot: bool) -> None:
+    source = f"class A:\n def __init__(self, done): {statement}\n def end(self): self.done()\nA(print).done = print"
+    assert callback_slots([ast.parse(source)]) == ({"A.done"} if is_slot else set())
 
 
 def test_text_is_plain() -> None:

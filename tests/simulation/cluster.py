@@ -45,7 +45,7 @@ class ClusterPath(RequestPath):
     def _assemble_regions(self, core: Any, messaging: Any) -> Any:
         node, routing, random = self._node, self.routing, Random(self._world.random.getrandbits(32))
         self.control = SimpleNamespace(add=bool, info_fields=defaultdict(list))
-        self.multi_node = MultiNode(core, self, messaging, routing)
+        self.multi_node = MultiNode(core, messaging, routing)
         with (
             patch.object(configuration, "RingFile", lambda _folder, name: node.files[name]),
             patch.object(config_agent, "random", SimpleNamespace(Random=lambda: random)),
@@ -55,7 +55,7 @@ class ClusterPath(RequestPath):
         checks[:] = [partial(self._check_hello, check) for check in checks]
         watchers = core.replicator.peers.connection_watchers
         watchers[:] = [partial(self._world.after, 0.0, self.run, each) for each in watchers]
-        core.replicator.leases.willing = routing.fence_guard.may_lead
+        core.replicator.leases.conditions.append(routing.fence_guard.may_lead)
         routing.serial._chance = self.regions.convergence._chance = random.random
         routing.coordination.across._dispute_ms = node.scenario.dispute_ms
         routing.coordination.gate.open = True

@@ -100,7 +100,7 @@ class LeaseNode(ShardNode):
         super().begin()
         self.draining = False
         self.scenario.judge.leaders_changed(self, LeadersChanged())
-        self.replicator.leases.willing = lambda: self.willing and not self.draining
+        self.replicator.leases.conditions.append(lambda: self.willing and not self.draining)
 
     def told(self, effect: Effect) -> None:
         super().told(effect)

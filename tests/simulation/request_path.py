@@ -146,7 +146,7 @@ class RequestPath:
             self.frontend.syncer.stop_thread()
         self._loop = GuestLoop(lambda: node.steady, self._world.random.getrandbits(32))
         _open.append(self)
-        pubsub = SimpleNamespace(leaders_changed=lambda _: None, accepted=lambda *_: None)
+        pubsub = SimpleNamespace(leaders_changed=lambda _: None, accepted=lambda *_: None, message_watchers=[])
         with self._entered():
             messaging = SimpleNamespace(transport=self, arrivals=self.arrivals, pubsub=pubsub)
             self.routing = routing = Routing(core, self, messaging)

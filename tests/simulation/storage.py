@@ -106,8 +106,7 @@ class StorageNode(LeaseNode):
         self.tenures.void_writes.keep = self._keep
         self.world.count("damaged tails", self.store.damaged_origin == self.store.origin - 1)
         if self.rebuilding:
-            willing = self.replicator.leases.willing
-            self.replicator.leases.willing = lambda: not self.rebuilding and willing()
+            self.replicator.leases.conditions.append(lambda: not self.rebuilding)
             progress = RebuildProgress(self.store.database, self.replicator, lambda: False)
             self.later(POLL_SECONDS, partial(self._follow_rebuild, progress))
 

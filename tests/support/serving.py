@@ -52,6 +52,7 @@ from everwrite.server.services.admin.acl_commands import AclCommands
 from everwrite.server.services.admin.control import Control
 from everwrite.server.services.admin.eviction_hooks import add_eviction
 from everwrite.server.services.admin.pubsub_hooks import add_pubsub
+from everwrite.server.services.admin.script_kills import ScriptKills
 from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS
 from tests.support.fake_ring import FakeRing
@@ -137,6 +138,7 @@ class Serving:
         self.control.add(
             AclCommands(self.access, lambda command: self.remote.run_anywhere(command, 2, 2, 5)).handlers()
         )
+        self.control.add(ScriptKills(self.frontend, lambda *_: False).handlers())
         self.pubsub = PubSub(store, self.frontend, self.config, Router("local"))
         add_pubsub(self.control, self.pubsub)
         self.settings: dict[str, Value] = {}

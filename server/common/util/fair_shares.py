@@ -111,7 +111,7 @@ class ConnectionLimit:
         return len(self._hosts)
 
     @contextmanager
-    def hold(self, stream: trio.SocketStream) -> Iterator[None]:
+    def hold(self, stream: trio.SocketStream) -> Iterator[trio.CancelScope]:
         """Count a connection during the block, which is cancelled if there is no room, or to make room."""
         with trio.CancelScope() as scope:
             self._hosts[scope] = host = _peer_host(stream)
@@ -123,7 +123,7 @@ class ConnectionLimit:
                 self._on_overuse(self._event, self._hosts.pop(victim))
                 victim.cancel()
             try:
-                yield
+                yield scope
             finally:
                 self._hosts.pop(scope, None)
 

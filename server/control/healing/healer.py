@@ -53,7 +53,7 @@ class TableFaults:
 
 
 class Healer:
-    """Repairs the tables of `store`. `changed` is called when `damaged` changes.
+    """Repairs the tables of `store`. The `watchers` are called when `damaged` changes.
 
     Attributes:
         damaged: Whether a table is, or seems to be, damaged. The node then avoids leading.
@@ -62,7 +62,7 @@ class Healer:
 
     def __init__(self, config: NodeConfig, store: Database, replicator: Replicator, record: HealingRecord) -> None:
         self.damaged, self.stalled, self.record = False, "", record
-        self.changed: Callable[[], object] = lambda: None
+        self.watchers: list[Callable[[], object]] = []
         self._config, self._store, self._replicator = config, store, replicator
         self._false_alarm, self._since = False, 0.0
         self._faults = TableFaults(config.data)
@@ -97,14 +97,16 @@ class Healer:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
-            self.changed()
+            for watcher in self.watchers:
+                watcher()
             repair = RepairRun(self._config, self._begin, self._sources, self._stall, self._catch_up, self._resume)
             repaired = await repair.run()
             self.record.repaired_files += len(repaired or ())
             self._faults.take()  # those of the repair itself
             self.damaged, self._wake = False, trio.Event()
             self._report("")
-            self.changed()
+            for watcher in self.watchers:
+                watcher()
             if not repaired:
                 self._false_alarm = True
                 await trio.sleep(FALSE_ALARM_SECONDS)

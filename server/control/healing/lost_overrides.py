@@ -73,8 +73,9 @@ class LostOverrides:
                     except StorageError:
                         await trio.sleep(RETRY_SECONDS)  # for the repair of a damaged table
             found = trio.Event()
-            self.losses.found = found.set
+            self.losses.watchers.append(found.set)
             await found.wait()
+            self.losses.watchers.remove(found.set)
 
     async def _request(self, region: str) -> None:
         writes = [*islice(self.losses.pending[region], REQUEST_KEYS)]

@@ -57,8 +57,8 @@ class Leases:
     """Grants leases to other nodes, and leads where this node is elected.
 
     `alive(now, peer)`: whether a peer can take part in a quorum. `complete()`: whether this node can. `committed()`:
-    its applied vector as of the last commit. The shell may set `willing` to a function that returns False while this
-    node should not lead, and then calls `wake`.
+    its applied vector as of the last commit. Subsystems add `conditions`, each of which returns False while this
+    node should not lead, and call `wake` when one changes.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class Leases:
         committed: Callable[[], Mapping[int, int]],
         tenures: Tenures | None = None,
     ) -> None:
-        self.willing: Callable[[], bool] = lambda: True
+        self.conditions: list[Callable[[], bool]] = []
         self.shown = LeadersChanged()
         # Whether replies wait for this node's own fsync up to a timestamp. A handover would fail them.
         self.awaits_sync: Callable[[int], bool] = lambda _timestamp: False
@@ -548,7 +548,7 @@ class Leases:
 
     def _willing(self) -> bool:
         lagging = self._tenures is not None and self._tenures.lagging
-        return self._complete() and self.willing() and not (lagging or self._yielding)
+        return self._complete() and all(each() for each in self.conditions) and not (lagging or self._yielding)
 
     def _alive(self, now: float) -> set[str]:
         return {peer.node or "" for peer in self._membership.members() if self._is_alive(now, peer)}

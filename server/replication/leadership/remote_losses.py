@@ -40,7 +40,7 @@ class RemoteLosses:
     def __init__(
         self, database: Database, writes: OrderedWrites, void_writes: VoidWrites, ring_of: Callable[[str], Ring | None]
     ) -> None:
-        self.found: Callable[[], object] = lambda: None
+        self.watchers: list[Callable[[], object]] = []  # called when `pending` grows
         self.pending: dict[str, set[LateWrite]] = {}  # by region: the last lost write of each key, until its override
         self.held: list[Writes] = []
         self._database, self._writes, self._void_writes, self._ring_of = database, writes, void_writes, ring_of
@@ -130,5 +130,6 @@ class RemoteLosses:
                 # This region may be divided into other partitions.
                 self._ranges.setdefault(region, []).append(whole._replace(partitions=-1))
                 self._heard_at[region] = now
-                self.found()
+                for watcher in self.watchers:
+                    watcher()
             searched[whole] = part.upto

@@ -15,7 +15,7 @@ import random
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
@@ -235,7 +235,7 @@ class Transport:
         self.perform(self.replicator.part_changed(trio.current_time()))
 
     def review_leases(self) -> None:
-        """`Leases.willing` may have changed."""
+        """One of `Leases.conditions` may have changed."""
         self.replicator.leases.wake(trio.current_time())
         self.perform(self.replicator.part_changed(trio.current_time()))
 
@@ -397,12 +397,12 @@ class Transport:
         assert self._server_context is not None, "no listener without certificates"
         tls = TlsSocket(stream, self._server_context, server_side=True)
         # The tunnel has its own limit, so that a flood of records cannot lock out the nodes of this region.
-        counted, identity = self._handshakes.hold(stream) if tunnelled is None else nullcontext(), None
+        counted = self._handshakes.hold(stream) if tunnelled is None else trio.CancelScope()
         try:
-            with counted, trio.fail_after(HANDSHAKE_SECONDS * (2 if self.replicator.peers.many else 1)):
+            with counted as scope, trio.fail_after(HANDSHAKE_SECONDS * (2 if self.replicator.peers.many else 1)):
                 await trio.lowlevel.checkpoint_if_cancelled()  # a refusal costs no cryptography
                 identity = await self._identify(tls)
-            if identity is None:
+            if scope.cancelled_caught:
                 self._counters["handshakes_refused"] += 1
                 tls.close()
                 return

@@ -23,7 +23,7 @@ _EVICTING_SECONDS: Final = 0.005
 class UseCarrier(Protocol):
     """Carries reports of used keys between nodes."""
 
-    on_uses: Callable[[bytes], None]
+    use_watchers: list[Callable[[bytes], None]]
 
     def share_uses(self, uses: bytes) -> None: ...
     def reaches_other_regions(self) -> bool: ...
@@ -58,7 +58,7 @@ class Eviction:
         self._wake, self._trims, self._read, self._restricted = wake, trims, read, restricted
         self._carrier = carrier
         if carrier is not None:
-            carrier.on_uses = evictor.merge_uses
+            carrier.use_watchers.append(evictor.merge_uses)
         self._changed = trio.Event()
         rows = [(index, row) for index, row in enumerate(TABLE) if row.is_leaf]
         evictor.classify_commands(

@@ -109,15 +109,21 @@ class Router:
     if none was set.
     """
 
-    def __init__(self, region: str, hubs: Callable[[], Mapping[str, str]] = dict) -> None:
+    def __init__(
+        self,
+        region: str,
+        hubs: Callable[[], Mapping[str, str]] = dict,
+        *,
+        withheld: Callable[[str], KeyFilter] = lambda _region: NO_KEYS,
+        has_rules: Callable[[], bool] = bool,
+    ) -> None:
         self.region = Interest()
         self.elsewhere: list[Interest] = []
         self.setting = (0, "")
         self.version = 0  # counts this node's changes of subscriptions and of the setting
         self.sent = self.received = self.dropped = 0
         # The keys that are not exchanged with a region, and whether there are residency rules at all.
-        self.withheld: Callable[[str], KeyFilter] = lambda _region: NO_KEYS
-        self.has_rules: Callable[[], bool] = bool
+        self.withheld, self.has_rules = withheld, has_rules
         self._name = region
         self._hubs = hubs
         self._own = Interest()

@@ -100,10 +100,10 @@ class PubSub:
         self._published = 0
         self._polling = False
         self.watches_log = False
-        # Takes (request, index, timestamp, record), to keep beside the reply of a forwarded command.
-        self.record_messages: Callable[[int, int, int, bytes], None] | None = None
-        # Takes the payload of another node's `share_uses`.
-        self.on_uses: Callable[[bytes], None] = lambda uses: None
+        # They get (request, index, timestamp, record) for the messages of each forwarded command.
+        self.message_watchers: list[Callable[[int, int, int, bytes], None]] = []
+        # They get the payload of another node's `share_uses`.
+        self.use_watchers: list[Callable[[bytes], None]] = []
         self._timer = trio.CancelScope()
         self._events.listen(self)
         self._arrange()
@@ -218,8 +218,9 @@ class PubSub:
 
     def staged_for(self, request: int, index: int, timestamp: int, messages: Sequence[Publication]) -> None:
         """Command `index` of another node's request has run at `timestamp`, and its messages wait for the commit."""
-        if self.record_messages is not None and (record := encode_record(messages, self.router.region)):
-            self.record_messages(request, index, timestamp, record)
+        if self.message_watchers and (record := encode_record(messages, self.router.region)):
+            for watcher in self.message_watchers:
+                watcher(request, index, timestamp, record)
 
     def observed(
         self, index: int, words: list[bytes], keys: list[KeyState], reply: bytes, before: int, after: int
@@ -267,7 +268,8 @@ class PubSub:
     def received(self, effect: PubSubReceived) -> None:
         """Take an effect of the router."""
         if effect.messages and effect.messages[0][0] == USES:
-            self.on_uses(effect.messages[0][2])
+            for watcher in self.use_watchers:
+                watcher(effect.messages[0][2])
             return
         self._deliver_here(effect.messages)
         self._advance()

@@ -83,6 +83,7 @@ class Coordination:
         cache_bytes: int = 0,
         cache_ttl_ms: int = 1,
         cache_unwell_factor: int = 1,
+        leases: Leases | None = None,
         on_overuse: OnOveruse = ignore_overuse,
     ) -> None:
         self.region = RegionChanged(("",), (True,), (TIMESTAMP_MAX,))
@@ -93,7 +94,7 @@ class Coordination:
         # Told of each new ring, with the partitions whose replicas have changed; None: perhaps all.
         self.ring_watchers: list[Callable[[frozenset[int] | None], object]] = []
         # Of a node that takes part in leases.
-        self.leases: Leases | None = None
+        self.leases = leases
         self.leadership = Leadership(frontend)
         self._nursery: trio.Nursery | None = None
         self._store = store

@@ -21,7 +21,7 @@ class Leadership:
 
     def __init__(self, frontend: Frontend) -> None:
         self.shown = LeadersChanged()
-        self.on_roles: Callable[[Sequence[tuple[str, int, int]]], None] = lambda tenures: None
+        self.tenure_watchers: list[Callable[[Sequence[tuple[str, int, int]]], None]] = []
         self._frontend = frontend
         self._members: Sequence[str] = ()
         self._changed = trio.Event()
@@ -32,7 +32,8 @@ class Leadership:
         # In this order a pause between the two readings shortens the lease.
         until_ns = get_monotonic_ns() + int((shown.until - trio.current_time()) * 1e9)
         if _roles(shown) != _roles(before) or shown.tenures != before.tenures:
-            self.on_roles(shown.tenures)
+            for watcher in self.tenure_watchers:
+                watcher(shown.tenures)
             self.place(self._members)
             self._changed.set()
             self._changed = trio.Event()

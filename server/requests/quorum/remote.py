@@ -100,10 +100,12 @@ class Remote:
         name_of: Callable[[int], str],
         choice: NodeChoice,
         watchdog: Watchdog | None = None,
+        commits: CommitWaits | None = None,
+        state_seconds: float = 0.0,
     ) -> None:
         self.choice, self.watchdog = choice, watchdog or Watchdog()
         # Key states leave only once committed. Those of a request were read at most `state_seconds` before it is sent.
-        self.commits, self.state_seconds = CommitWaits(), 0.0
+        self.commits, self.state_seconds = CommitWaits() if commits is None else commits, state_seconds
         self.servers: dict[int, Server] = {}
         # Frequent calls that never wait, by kind: a payload to its answer. They need no task.
         self.instant_servers: dict[int, Callable[[bytes], bytes]] = {}

@@ -43,7 +43,7 @@ class ReplyRecovery:
         self._leaders: dict[int, str] = {}  # by origin
         self._woken = trio.Event()
         frontend.record_replies(tenures.replies, self.wake)
-        pubsub.record_messages = self._record_messages
+        pubsub.message_watchers.append(self._record_messages)
         remote.instant_servers[REPLIES] = self._serve
 
     def wake(self) -> None:

@@ -21,6 +21,8 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_kinds import WAIT
 from everwrite.server.requests.quorum.remote import request_in
 from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.scatter.key_counts import KeyCounts
+from everwrite.server.requests.scatter.listings import Listings
 from everwrite.server.requests.scatter.scan_cursors import Scan, ScanCursors
 
 if TYPE_CHECKING:
@@ -80,6 +82,8 @@ class Scatter:
         timeout_seconds: float,
         wait: Callable[[int, float, Callable[[int], object]], object],
         wait_orphaned: Callable[[str, int, float, Callable[[int], object], Callable[[], bool]], object],
+        counts: KeyCounts | None = None,
+        scope: Callable[[Client], frozenset[int] | None] = lambda _client: None,
     ) -> None:
         self._frontend = frontend
         self._coordination = coordination
@@ -91,10 +95,15 @@ class Scatter:
         self._counts_waiting: deque[Client] = deque()
         self._wait_here = wait
         self._wait_orphaned = wait_orphaned
-        # Takes DBSIZE, and where this node holds every key also SCAN and RANDOMKEY: see listings.py.
-        self.list_here: Callable[[Client, list[bytes]], object] | None = None
         # The partitions that a client's listings cover, or None for all: see discovery/slot_map.py.
-        self.scope: Callable[[Client], frozenset[int] | None] = lambda _client: None
+        self.scope = scope
+        # Takes DBSIZE, and where this node holds every key also SCAN and RANDOMKEY.
+        self.list_here: Listings | None = None
+        if counts is not None:
+            self.list_here = Listings(
+                listings, frontend.reply, counts=counts, scope=scope, sharded=lambda: frontend.quorums.sharded,
+                at_leaders=self.list_at_leaders, timeout_seconds=timeout_seconds,
+            )  # fmt: skip
         remote.servers[WAIT] = self.wait
         self._commands: dict[bytes, Callable[[Client, list[bytes]], object]] = {
             b"dbsize": self._dbsize,

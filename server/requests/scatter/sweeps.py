@@ -51,15 +51,22 @@ class _Scope(NamedTuple):
 class Sweeps:
     """`commands` are the handlers for `Control`. Each step of a sweep may take `timeout_seconds`."""
 
-    def __init__(self, frontend: Frontend, remote: Remote, timeout_seconds: float) -> None:
+    def __init__(
+        self,
+        frontend: Frontend,
+        remote: Remote,
+        timeout_seconds: float,
+        *,
+        scope: Callable[[Client], frozenset[int] | None] = lambda _client: None,
+        partition_of: Callable[[bytes], int] = lambda _key: 0,
+    ) -> None:
         self._frontend = frontend
         self._remote = remote
         self._timeout_seconds = timeout_seconds
         # Awaited before a flush deletes its first key, with the arguments of `record_flush`.
         self.before_flush: list[Callable[[list[int], int | None, int], Awaitable[None]]] = []
         # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
-        self.scope: Callable[[Client], frozenset[int] | None] = lambda _client: None
-        self.partition_of: Callable[[bytes], int] = lambda _key: 0
+        self.scope, self.partition_of = scope, partition_of
         self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[bytes]]]](math.inf)
         self._turns = FairLimiter(SWEEPS_MAX)
         self.commands: dict[str, Callable[[Client, list[bytes]], object]] = {

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
+from everwrite.server.requests.connections.client import Client
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.failover import Failover
 from everwrite.server.runtime.subsystems.messaging import Messaging
-from everwrite.server.runtime.subsystems.multi_node import MultiNode
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.services.discovery.cluster import RedisCluster
@@ -22,9 +23,12 @@ __all__ = ["assemble_discovery"]
 
 
 def assemble_discovery(
-    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, failover: Failover, multi_node: MultiNode
-) -> Locator:
-    """Register the discovery commands that the settings enable. The node has to run the returned locator."""
+    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, failover: Failover
+) -> tuple[Locator, Callable[[Client], frozenset[int] | None]]:
+    """Register the discovery commands that the settings enable.
+
+    Returns the locator, which the node has to run, and the scope of each client's listings.
+    """
     config, control = core.config, redis.control
     locator = Locator(
         config,
@@ -44,15 +48,14 @@ def assemble_discovery(
         control.add({"role": roles.role})
         control.hello_fields.append(roles.hello_fields)
         control.info_fields["replication"].append(roles.info_fields)
+    slot_map = None
     if config.redis_cluster:
         slot_map = SlotMap(core.membership, routing.coordination.leadership, locator, redis.frontend.redirects)
-        multi_node.scatter.scope = multi_node.sweeps.scope = slot_map.scope
-        multi_node.sweeps.partition_of = routing.coordination.partition_of
         control.remove("cluster")
         control.add(ports.for_cluster_clients(RedisCluster(config, locator, slot_map).handlers()))
     control.add({"role": partial(sentinel.role, control.remove("role"))})
     control.hello_fields.append(ports.hello_fields)
-    control.port_fields = ports.info_fields
+    control.port_fields.append(ports.info_fields)
     # Last, so that a subscriber gets the events before it is disconnected.
     locator.watchers.append(Dismissals(config.region, locator, redis.frontend).review)
-    return locator
+    return locator, (lambda _client: None) if slot_map is None else slot_map.scope

@@ -107,8 +107,8 @@ class Failover:
         if config.auto_join:
             self.auto_join = AutoJoin(routing.ring, own_ring_node(config), RingFile(config.data, "joined"))
             self.readiness.add(self.auto_join.ready_reasons)
-        replicator.leases.willing = lambda: self._may_lead() and routing.fence_guard.may_lead()
-        core.healer.changed = transport.review_leases
+        replicator.leases.conditions.extend([self._may_lead, routing.fence_guard.may_lead])
+        core.healer.watchers.append(transport.review_leases)
         self.full_disks = FullDisks(store, membership, transport.local_write, transport.review_leases)
         self.failing = Failing(
             store,

@@ -16,6 +16,7 @@ from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.services.admin.pubsub_hooks import add_pubsub
+from everwrite.server.services.admin.script_kills import ScriptKills
 
 __all__ = ["Messaging"]
 
@@ -42,10 +43,11 @@ class Messaging:
             on_overuse=core.overuse.note,
         )
         redis.frontend.set_watchdog(self.transport.watchdog, self.transport.monitors.answer_kills)
-        redis.control.kills.request_kill = self.transport.monitors.request_kill
+        redis.control.add(ScriptKills(redis.frontend, self.transport.monitors.request_kill).handlers())
         self.arrivals = Arrivals(store, self.transport.admits_states)
-        replicator.pubsub = router = Router(config.region, replicator.hubs)
-        router.withheld, router.has_rules = core.membership.residency.withheld, lambda: core.membership.residency.active
+        residency = core.membership.residency
+        router = Router(config.region, replicator.hubs, withheld=residency.withheld, has_rules=lambda: residency.active)
+        replicator.pubsub = router
         self.pubsub = PubSub(store, redis.frontend, config, router, self.transport.perform, core.other_data_nodes)
         add_pubsub(redis.control, self.pubsub)
         redis.control.start_diagnostics(self.pubsub.pushes.send)

@@ -44,8 +44,7 @@ class RebuildGate:
         web.guard.loading = REASON if self.closed else ""
         failover.readiness.add(lambda: [REASON] if self.closed else [])
         if self.closed:
-            willing = core.replicator.leases.willing
-            core.replicator.leases.willing = lambda: not self.closed and willing()
+            core.replicator.leases.conditions.insert(0, lambda: not self.closed)
 
     async def run(self, sockets: list[socket.socket], tls: _Tls | None, admit: Callable[[], object]) -> None:
         """Answer the Redis listeners until the store has caught up, and then call `admit`."""

@@ -52,15 +52,18 @@ class Routing:
             cache_bytes=config.cache_bytes,
             cache_ttl_ms=config.cache_ttl_ms,
             cache_unwell_factor=config.cache_unwell_factor,
+            leases=replicator.leases,
             on_overuse=core.overuse.note,
         )
-        self.coordination.leases = replicator.leases
         replicator.leases.awaits_sync = frontend.awaits_sync
         if config.join or replicator.membership.ring is None:  # until it is told a ring, or finds a stored one
             self.coordination.without_ring(config.partitions)
         self.residency = ResidencyGate(core.membership, frontend)
         self.ring = LocalRing(store, replicator, transport)
         choice = NodeChoice(core.membership.rings, lambda: store.placement)
+        commits = None
+        if (tenures := replicator.tenures) is not None:
+            commits = CommitWaits(tenures.gate, lambda: transport.perform(replicator.path.take_effects()))
         self.remote = Remote(
             frontend,
             transport,
@@ -68,12 +71,12 @@ class Routing:
             name_of=self.coordination.name_of,
             choice=choice,
             watchdog=transport.watchdog,
+            commits=commits,
+            state_seconds=config.request_timeout_ms / 1000,
         )
 
         self.recovery: ReplyRecovery | None = None
-        if (tenures := replicator.tenures) is not None:
-            self.remote.commits = CommitWaits(tenures.gate, lambda: transport.perform(replicator.path.take_effects()))
-            self.remote.state_seconds = config.request_timeout_ms / 1000
+        if tenures is not None:
             self.recovery = ReplyRecovery(
                 tenures,
                 frontend,
@@ -82,7 +85,7 @@ class Routing:
                 self.coordination.living_neighbours,
                 lambda: store.wall_ms() - config.max_clock_drift_ms,
             )
-            self.coordination.leadership.on_roles = self.recovery.leaders_changed
+            self.coordination.leadership.tenure_watchers.append(self.recovery.leaders_changed)
         self.homes = homes = self._homes(messaging)
         self.generations = Generations(homes.table)
         self.fence_guard = FenceGuard(store, self.coordination, homes, self.generations)

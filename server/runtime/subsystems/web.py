@@ -148,14 +148,13 @@ class Web:
         )
         self.remote.servers[BACKUP] = self.backups.serve
         redis.control.add(coverage_command(self.frontend, self.backups.listing_coverage))
-        self.http: HttpServer = self._server(redis.tls, budget)
-        self.guard.first_settings, self.guard.bootstrap = regions.first_settings, failover.loading
+        self.http: HttpServer = self._server(redis.tls, budget, regions, failover)
 
     async def _alert(self, alert: Mapping[str, Any]) -> bool:
         alerts = self.health.alerts
         return (alerts.on or alert["status"] == "resolved") and await alerts.send(alert)
 
-    def _server(self, tls: ClientTls | None, budget: ClientBudget) -> HttpServer:
+    def _server(self, tls: ClientTls | None, budget: ClientBudget, regions: Regions, failover: Failover) -> HttpServer:
         config = self.config
         app = make_app(self)
         gate, shedding = self.coordination.gate, self.frontend.shedding
@@ -164,6 +163,8 @@ class Web:
             self.access,
             Origins(host_names(config), loopback=is_loopback(config.host)),
             requires_certificate=tls is not None and tls.requires_certificate,
+            first_settings=regions.first_settings,
+            bootstrap=failover.loading,
         )
         return HttpServer(
             guard,

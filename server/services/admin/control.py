@@ -23,7 +23,6 @@ from everwrite.server.services.admin.keyspace_info import KeyspaceInfo
 from everwrite.server.services.admin.memory_commands import memory_commands
 from everwrite.server.services.admin.parameters import Parameters
 from everwrite.server.services.admin.replication_commands import ReplicationCommands
-from everwrite.server.services.admin.script_kills import ScriptKills
 from everwrite.server.services.admin.server_commands import ServerCommands
 
 if TYPE_CHECKING:
@@ -50,19 +49,18 @@ class Control:
         client_fields: Functions that give more fields of a client for CLIENT LIST; "flags" adds to its flags.
         hello_fields: Functions that give fields of the reply to a client's HELLO.
         info_fields: By section of INFO, functions that give more fields.
-        port_fields: Gives the fields of INFO that depend on a client's port, by section. A script has no client.
+        port_fields: Functions that give INFO's fields for a client's port, by section. A script has no client.
     """
 
     def __init__(self, host: Host) -> None:
         self.host = host
         self.parameters = Parameters(host)
-        self.kills = ScriptKills(host)
         self.idle_clients = IdleClients(host, self.parameters, self._is_monitor)
         self.resets: list[Callable[[Client], object]] = []
         self.client_fields: list[Callable[[Client], Mapping[str, object]]] = []
         self.hello_fields: list[Callable[[Client], Mapping[str, object]]] = []
         self.info_fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
-        self.port_fields: Callable[[Client | None], Mapping[str, dict[str, object]]] = lambda client: {}
+        self.port_fields: list[Callable[[Client | None], Mapping[str, dict[str, object]]]] = []
         self._diagnostics: Diagnostics | None = None
         self._totals = Totals(host)
         self.statistics_resets: list[Callable[[], object]] = [self._totals.reset]
@@ -79,7 +77,6 @@ class Control:
             **self.parameters.handlers(),
             **server.handlers(),
             **compaction.handlers(),
-            **self.kills.handlers(),
             **ClientCommands(host, self.client_fields).handlers(),
             **ClientPause(host).handlers(),
             **ConnectionCommands(host, self.resets, self.hello_fields).handlers(),
@@ -141,7 +138,9 @@ class Control:
 
     def info(self, args: list[bytes], client: Client | None = None) -> object:
         """The reply to INFO with these arguments, the first of which is its name."""
-        own = {name: [*self.info_fields[name], fields.copy] for name, fields in self.port_fields(client).items()}
+        own: dict[str, list[Callable[[], Mapping[str, object]]]] = {}
+        for name, fields in (section for each in self.port_fields for section in each(client).items()):
+            own.setdefault(name, [*self.info_fields[name]]).append(fields.copy)
         return Verbatim(info_text(self.host, [shown(arg) for arg in args[1:]], self.info_fields | own))
 
     def _is_monitor(self, client: Client) -> bool:

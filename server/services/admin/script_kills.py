@@ -11,7 +11,8 @@ from everwrite.server.commands.resp.resp import Error, encode
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
-    from everwrite.server.services.admin.host import Handlers, Host
+    from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.services.admin.host import Handlers
 
 __all__ = ["ScriptKills"]
 
@@ -21,9 +22,8 @@ NOT_BUSY: Final = Error("NOTBUSY No scripts in execution right now.")
 class ScriptKills:
     """Passes the commands on to the busy nodes of the region, through `request_kill` (see `Monitors.request_kill`)."""
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
-        self.request_kill: Callable[[bool, Callable[[bytes], object]], bool] | None = None
+    def __init__(self, frontend: Frontend, request_kill: Callable[[bool, Callable[[bytes], object]], bool]) -> None:
+        self._frontend, self._request_kill = frontend, request_kill
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""
@@ -33,6 +33,6 @@ class ScriptKills:
         number = client.id
 
         def done(line: bytes) -> None:
-            self._host.frontend.reply(number, line + b"\r\n" if line[:1] in (b"+", b"-") else encode(NOT_BUSY))
+            self._frontend.reply(number, line + b"\r\n" if line[:1] in (b"+", b"-") else encode(NOT_BUSY))
 
-        return LATER if self.request_kill is not None and self.request_kill(is_function, done) else NOT_BUSY
+        return LATER if self._request_kill(is_function, done) else NOT_BUSY

@@ -139,10 +139,18 @@ class Guard:
     `loading` gives a reason, that holds for every client. Requests for keys wait for `first_settings` and `bootstrap`.
     """
 
-    def __init__(self, app: ASGIApp, access: Access, origins: Origins, *, requires_certificate: bool = False) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        access: Access,
+        origins: Origins,
+        *,
+        requires_certificate: bool = False,
+        first_settings: FirstSettings | None = None,
+        bootstrap: LoadingGate | None = None,
+    ) -> None:
         self.loading = ""
-        self.first_settings: FirstSettings | None = None
-        self.bootstrap: LoadingGate | None = None
+        self.first_settings, self.bootstrap = first_settings, bootstrap
         self._requires_certificate = requires_certificate
         self._app, self._access, self._origins = app, access, origins
 

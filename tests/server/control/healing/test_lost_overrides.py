@@ -51,7 +51,7 @@ async def test_an_override_spares_or_reports_a_later_write(written, monkeypatch,
         join_state(us, eu, b"k")
         return SimpleNamespace(data=reply)
 
-    losses = SimpleNamespace(pending={"us": {lost}}, note_overridden=lambda *_: losses.pending.clear())
+    losses = SimpleNamespace(watchers=[], pending={"us": {lost}}, note_overridden=lambda *_: losses.pending.clear())
     remote, stalled = SimpleNamespace(servers={}, ask=ask), SimpleNamespace(reach=lambda _: trio.Event().wait())
     asking, _ = (
         lost_overrides.LostOverrides(store, losses, remote, stalled, lambda: {"us": ["us-0"]}, run_commands)
