@@ -34,7 +34,9 @@ def flush(keys: list[bytes], failures: list[bytes | None], page: int = 1, link_b
     async def main() -> None:
         frontend = SimpleNamespace(key_map=KeyMap(), wake_up=lambda: None, reply=lambda _, data: replies.append(data))
         sweeps = Sweeps(frontend, SimpleNamespace(run_commands=run_commands), 2.0)
-        sweeps.commands["flushdb"](SimpleNamespace(id=1, address="host:1", database=0, level=2, wrote_at=0), [b"FLUSHDB"])
+        sweeps.commands["flushdb"](
+            SimpleNamespace(id=1, address="host:1", database=0, level=2, wrote_at=0), [b"FLUSHDB"]
+        )
         with trio.move_on_after(60):
             await sweeps.run()
 
