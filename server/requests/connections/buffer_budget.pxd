@@ -24,8 +24,10 @@ cdef inline bint budget_exceeded(const BufferBudget* budget) noexcept nogil:
 
 cdef inline size_t budget_reply_room(const BufferBudget* budget) noexcept nogil:
     """How large the next reply may be. It may exceed the budget a little, which then evicts larger holders."""
-    cdef size_t left = budget.limit - budget.used if budget.used < budget.limit else 0
-    return max(min(max(left, budget.limit // 8), <size_t>REPLY_BYTES_MAX), <size_t>REPLY_BYTES_MIN)
+    if budget_exceeded(budget):
+        return REPLY_BYTES_MIN
+    cdef size_t room = min(max(budget.limit - budget.used, budget.limit // 8), <size_t>REPLY_BYTES_MAX)
+    return max(room, <size_t>REPLY_BYTES_MIN)
 
 
 cdef inline void budget_charge(BufferBudget* budget, BufferShare* share, size_t size) noexcept nogil:

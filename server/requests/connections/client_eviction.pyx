@@ -3,7 +3,7 @@
 from libc.stdint cimport INT64_MAX, int64_t
 
 from everwrite.server.requests.connections.client cimport Client
-from everwrite.server.requests.connections.connection cimport Connection, has_socket, monotonic_ns
+from everwrite.server.requests.connections.connection cimport Connection, has_socket, monotonic_ns, output_waiting
 from everwrite.server.requests.connections.connections cimport Connections
 
 import logging
@@ -25,7 +25,9 @@ class EvictedClient(NamedTuple):
 
 
 cdef inline bint _is_evictable(const Connection* c, const Connection* requester, int64_t before_ns) noexcept nogil:
-    return c != requester and has_socket(c) and not c.session.no_evict and c.socket.active_ns <= before_ns
+    if c == requester or not has_socket(c) or c.session.no_evict:
+        return False
+    return before_ns == INT64_MAX or (c.socket.active_ns <= before_ns and output_waiting(c))
 
 
 cdef void _record_eviction(Connections connections, Connection* c) noexcept with gil:

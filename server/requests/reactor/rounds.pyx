@@ -260,8 +260,8 @@ cdef class Rounds:
         if waiting < limit and (waiting < BLOCKED_INPUT_BYTES_MAX or self.connections.budget.used < 2 * limit or (
             c.input.size + RECEIVE_BYTES <= c.input.capacity
         )):
-            note_activity(c, now_ns)
             count = _read(c, self.received)
+            note_activity(c, now_ns if count > 0 else c.socket.active_ns)
         elif not 0 < c.socket.full_ns <= stalled_ns or must_wait(c):
             # Back pressure is enough for a client that reads while it sends.
             note_full_input(c, now_ns)

@@ -68,6 +68,13 @@ def test_no_evict_spares_a_client(host: Serving):
         assert [peer.reply().count(PAGE) for peer in spared] == [6, 6]
 
 
+def test_spared_clients_get_no_large_replies_beyond_the_budget(host: Serving):
+    with ExitStack() as stack:
+        while count(host, "buffer_bytes") <= BUDGET:
+            stall(host, stack, ("CLIENT", "NO-EVICT", "on"))
+        assert stall(host, stack).reply().startswith(b"-ERR the reply is too large")
+
+
 def test_reset_ends_no_evict(host: Serving):
     with host.connect() as peer:
         assert peer.ask("CLIENT", "NO-EVICT", "on") == b"+OK\r\n"
