@@ -242,7 +242,7 @@ class Node:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 self.failover.health.lull.install()
-                loop = NativeLoop()
+                loop = NativeLoop(frontend.stalls)
                 await nursery.start(self.messaging.transport.run, trio_listeners(peers), loop)
                 context = tls.redis_context if tls is not None else None
                 clients = [*unix, *redis, *clustered, *sentinel]

@@ -15,12 +15,10 @@ cdef enum:
 
 
 class EvictedClient(NamedTuple):
-    """A client that was closed for its buffers. `at_ns` is monotonic; an empty `user` is the default one."""
+    """A client that was closed for its buffers."""
 
-    at_ns: int
     address: str
     name: str
-    user: bytes
     buffer_bytes: int
 
 
@@ -32,7 +30,7 @@ cdef inline bint _is_evictable(const Connection* c, const Connection* requester,
 
 cdef void _record_eviction(Connections connections, Connection* c) noexcept with gil:
     cdef Client client = connections.client_of(c)
-    connections.evicted.append(EvictedClient(monotonic_ns(), client.address, client.name, client.user, c.share.bytes))
+    connections.evicted.append(EvictedClient(client.address, client.name, c.share.bytes))
 
 
 cdef void _log_evictions(Connections connections, size_t count) noexcept with gil:

@@ -310,10 +310,11 @@ cdef class Frontend:
         """The connected clients, a list."""
         return self.connections.clients()
 
-    def evicted_clients(self, double seconds):
-        """The latest `EvictedClient`s of so many seconds, oldest first."""
-        cdef int64_t since_ns = monotonic_ns() - <int64_t>(seconds * 1e9)
-        return [each for each in self.connections.evicted if each.at_ns >= since_ns]
+    def take_evicted(self):
+        """The latest `EvictedClient`s that no call has returned yet, oldest first."""
+        taken = list(self.connections.evicted)
+        self.connections.evicted.clear()
+        return taken
 
     @property
     def policy(self):

@@ -97,7 +97,7 @@ class Control:
         `push(client, data)` sends data to a client outside of any reply.
         """
         stats = self.host.frontend.command_stats
-        self._diagnostics = diagnostics = Diagnostics(stats, self.parameters, push)
+        self._diagnostics = diagnostics = Diagnostics(stats, self.host.frontend.stalls, self.parameters, push)
         self.add(diagnostics.handlers())
         self.resets.append(diagnostics.stop_monitor)
         self.client_fields.append(diagnostics.client_fields)

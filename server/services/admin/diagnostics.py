@@ -7,6 +7,7 @@ import time
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final
 
@@ -15,6 +16,7 @@ from everwrite.server.commands.handlers.command_table import has_flag, row_of
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.arguments import OK, CommandError, integer, shown, word
 from everwrite.server.commands.resp.resp import Error, RespParser, Verbatim
+from everwrite.server.common.util.stalls import CAUSES, STALL_MS, Stalls
 from everwrite.server.services.admin.parameters import LONG_MAX, Parameters, parse_number
 
 if TYPE_CHECKING:
@@ -28,6 +30,7 @@ SLOWLOG_WORDS_MAX: Final = 32
 SLOWLOG_WORD_BYTES_MAX: Final = 128
 SLOWLOG_ENTRIES_MAX: Final = 100_000
 LATENCY_SAMPLES_MAX: Final = 160
+STALL_EVENT: Final = "stall-"
 PERCENTILES: Final = (50, 99, 99.9)
 # Clients expect host:port.
 FORWARDED: Final = "forwarded:0"
@@ -120,17 +123,30 @@ def _of_slow_log(run: Callable[[Client, list[bytes]], object]) -> Callable[[Clie
 
 
 class LatencySpikes:
-    """By event, the worst duration of each second in which a command took `threshold_ms` or longer; 0: none."""
+    """By event, the worst duration of each second in which it took `threshold_ms` or longer.
 
-    def __init__(self) -> None:
+    A threshold of 0 records no commands, but still the loop's `stalls`.
+    """
+
+    def __init__(self, stalls: Stalls) -> None:
         self.threshold_ms = 0
+        self._stalls, self._stalls_read = stalls, 0
         self._samples: dict[str, deque[list[int]]] = {}
         self._worst: dict[str, int] = {}
 
     def add(self, event: str, seconds: int, milliseconds: int) -> None:
         """Record a duration if it is a spike."""
-        if not 0 < self.threshold_ms <= milliseconds:
-            return
+        if 0 < self.threshold_ms <= milliseconds:
+            self._record(event, seconds, milliseconds)
+
+    def _read_stalls(self) -> None:
+        recent, unread = list(self._stalls.recent), self._stalls.count - self._stalls_read
+        self._stalls_read = self._stalls.count
+        for stall in recent[max(len(recent) - unread, 0) :]:
+            if stall.duration_ms >= self.threshold_ms:
+                self._record(STALL_EVENT + stall.cause, stall.at_ms // 1000, stall.duration_ms)
+
+    def _record(self, event: str, seconds: int, milliseconds: int) -> None:
         samples = self._samples.setdefault(event, deque(maxlen=LATENCY_SAMPLES_MAX))
         self._worst[event] = max(self._worst.get(event, 0), milliseconds)
         if samples and samples[-1][0] == seconds:
@@ -139,7 +155,7 @@ class LatencySpikes:
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""
-        return {
+        handlers: Handlers = {
             "latency|latest": lambda client, args: [
                 [event, *samples[-1], self._worst[event]] for event, samples in self._samples.items()
             ],
@@ -148,6 +164,11 @@ class LatencySpikes:
             "latency|graph": self._graph,
             "latency|doctor": self._doctor,
         }
+        return {name: partial(self._answer, handler) for name, handler in handlers.items()}
+
+    def _answer(self, handler: Callable[[Client, list[bytes]], object], client: Client, args: list[bytes]) -> object:
+        self._read_stalls()
+        return handler(client, args)
 
     def _reset(self, client: Client, args: list[bytes]) -> object:
         events = self._samples.keys() & (map(word, args[2:]) if args[2:] else self._samples)
@@ -169,7 +190,10 @@ class LatencySpikes:
 
     def _doctor(self, client: Client, args: list[bytes]) -> object:
         if self._samples:
-            return Verbatim("".join(map(self._summary, self._samples)) + "SLOWLOG GET shows the slow commands.\n")
+            causes = [cause for cause in CAUSES if STALL_EVENT + cause in self._samples]
+            advice = [f"{STALL_EVENT}{cause}: {CAUSES[cause]}.\n" for cause in causes]
+            summaries = map(self._summary, self._samples)
+            return Verbatim("".join([*summaries, *advice, "SLOWLOG GET shows the slow commands.\n"]))
         if self.threshold_ms:
             return Verbatim(f"No command has taken {self.threshold_ms} ms or longer on this node.\n")
         return Verbatim("Latency monitoring is disabled: use CONFIG SET latency-monitor-threshold <milliseconds>.\n")
@@ -178,11 +202,13 @@ class LatencySpikes:
 class Diagnostics:
     """Receives the reports of a frontend's `CommandStats`. `push(client, data)` sends a line to a monitor."""
 
-    def __init__(self, stats: CommandStats, parameters: Parameters, push: Callable[[Client, bytes], object]) -> None:
-        self._stats = stats
+    def __init__(
+        self, stats: CommandStats, stalls: Stalls, parameters: Parameters, push: Callable[[Client, bytes], object]
+    ) -> None:
+        self._stats, self._stalls = stats, stalls
         self._push = push
         self._slow_log = SlowLog()
-        self._spikes = LatencySpikes()
+        self._spikes = LatencySpikes(stalls)
         self._monitors = stats.monitors
         stats.on_report = self._report
         self._set_thresholds(self._slow_log.threshold_us, self._spikes.threshold_ms)
@@ -218,6 +244,7 @@ class Diagnostics:
 
     def _set_thresholds(self, slow_us: int, spike_ms: int) -> None:
         self._slow_log.threshold_us, self._spikes.threshold_ms = slow_us, spike_ms
+        self._stalls.threshold_ns = min(spike_ms or STALL_MS, STALL_MS) * 10**6
         self._stats.slow_ns = min(slow_us * 1000 if slow_us >= 0 else LONG_MAX, spike_ms * 10**6 or LONG_MAX, LONG_MAX)
 
     # -- reports

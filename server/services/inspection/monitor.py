@@ -14,7 +14,7 @@ import trio
 from everwrite.bindings.expired_keys import count_expired
 from everwrite.errors import StorageError
 from everwrite.server.common.util.cadence import next_beat
-from everwrite.server.common.util.fair_shares import Overuse
+from everwrite.server.common.util.fair_shares import Overuse, host_of
 from everwrite.server.services.inspection.cluster_status import Vitals
 from everwrite.util.resources import memory_capacity, private_memory
 
@@ -93,6 +93,9 @@ class Monitor:
 
     def sample(self) -> None:
         """Advance the window."""
+        for client in self._frontend.take_evicted():
+            holder = f"{host_of(client.address)} {client.name}".rstrip()
+            self._overuse.note("Redis clients were closed for holding the most buffer memory", holder)
         accesses, keys = self._frontend.key_samples.take()
         least = 1 if accesses == len(keys) else HOT_DRAWS_MIN
         drawn = Counter(keys).most_common(2 * HOT_KEYS_MAX)

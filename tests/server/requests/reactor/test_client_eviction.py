@@ -50,11 +50,11 @@ def test_other_clients_work_beside_stalled_ones(host: Serving):
         assert other.ask("MGET", *["page"] * 6).count(PAGE) == 6
         assert f"evicted_clients:{count(host, 'clients_evicted')}\r\n".encode() in other.ask("INFO", "stats")
         assert count(host, "buffer_bytes") <= BUDGET
-        evicted = host.frontend.evicted_clients(60)
+        evicted = host.frontend.take_evicted()
         assert 0 < len(evicted) == count(host, "clients_evicted") < len(stalled)
         assert {each.address for each in evicted} <= addresses
         assert {each.name for each in evicted} == {"frozen"}
-        assert host.frontend.evicted_clients(0) == []
+        assert host.frontend.take_evicted() == []
 
 
 def test_no_evict_spares_a_client(host: Serving):

@@ -12,6 +12,7 @@ import pytest
 import redis
 
 from everwrite.server.commands.handlers.command_table import BY_NAME
+from everwrite.server.common.util.stalls import Stalls
 from everwrite.server.services.admin import keyspace_info
 from everwrite.server.services.admin.diagnostics import LatencySpikes, redacted
 from everwrite.server.services.admin.parameters import ALIASES, INERT
@@ -146,7 +147,7 @@ def test_statistics_by_command_and_error(node: Region) -> None:
 def test_latency_spikes(node: Region) -> None:
     node.run("config set latency-monitor-threshold 1 slowlog-log-slower-than -1")
     node("rpush", "l", *range(20_000))
-    [(event, _, latest, worst), *_] = node("latency", "latest")
+    [(event, _, latest, worst), *_] = sorted(node("latency", "latest"))
     assert (event, 1 <= latest <= worst, node("slowlog", "len")) == (b"fast-command", True, 0)
     assert node("latency", "graph", event).startswith(b"fast-command - high ")
     assert b"fast-command" in node("latency", "doctor")
@@ -154,7 +155,7 @@ def test_latency_spikes(node: Region) -> None:
 
 
 def test_a_second_keeps_its_worst_spike() -> None:
-    spikes = LatencySpikes()
+    spikes = LatencySpikes(Stalls())
     spikes.threshold_ms = 5
     for seconds, milliseconds in ((1, 9), (1, 6), (2, 4), (3, 5)):
         spikes.add("command", seconds, milliseconds)

@@ -5,6 +5,7 @@ import json
 import pytest
 import redis
 
+from everwrite.server.common.util.stalls import CAUSES
 from everwrite.server.services.inspection.monitor import WINDOW_SAMPLES, seconds_until_full
 from tests.server.commands.auth.conftest import PASSWORD, running
 from tests.support import eventually
@@ -148,6 +149,19 @@ def test_the_slow_log_needs_its_right(server):
     newest = get(server, "/slow-log")["items"][0]
     assert (newest["node"], newest["command"]) == ("local/local-0", [{"text": "GET"}, {"base64": "/w=="}])
     assert server.http("GET", "/v1/cluster/slow-log", "shop")[0] == 403
+
+
+def test_a_stall_is_listed_with_its_cause(server):
+    busy = "local s = os.clock() while os.clock() - s < 0.07 do end"
+    pipeline(server, [("LATENCY", "RESET"), ("EVAL", busy, 0)])
+    eventually(lambda: any(each["activity"] == "commands" for each in get(server, "/stalls")["items"]))
+    stall = max(get(server, "/stalls")["items"], key=lambda each: each["activity"] == "commands")
+    assert (stall["node"], stall["explanation"]) == ("local/local-0", CAUSES[stall["cause"]])
+    assert stall["duration_seconds"] >= 0.05
+    assert server.http("GET", "/v1/cluster/stalls", "shop")[0] == 403
+    with server.connect("admin") as peer:
+        assert f"stall-{stall['cause']}".encode() in peer.ask("LATENCY", "LATEST")
+        assert stall["explanation"].encode() in peer.ask("LATENCY", "DOCTOR")
 
 
 def test_a_node_that_does_not_know_a_topic_is_listed_as_missing(server, monkeypatch):
