@@ -13,7 +13,7 @@ from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, IF_SET, TTL_EVICTED, Kind, Row, TtlWrite, element_has_increments, head_context, head_deadline,
-    head_kind, head_live_kinds, head_string_live, row_live, rows_find,
+    head_evicted, head_kind, head_live_kinds, head_string_live, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
@@ -24,6 +24,7 @@ from everwrite.keys.growth_guard cimport adds_data
 from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
+from everwrite.keys.order_checks cimport EMPTIED_AT, EXPIRED_AT
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, put_varint, slice_of, store_varint,
@@ -229,8 +230,12 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
     if over:
         # Before the removals, so that who has given the key a newer deadline knows what they are for.
         status = put_deadline_over(&keys.delta, keys.head.expiry_dot)
+        if head_evicted(&keys.head):
+            status |= put_seen(&keys.delta, NULL, 0)    # the mark of an eviction: no extension restores the content
         if keys.expired:
             status |= _put_lifetime_floor(keys)
+        if anew and keys.claims is not None:
+            keys.claims.add(EXPIRED_AT if keys.expired else EMPTIED_AT, keys.loaded_key(), keys.clock.last)
     if keep != Kind.KIND_STRING and keep != Kind.KIND_BITS and head_string_live(&keys.head):
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register(

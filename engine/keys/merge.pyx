@@ -16,11 +16,11 @@ from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_re
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
     CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_SORTED_SET, SPACE_USER, TTL_EVICTED, Collection,
-    Replacement, Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count,
-    head_deadline, head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot, put_expiry_key,
-    reset_row,
+    Replacement, Row, Sum, TtlWrite, element_add_dot, element_clear, element_key, head_collection, head_context,
+    head_count, head_deadline, head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot,
+    put_expiry_key, reset_row,
 )
-from everwrite.crdt.ttl_writes cimport prune_ttl_writes
+from everwrite.crdt.ttl_writes cimport prune_ttl_writes, ttl_setter
 from everwrite.keys.conflicts cimport (
     RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
@@ -34,6 +34,7 @@ from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.json_conflicts cimport note_json_losers
 from everwrite.keys.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.order_checks cimport check_element_order, check_order
 from everwrite.keys.order_index cimport make_order_key
 from everwrite.keys.override_races cimport check_overridden_state, check_override_notice
 from everwrite.keys.packing cimport choose_packing, own_pack
@@ -112,6 +113,7 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
     """state' = join(state, change), for the loaded key. A failure inside leaves the store failed."""
     cdef int kind_before = head_kind(&keys.head)
     cdef int64_t deadline_before = head_deadline(&keys.head)
+    cdef Dot ttl_before = ttl_setter(&keys.head) if keys.head.ttl_count else keys.head.expiry_dot
     cdef int64_t field_deadline_before = keys.head.field_deadline
     cdef int alive_before = kinds_alive(&keys.head)
     cdef bint known, evicted = head_evicted(&keys.head)
@@ -155,6 +157,8 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
         keys.user_change_count += 1
         if keys.claims is not None and not change.flags & CHANGE_FULL_STATE:
             check_races(keys, change)
+            if change.dot.origin != keys.own_origin:
+                check_order(keys, change, TtlWrite(ttl_before, deadline_before, 0), kind_before != 0)
         if keys.changes.consumers != NULL:
             _record_merge(keys, change, kind_before != 0, deadline_before)
         if deadline_before and kind_before and not evicted:
@@ -369,6 +373,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
         return status
     if keys.claims is not None and change.dot.origin != keys.own_origin:
         check_element_race(keys, change, part)
+        check_element_order(keys, change, part)
     status = merge_element(keys, part.kind, status == 1, seen)
     if status == Status.OK and part.kind == KIND_BOUNDED and part.name.size == CREATION_NAME:
         if keys.element.size == 0:

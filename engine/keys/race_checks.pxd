@@ -19,5 +19,7 @@ cdef void check_state_races(Keyspace keys) noexcept nogil
 cdef void check_plain_races(Keyspace keys, const Change* change) noexcept nogil
 # Before another store's part is joined into the loaded element.
 cdef void check_element_race(Keyspace keys, const Change* change, const Part* part) noexcept nogil
+# Whether the loaded element no longer has the first write that a part removes.
+cdef bint is_removed_here(Keyspace keys, const Part* part) noexcept nogil
 # Before a change writes a value in place of `over`.
 cdef void check_nx_race(Keyspace keys, Dot write, Dot over) noexcept nogil

@@ -13,9 +13,9 @@ from everwrite.crdt.field_expiry cimport field_deadline
 from everwrite.crdt.join cimport Seen, seen_covers
 from everwrite.crdt.json_format cimport JSON_ARRAY, json_is_trace
 from everwrite.crdt.state cimport (
-    IF_GREATER, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE, KIND_STREAM, KIND_STRING,
-    Element, Head, Row, element_live, head_context, head_count, head_deadline, head_expired, head_kind, head_ttl_dot,
-    row_live, rows_find,
+    IF_GREATER, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET,
+    KIND_STREAM, KIND_STRING, Element, Head, Row, element_live, head_context, head_count, head_deadline, head_expired,
+    head_kind, head_ttl_dot, row_live, rows_find,
 )
 from everwrite.crdt.stream_format cimport (
     STREAM_ENTRY, STREAM_GROUP, STREAM_PENDING, StreamId, id_less, load_id, stream_id,
@@ -24,6 +24,7 @@ from everwrite.keys.claims cimport (
     CLAIM_ABSENT, CLAIM_DELETED, CLAIM_HAS_TTL, CLAIM_ID, CLAIM_NX, CLAIM_POP, CLAIM_PRESENT, CLAIM_TAIL,
     CLAIM_TAIL_SEQUENCE, CLAIM_TAKE, CLAIM_TTL, CLAIM_TYPE, CLAIM_UPDATE, element_cell, key_cell,
 )
+from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, load_u64, reader_of, slice_of
@@ -43,12 +44,30 @@ cdef void check_races(Keyspace keys, const Change* change) noexcept nogil:
         if keys.claims.of_elements or keys.claims.counts_ttl_changes:
             _claim_own_parts(keys, change)
     elif not is_eviction(change):
+        if is_defeated(&keys.head, change):
+            _check_defeated(keys, change)
         if change.dot.timestamp <= keys.claims.newest or head_count(&keys.head, KIND_STREAM):
             _check_foreign_parts(keys, change)
         if keys.head.has_register and dot_compare(keys.head.dot, change.dot) == 0:
             _report_race(keys, _check_survivors(keys, change), keys.loaded_key(), change.dot)
         elif head_count(&keys.head, KIND_JSON) and (seen := _cleared_upto(keys, change)) != UINT64_MAX:
             _report_race(keys, _check_new_document(keys, seen), keys.loaded_key(), change.dot)
+
+
+cdef void _check_defeated(Keyspace keys, const Change* change) noexcept nogil:
+    """It is a race if a delete that took the value has won over a write, which no client will now get."""
+    cdef Dot deleted = keys.head.deleted
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    if deleted.origin != keys.own_origin or dot_compare(change.deleted, change.dot) == 0:
+        return
+    while part_next(&r, &part) == 1:
+        if _changes_value(&part):
+            _report_race(
+                keys, _missed_by(keys, key_cell(keys.loaded_key()), 1 << CLAIM_TAKE, deleted), keys.loaded_key(),
+                change.dot,
+            )
+            return
 
 
 cdef bint _counts_from_text(Keyspace keys, const Row* rows, size_t size, Slice value, Dot write) noexcept nogil:
@@ -178,6 +197,7 @@ cdef void _check_foreign_parts(Keyspace keys, const Change* change) noexcept nog
             continue
         if part.tag == PART_ELEMENT:
             of_key |= BY_ADDITION if part.flags else 1 << CLAIM_UPDATE
+            of_key |= (part.kind == KIND_MULTI) << CLAIM_TAKE
             found = _check_element(keys, cell, &part, change.dot) or found
         elif part.tag == PART_COUNTER:
             of_key |= BY_INCREMENT
@@ -240,7 +260,8 @@ cdef int _missed_by(Keyspace keys, uint64_t cell, int kinds, Dot write) noexcept
         # Two stores can issue the same timestamp.
         if kinds >> kind & 1 and keys.claims.get(kind, cell) >= write.timestamp:
             keys.claims.put(kind, cell, 0)
-            found = found or kind
+            # The fix for a revived key does not cover a value that was taken twice.
+            found = kind if found == CLAIM_PRESENT and kind == CLAIM_TAKE else found or kind
     return found
 
 
@@ -268,6 +289,14 @@ cdef void check_state_races(Keyspace keys) noexcept nogil:
         _check_overwrite(keys, keys.loaded_key(), write)
 
 
+cdef bint is_removed_here(Keyspace keys, const Part* part) noexcept nogil:
+    cdef size_t i
+    for i in range(keys.element.size if part.dot_count else 0):
+        if dot_compare(keys.element.dots[i].dot, dot_at(part.dots, 0)) == 0:
+            return False
+    return part.dot_count != 0
+
+
 cdef void check_element_race(Keyspace keys, const Change* change, const Part* part) noexcept nogil:
     cdef const Element* element = &keys.element
     cdef int found = 0
@@ -275,8 +304,10 @@ cdef void check_element_race(Keyspace keys, const Change* change, const Part* pa
         found = CLAIM_TYPE * _counts_from_text(keys, element.rows, element.row_count, part.value, change.dot)
     elif part.flags or not part.dot_count or part.kind == KIND_BITS:
         return
-    elif element.size == 0 and keys.claims.get(CLAIM_POP, key_cell(keys.loaded_key())) > dot_at(part.dots, 0).timestamp:
-        found = CLAIM_POP   # it is gone already, and this store has popped since its write
+    elif is_removed_here(keys, part) and (element.size == 0 or part.kind in (KIND_SET, KIND_SORTED_SET)) and (
+        keys.claims.get(CLAIM_POP, key_cell(keys.loaded_key())) > dot_at(part.dots, 0).timestamp
+    ):
+        found = CLAIM_POP   # this store has popped since that write
     else:
         found = _check_undone_removal(keys, change, part)
     _report_race(keys, found, keys.loaded_key(), change.dot)

@@ -1,25 +1,37 @@
 """Recording a replacement, and removing the loser of concurrent ones; see replacements.pxd."""
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.change cimport REGISTER_TOMBSTONE, put_dot, put_expiry, put_register, put_replacement
+from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_TOMBSTONE, put_dot, put_expiry, put_register, put_replacement
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen, join_rows
 from everwrite.crdt.kind_traits cimport is_type_kind
+from everwrite.crdt.scores cimport SCORE_SIZE, element_score, store_score
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_JSON, Element, ElementDot, Kind, Replacement, Row, element_clear, head_context, head_deadline,
-    head_kind, reset_row, rows_find,
+    KIND_BOUNDED, KIND_JSON, SHOWN_BYTES, Element, ElementDot, Kind, Replacement, Row, element_clear,
+    element_has_increments, head_context, head_count, head_deadline, head_kind, reset_row, row_live, rows_find,
+    show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.bit_writes cimport show_with_bits, size_with_bits
+from everwrite.keys.claims cimport key_cell
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_DELETE, note_discarded
-from everwrite.keys.deltas cimport delta_begin, delta_end
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport merge_element
+from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.json_view cimport json_content
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.order_checks cimport EFFECT_OUTSIDE, depend_on, effect_bit
+from everwrite.keys.strings cimport set_register
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_slice
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_slice, slice_of,
+)
 from everwrite.util.status cimport Status, fault_corrupt
+
+cdef enum:
+    REFILLED_BITMAP_BYTES_MAX = 1 << 20     # a larger one stays a set of bit writes
 
 
 cdef struct Losses:
@@ -115,9 +127,12 @@ cdef int _remove_dots(Keyspace keys, int kind, Slice name, Slice dots) noexcept 
 cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept nogil:
     cdef int64_t deadline_ms
     cdef int kind, status = keys.begin(key)
-    if status < 0 or head_context(&keys.head, keys.own_origin) <= after:
+    # An empty result competes too, though the key was missing here.
+    if status < 0 or (head_context(&keys.head, keys.own_origin) <= after and (status or not keys.is_shared(key))):
         return min(status, 0)
     kind, deadline_ms = head_kind(&keys.head), head_deadline(&keys.head)
+    if status == 0 and kind:
+        return Status.OK    # it has expired
     if kind == Kind.KIND_STRING or (kind == Kind.KIND_MULTI and keys.has_policies):
         return Status.OK    # as a SET, it follows the bucket's policy
     status = delta_begin(keys)
@@ -127,4 +142,69 @@ cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept n
         status |= put_replacement(&keys.delta, keys.head.replacement.dot, after)
     if status == Status.OK and deadline_ms:
         status = put_expiry(&keys.delta, deadline_ms)
-    return delta_end(keys) if status == Status.OK else status
+    status = status or delta_end(keys)
+    if status == Status.OK:
+        _depend_on_outside(keys, key)
+    return status
+
+
+cdef void _depend_on_outside(Keyspace keys, Slice key) noexcept nogil:
+    if keys.claims is not None:
+        depend_on(keys, key_cell(key), key_cell(key), effect_bit(EFFECT_OUTSIDE), keys.clock.last)
+
+
+cdef int op_end_refill(Keyspace keys, Slice key, uint64_t after) noexcept nogil:
+    cdef int status = Status.OK, kind = keys.begin(key)
+    cdef Dot replaced = keys.head.replacement.dot
+    # Of concurrent winning deletes, the newer one already keeps only its own region's writes.
+    if kind <= 0 or keys.delete_wins(key) or (replaced.origin == keys.own_origin and replaced.timestamp > after):
+        return min(kind, 0)
+    if kind == Kind.KIND_STRING:
+        return _write_string_whole(keys, key)
+    # A losing replacement keeps its increments, so they become plain values.
+    if kind in (Kind.KIND_MAP, Kind.KIND_SORTED_SET) and not (keys.head.field_deadline or lacks_increments(keys)):
+        status = _write_totals(keys, kind)
+    return status or op_end_replacement(keys, key, after)
+
+
+cdef int _write_string_whole(Keyspace keys, Slice key) noexcept nogil:
+    """Turn the increments and bit writes of the loaded string into a SET."""
+    cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
+    cdef Buffer copy
+    cdef Slice value
+    if head_count(&keys.head, Kind.KIND_BITS):
+        if size_with_bits(keys, keys.head.value) > REFILLED_BITMAP_BYTES_MAX:
+            _depend_on_outside(keys, key)
+            return Status.OK
+    elif own == NULL or not row_live(own):
+        return Status.OK
+    cdef int status = show_with_bits(keys, &value)
+    buffer_init(&copy)
+    if status > 0:
+        status = put_bytes(&copy, value.data, value.size) or set_register(keys, key, buffer_slice(&copy))
+    buffer_free(&copy)
+    return min(status, 0)
+
+
+cdef int _write_totals(Keyspace keys, int kind) noexcept nogil:
+    """Overwrite the loaded key's elements that have increments with their values."""
+    cdef uint8_t text[SHOWN_BYTES]
+    cdef Walk walk
+    cdef Slice name, value = slice_of(text, SCORE_SIZE)
+    cdef int status = delta_begin(keys)
+    cdef size_t empty = keys.delta.size
+    if status < 0:
+        return status
+    status = keys.walk_elements(kind, &walk)
+    walk.now_ms = live_elements_view(kind)
+    while status >= 0 and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        if walk_element(&walk, keys.lsm, &keys.element) < 0:
+            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
+        elif element_has_increments(&keys.element):
+            if kind == Kind.KIND_SORTED_SET:
+                store_score(text, element_score(&keys.element))
+            else:
+                show_element(&keys.element, <char*>text, &value)
+            status = put_element(keys, kind, name, ELEMENT_WRITE, value, 0, True)
+    walk_free(&walk, keys.lsm)
+    return min(status, 0) if status < 0 or keys.delta.size == empty else delta_end(keys)

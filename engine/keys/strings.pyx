@@ -9,13 +9,14 @@ from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_reg
 from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.bit_writes cimport op_fold_bits
-from everwrite.keys.claims cimport CLAIM_NX
+from everwrite.keys.claims cimport CLAIM_NX, key_cell
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_floor_anew,
     put_large_register, put_removals, put_resets, sum_checked,
 )
 from everwrite.keys.fast_path cimport get_short, increment_quick, set_quick
 from everwrite.keys.keyspace cimport Keyspace, SetFlag
+from everwrite.keys.order_checks cimport EFFECT_REMOVE, EFFECT_TTL, depend_on, effect_bit
 from everwrite.keys.siblings cimport one_sibling, op_sibling_write
 from everwrite.storage.memtable cimport LARGE_VALUE
 from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, put_u8, slice_of
@@ -113,6 +114,7 @@ cdef int op_increment(Keyspace keys, Slice key, int64_t amount, int64_t* result)
     cdef Slice value
     cdef uint8_t number[24]
     cdef int64_t current = 0
+    cdef uint64_t cell
     cdef bint alone = not keys.log.grouping
     cdef int status = _increment(keys, key, amount, result)
     if status != Status.ERR_WRONG_TYPE or not keys.has_policies or keys.begin(key) != Kind.KIND_MULTI:
@@ -129,6 +131,9 @@ cdef int op_increment(Keyspace keys, Slice key, int64_t amount, int64_t* result)
     status = atomic_begin(keys) if alone else Status.OK
     if status >= 0:
         status = set_register(keys, key, value)
+    if status >= 0 and keys.claims is not None:
+        cell = key_cell(key)
+        depend_on(keys, cell, cell, effect_bit(EFFECT_REMOVE) | effect_bit(EFFECT_TTL), keys.clock.last)
     if status >= 0:
         status = _increment(keys, key, amount, result)
     return atomic_finish(keys, status) if alone else status

@@ -26,6 +26,7 @@ from everwrite.server.commands.resp.replies cimport is_word, reply_error_about, 
 from everwrite.server.commands.resp.resp cimport (
     Parsed, Parser, parser_free, parser_init, parser_next, reply_array, reply_bulk, reply_error, reply_null,
 )
+from everwrite.server.commands.resp.steps cimport steps_begin, steps_end
 from everwrite.server.commands.resp.values cimport reply_null_array
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_slice, load_u64, put_slice, put_u64,
@@ -353,6 +354,8 @@ cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
     if status < 0:
         reply_status(call.reply, status)
         return
+    if group.writes:
+        steps_begin(store.keyspace)
     reply_array(call.reply, count)
     group.at = group.measured = 0
     call.database = group.database
@@ -376,7 +379,10 @@ cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
             # One run finds the undeclared keys of all its scripts.
             trial, call.aborted = True, False
     call.aborted |= trial
-    if group.writes and (call.reply.failed or call.aborted or status < 0 or not fits):
+    cdef bint commits = fits and status >= 0 and not (call.reply.failed or call.aborted)
+    if group.writes:
+        status = steps_end(store.keyspace, commits) or status
+    if group.writes and (status < 0 or not commits):
         atomic_rollback(store.keyspace)
     elif group.writes:
         status = atomic_end(store.keyspace)

@@ -33,6 +33,7 @@ from everwrite.server.commands.resp.replies cimport (
 from everwrite.server.commands.resp.resp cimport (
     reply_bulk, reply_error, reply_integer, reply_null, reply_ok, reply_raw, reply_simple,
 )
+from everwrite.server.commands.resp.steps cimport StepFlag, note_deletion, step_flags
 from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, last_fault
@@ -75,6 +76,8 @@ cdef int delete_key(Store store, const Call* call, Slice key) noexcept nogil:
 
 
 cdef int delete_unseen(Store store, Call* call, Slice key) noexcept nogil:
+    if step_flags(key) & StepFlag.STEP_READ and not store.keyspace.delete_wins(key):
+        return 0    # as GETDEL, the poll leaves a value that has not arrived for the next one
     cdef NoopProbe probe = noop_probe(store.keyspace, call, key)
     cdef int status = op_delete_unseen(store.keyspace, key)
     noop_record(store.keyspace, &probe)
@@ -91,6 +94,7 @@ cdef void run_del(Store store, Call* call) noexcept nogil:
             status = op_clear(store.keyspace, call.args[i])     # the enclosing command replaces the key
         else:
             status = delete_key(store, call, call.args[i]) or delete_unseen(store, call, call.args[i])
+            note_deletion(store.keyspace, call.args[i])
         if status < 0:
             break
         removed += status

@@ -8,6 +8,7 @@ from everwrite.crdt.databases cimport REGION_TAG_MASK, without_database
 from everwrite.keys.claims cimport ClaimKind, element_cell, key_cell
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.depending cimport Preceding, note_dependencies, note_preceding
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command, Family, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.id_counters cimport IdCounter, IdCounters, note_increment, note_written_name
 from everwrite.server.commands.resp.replies cimport is_word
@@ -116,6 +117,7 @@ def define_claims(int index, row, claims, str count_use):
 
 cdef void run_claiming(Store store, const Command* command, Call* call) noexcept nogil:
     cdef const ClaimRules* rules = &claim_rules[command.index]
+    cdef Preceding before
     if store.keyspace.claims.command_state == NULL:
         store.keyspace.claims.command_state = calloc(1, sizeof(ClaimingState))
     cdef ClaimingState* state = <ClaimingState*>store.keyspace.claims.command_state
@@ -129,7 +131,10 @@ cdef void run_claiming(Store store, const Command* command, Call* call) noexcept
     elif call.internal or not rules.is_leaf:
         command.run(store, call)
     elif command.family == Family.FAMILY_WRITE:
+        before.in_script = state.in_script
+        note_preceding(store.keyspace, call, &before)
         _run_write(store, command, call, state)
+        note_dependencies(store.keyspace, call, &before)
     else:
         if rules.use == USE_POLL and (is_word(call.args[2], b"-INF") or _is_score_zero(call)):
             _put_hint(store.keyspace, state, ~key_cell(call.args[1]), key_cell(call.args[1]))
@@ -174,8 +179,10 @@ cdef void _run_write(Store store, const Command* command, Call* call, ClaimingSt
             store.keyspace.claims.of_elements = rules.each[i].kind
         elif rules.each[i].when == WHEN_COUNTED:
             applying |= 1 << i
-        # The delete of an absent key can be a change, but takes nothing.
-        elif rules.each[i].kind != ClaimKind.CLAIM_TAKE or command.creates or store.keyspace.begin(call.args[1]) > 0:
+        # The delete of an absent key can be a change, but takes nothing unless it wins.
+        elif rules.each[i].kind != ClaimKind.CLAIM_TAKE or command.creates or (
+            store.keyspace.begin(call.args[1]) > 0 or store.keyspace.delete_wins(call.args[1])
+        ):
             applying |= 1 << i
     command.run(store, call)
     store.keyspace.claims.of_elements = 0

@@ -18,6 +18,9 @@ from everwrite.server.commands.resp.replies cimport (
     is_word, reply_error_about, reply_sent, reply_status, reply_wrong_arity,
 )
 from everwrite.server.commands.resp.resp cimport ReplyFailure, reply_error, reply_raw
+from everwrite.server.commands.resp.steps cimport (
+    StepFlag, forget_undone_deletions, has_steps, mark_step, steps_begin, steps_end,
+)
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_reserve, put_bytes, slice_of, store_u64,
@@ -232,6 +235,8 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     if groups:
         status = atomic_begin(store.keyspace)
     if status == Status.OK:
+        if groups and (command.routed or command.encloses):
+            steps_begin(store.keyspace)
         if call.depth == 0:
             fault.offset = fault.refused = 0
         if not _has_disk_fault(fault):
@@ -246,7 +251,9 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
             call.aborted, status = True, fault.refused
         elif writes and fault.offset == GROUP_BYTES_LIMIT:
             _refuse_large_group(call, mark)
-        if groups and (call.reply.failed or call.aborted):
+        if groups:
+            status = steps_end(store.keyspace, not (call.reply.failed or call.aborted)) or status
+        if groups and (call.reply.failed or call.aborted or status < 0):
             atomic_rollback(store.keyspace)
         elif groups:
             status = atomic_end(store.keyspace)
@@ -290,6 +297,14 @@ cdef bint _names_other_database(const Command* command, const Slice* args, size_
     return False
 
 
+cdef void _note_step(Store store, const Command* command, const Call* call) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(command, call.args, call.count)
+    forget_undone_deletions(store.keyspace)
+    if command.family == Family.FAMILY_READ and not call.internal and arity_fits(command, call.count):
+        while keys_next(&walk) and walk.position:
+            mark_step(walk.key, StepFlag.STEP_READ)
+
+
 cdef void run_nested(Store store, Call* call, const Slice* args, size_t count) noexcept nogil:
     cdef const Command* command = command_of(args, count)
     cdef Call inner = call[0]
@@ -314,6 +329,8 @@ cdef void run_nested(Store store, Call* call, const Slice* args, size_t count) n
         reply_status(call.reply, Status.ERR_MEMORY)
     elif call.user.size == 0 or call.authorize == NULL or call.authorize(call.policy, command, &inner):
         run_command(store, command, &inner)
+        if has_steps():
+            _note_step(store, command, &inner)
     call.hits = inner.hits
     call.misses = inner.misses
     call.aborted |= inner.aborted

@@ -55,7 +55,9 @@ _RACES: Final = {
     "tail": ("add entries that XREAD has passed to", "Or read with a consumer group, which gets late entries too"),
     "ttl": ("undo each other's TTL changes on", "Or set the TTL with each write, instead of keeping it"),
     "type": ("write different types to", "Or use one type for each key and field"),
-    "revive": ("undo deletes by conditional writes to", "Concurrent writes then lose to the delete"),
+    "cap": ("exceed the cap of", "If an excess until the next trim is harmless, set sharing=allow"),
+    "order": ("run commands that fit no single order on", "Or let each region write its own keys or elements"),
+    "revive": ("undo deletes by concurrent writes to", "Concurrent writes then lose to the delete"),
 }
 
 
@@ -150,7 +152,10 @@ class UnsafeSharing:
         allowed, before = shared_prefixes_in(self._settings()), self.active()
         ended = self._last.keys() - self._unsettled()
         rules = rules_in(self._settings())
+        named = {key for key, kind, _ in races if kind not in ("order", "revive")}
         for (key, kind, origin), count in races.items():
+            if kind == "order" and key in named:
+                continue  # the same race, found by the general rule too
             database = database_of(key)
             name = key[len(database_prefix(database)) :]
             internal = is_regional_id(database) or (database == 0 and reserved_range_end(key))
@@ -220,7 +225,9 @@ def _deletes_win(settings: Settings, name: bytes) -> bool:
 def _is_symptom(group: Sharing, active: set[Sharing]) -> bool:
     """Whether the fix for another race on the same keys covers this one, whose own advice would mislead."""
     others = {each.kind for each in active if each[:2] == group[:2] and each != group and each.prefix}
-    return bool(others) if group.kind == "revive" else "pop" in others and group.kind != "nx"
+    if group.kind == "order":
+        return bool(others)
+    return bool(others - {"order"}) if group.kind == "revive" else "pop" in others and group.kind != "nx"
 
 
 def _prefix_of(key: bytes) -> str:

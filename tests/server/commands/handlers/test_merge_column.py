@@ -171,8 +171,11 @@ def data(region):
     return [*(value_of(region, key) for key in keys), code]
 
 
-def play(servers, setup, *steps):
-    """Run (region, words) steps in time order without replication between them. Returns the replies and the data."""
+def play(servers, setup, *steps, stable=False):
+    """Run (region, words) steps in time order without replication between them. Returns the replies and the data.
+
+    `stable`: the regions know that both have the setup.
+    """
     first, second = steps[0][0], steps[1][0]
 
     def settle():
@@ -181,6 +184,8 @@ def play(servers, setup, *steps):
 
     first.run(f"flushall / script flush / function flush / {setup}")
     settle()
+    for region in (first, second) if stable else ():
+        region.store.raise_horizon(region.store.applied)
     known = {word: LOOKUPS[word](first) for _, words in steps for word in words if word in LOOKUPS}
     replies = []
     for pause_ms, (region, words) in zip((10, 1), steps, strict=True):
@@ -220,8 +225,8 @@ def test_two_regions_against_the_serial_orders(servers, setup, words):
     outcome = rule_of(words)[2].outcome
     races(servers)
     serial, merged = results(servers, setup, *sides(words))
-    if races(servers):
-        assert any(result not in serial for result in merged), "a harmless merge was reported"
+    if found := races(servers):
+        assert any(result not in serial for result in merged), f"a harmless merge was reported: {found}"
     else:
         assert outcome is not Outcome.RACE, "a race was not reported"
     serial_data = [found for _, found in serial]

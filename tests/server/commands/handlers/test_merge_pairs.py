@@ -47,6 +47,13 @@ INDISTINGUISHABLE = {
     ("set k b nx", "set k a"),
     ("setrange k 0 2", "append k 1"),
     *permutations(("ltrim k 0 1", "rpop k")),
+    # Or one of its commands that changed nothing could have ruled that order out.
+    *((first, "smove k j x") for first in ("del k", "sadd k x", "rename k j")),
+    *((first, "sunionstore j k") for first in ("rename k j", "smove k j x")),
+    *((first, "lset k 0 d") for first in ("lpush k a", "linsert k before y c")),
+    ("sunionstore j k", "smove k j x"),
+    ("linsert k before y c", "ltrim k 1 -1"),
+    ("lmove k k left right", "linsert k before y c"),
     *(
         pair
         for pop in ("json.arrpop k $.l 0", "json.arrtrim k $.l 1 -1")
@@ -65,11 +72,11 @@ def test_data_that_fits_neither_order_is_reported(servers, setup):
     missed, harmless = [], set()
     for earlier, later in pairs:
         orders = serial[earlier, later], serial[later, earlier]
-        merged = play(servers, setup, (east, earlier), (west, later))
+        merged = play(servers, setup, (east, earlier), (west, later), stable=True)
         names = b" ".join(earlier).decode(), b" ".join(later).decode()
         if not races(servers):
             missed += [names] * (merged[1] not in [found for _, found in orders])
         elif merged in orders:
             harmless.add(names)
     assert missed == []
-    assert harmless <= INDISTINGUISHABLE
+    assert sorted(harmless - INDISTINGUISHABLE) == []

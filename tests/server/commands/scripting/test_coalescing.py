@@ -82,7 +82,9 @@ def test_scripts_merge_replay_and_feed_as_their_commands_do(tmp_path, seed):
                 for at, each in enumerate(chosen)
             ]
             side = random.randrange(2)
-            expected = plain[side].after(*plain).pipeline([each.split() for each in commands])
+            # A transaction makes the same replacements, and does not coalesce.
+            transaction = [each.split() for each in ("multi", *commands, "exec")]
+            expected = plain[side].after(*plain).pipeline(transaction)[-1]
             assert script(scripted[side].after(*scripted), commands) == expected
             if merge := random.choice([None, None, exchange, exchange, collect_garbage if step > 30 else None]):
                 for one, other in (scripted, plain):

@@ -69,6 +69,12 @@ CASES = [
     (None, "", "incr k:country:ID / hincrby j id 1"),
     ("id", "", "incrby seq:k 100"),
     ("id", "", "hincrby k nextUserId 1"),
+    ("id", "", "xadd k 8 f v", "xadd k 7 f v"),
+    ("cap", "xadd k 1 f v", "xadd k maxlen 1 * f v"),
+    (None, "xadd k 1 f v", "xadd k maxlen ~ 1 * f v"),
+    ("take", "set k 1", "multi / get k / del k / exec"),
+    ("order", "sadd k x y", "sadd k x / srem k y", "sadd k y / srem k x"),
+    ("order", "", "multi / del k / rpush k a / exec", "rpush k b"),
     ("tail", "", "xadd k * f v / xread streams k 0", "xadd k * f v"),
     ("pop", "rpush k a b c", "ltrim k 1 -1"),
     ("pop", "rpush k a b c", "ltrim k 0 -2"),
@@ -95,7 +101,8 @@ CASES = [
     (None, "set k 1", "expire k 100", "set k 2 keepttl"),
     (None, "set k 1 ex 100", "set k 2 keepttl"),
     (None, "set k 1", "set k 2 keepttl / expire k 50", "expire k 100"),
-    (None, "rpush k a b", "lpush k c / ltrim k 0 1"),
+    ("cap", "rpush k a b", "lpush k c / ltrim k 0 1"),
+    (None, "rpush k a b", "lpush k c / ltrim k 0 9"),
     (None, "rpush k a b", "ltrim k -1 -1"),
     (None, "rpush k a b", "ltrim k 1 -1", "rpush k c"),
     (None, "rpush k a b", "lrem k 0 a"),
@@ -171,7 +178,8 @@ def test_only_concurrent_commands_that_rely_on_each_other_race(pair, case):
         run(west.after(east), later, scope)
         exchange(east.store, west.store)
         found = {kind for region in pair for _, kind, _ in take_races(region.store)}
-        assert found == ({kind} if kind and concurrent else set())
+        # A report of a particular kind stands for `order`.
+        assert (found - {"order"} or found) == ({kind} if kind and concurrent else set())
 
 
 def test_claims_name_commands_that_act_on_keys():

@@ -26,7 +26,7 @@ class Reports:
         return [f"{each.prefix} {each.kind}" for each in self._sharing.active()]
 
 
-@pytest.mark.parametrize("kind", ["nx", "take", "update", "id", "tail"])
+@pytest.mark.parametrize("kind", ["nx", "take", "update", "id", "tail", "cap", "order"])
 def test_only_queues_are_advised_to_be_regional(kind):
     for group in (Sharing(0, "p:", kind), Sharing(3, "p:", kind)):
         assert "`everwrite home move p: REGION`" in str(group)
@@ -36,7 +36,8 @@ def test_only_queues_are_advised_to_be_regional(kind):
 @pytest.mark.trio
 async def test_a_queue_gets_one_advice(monkeypatch):
     races = "bull:wait pop", "bull:id id", "bull:events tail", "lock:1 nx", "lock:1 revive", "user:id id"
-    assert Reports(monkeypatch).after(*races) == ["bull: pop", "lock: nx", "user: id"]
+    races += "user:1 order", "login:1 order", "login:1 revive", "set:1 order"
+    assert Reports(monkeypatch).after(*races) == ["bull: pop", "lock: nx", "login: revive", "set: order", "user: id"]
 
 
 @pytest.mark.trio

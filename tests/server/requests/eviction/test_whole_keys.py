@@ -267,3 +267,21 @@ def test_no_key_returns_after_a_delete_or_a_second_eviction(volatile):
     evict_all(west, "volatile-lru")
     settle(*volatile)
     assert [region("dbsize") for region in volatile] == [0] * 3
+
+
+@pytest.mark.parametrize("by_state", [False, True])
+def test_a_longer_ttl_does_not_double_a_key_that_was_evicted_and_filled_again(three, by_state):
+    east, west, _ = three
+    fill = "rpush list 1 2 / expire list 900" + " / incrby counter 5 / expire counter 900" * (not by_state)
+    for region in three:
+        limit(region, "1gb", "volatile-lru")
+    east.run(fill)
+    settle(*three)
+    for_each_key(west, "expire", 2000)
+    evict_all(east.after(west), "volatile-lru")
+    east.run(fill)
+    if by_state:
+        join_state(east.store, west.store, b"list")
+    collect_garbage(*(region.store for region in three))
+    expected = [[b"1", b"2"], None if by_state else b"5"]
+    assert [region.run("lrange list 0 -1 / get counter") for region in three] == [expected] * 3

@@ -1,0 +1,73 @@
+"""Finds sequences of commands whose merge fits no order, although each pair of commands does.
+
+A command that has missed another region's older write can usually count as the earlier one. It cannot if this store
+has also written the key in between: the other region's next command may have to precede that write. So a command
+*depends* on the effects that would change its result, as of this store's previous write to the key, and a change with
+such an effect that is older still is a race. In a transaction the time is the command's own.
+
+A change that removes only part of this store's updates counts as older than the rest. Dependencies are stored as claims
+(claims.pxd). All functions need `keys.claims`. Thread safety: needs the lock.
+"""
+
+from libc.stdint cimport uint64_t
+
+from everwrite.crdt.change cimport Change, Part
+from everwrite.crdt.state cimport TtlWrite
+from everwrite.keys.keyspace cimport Keyspace
+
+cdef enum Effect:
+    # Of a key. The numbers continue ClaimKind.
+    EFFECT_ADD = 14             # any write or increment
+    EFFECT_REMOVE = 15          # of an element, or of the whole value
+    EFFECT_CLEAR = 16           # DEL or SET
+    EFFECT_HEAD = 17            # a push to that end of a list
+    EFFECT_TAIL = 18
+    EFFECT_INSERT = 19
+    EFFECT_RESCORE = 20         # a new score for a member that had one
+    EFFECT_TTL = 21
+    EFFECT_PERSIST = 22
+    EFFECT_ENTRY = 23           # a new entry of a stream
+    EFFECT_GROUP = 24           # a consumer group changes, or one of its consumers or pending entries is removed
+    EFFECT_IN_RANGE = 25        # a score from LIMIT_LOW to LIMIT_HIGH, or an increment
+    EFFECT_OVER_CAP = 26        # any change that leaves more than LIMIT_SIZE elements
+    EFFECT_SURVIVOR = 27        # an increment of an element that this store has overwritten since
+    EFFECT_OUTSIDE = 28         # an addition that is no part of a replacement
+    EFFECT_ON_SOURCE = 29       # any change. It is no race, but makes the key LINK_TARGET depend on EFFECT_ON_TARGET
+    EFFECT_ON_TARGET = 30
+    EFFECT_TAKEN = 31           # a removal from a value that a transaction has read and deleted
+    # Of an element, or of the items with one value.
+    EFFECT_ELEMENT_ADD = 32
+    EFFECT_ELEMENT_RESET = 33   # it is removed, or overwritten unconditionally
+    EFFECT_ELEMENT_INCREMENT = 34
+    EFFECT_ELEMENT_SPLIT = 35   # a reset that this store's increments survive, whenever it was made
+    # In place of times, the operands of the above.
+    LIMIT_LOW = 36
+    LIMIT_HIGH = 37
+    LIMIT_SIZE = 38
+    LINK_TARGET = 39
+    OVERLAPPED_AT = 40          # a replacement by this store that has missed a change
+    DEFEATED_AT = 41            # a winning delete that has removed a change
+    EXPIRED_AT = 42             # a write of this store that has found the key expired
+    EMPTIED_AT = 43             # one that has found it empty, but with a TTL
+    ANY_EFFECT = 44             # the newest dependency on the key or its elements
+
+cdef enum:
+    # Reported only: a replacement has arrived, so the EFFECT_OUTSIDE races of its origin on that key were none.
+    RACE_REPLACED = 45
+
+
+cdef inline uint64_t effect_bit(int effect) noexcept nogil:
+    return <uint64_t>1 << effect
+
+
+cdef inline uint64_t current_time(Keyspace keys) noexcept nogil:
+    """As a timestamp. The clock does not tick for a command that writes nothing."""
+    return max(keys.clock.last, <uint64_t>keys.clock.now_ms() << 16)
+
+
+# Record that a command depends on a mask of `effects` as of `timestamp`. `cell` is `key` or one of its elements.
+cdef void depend_on(Keyspace keys, uint64_t key, uint64_t cell, uint64_t effects, uint64_t timestamp) noexcept nogil
+# After another store's delta has been joined into the loaded key, which had the TTL `before`, and perhaps content.
+cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint was_live) noexcept nogil
+# Before another store's part is joined into the loaded element.
+cdef void check_element_order(Keyspace keys, const Change* change, const Part* part) noexcept nogil

@@ -1,0 +1,3 @@
+from collections.abc import Iterable
+
+def define_dependencies(index: int, dependencies: Iterable[object]) -> None: ...

@@ -1,0 +1,71 @@
+"""Transactions and scripts that delete a key: refills win whole, and polls leave what has not arrived."""
+
+import pytest
+
+from everwrite.bindings import discarded
+from tests.support.regions import regions
+from tests.support.stores import exchange, replayed
+
+REFILL = "redis.call('del', KEYS[1]); redis.call('rpush', KEYS[1], ARGV[1])"
+
+
+@pytest.fixture
+def both(tmp_path):
+    with regions(tmp_path, 2, shared=True) as found:
+        for region in found:
+            discarded.keep_notes(region.store)
+        yield found
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "multi / del k / rpush k {0} / exec",
+        "multi / rpush k 0 / unlink j k / rpush k 0 / del k / rpush k {0} / exec",
+        f'eval "{REFILL}" 1 k {{0}}',
+        f'multi / eval "{REFILL}" 1 k {{0}} / exec',
+    ],
+)
+def test_the_newer_refill_wins_and_the_other_is_journaled(both, script):
+    east, west = both
+    east.run(script.format("older"))
+    west.after(east).run(script.format("newer"))
+    exchange(east.store, west.store)
+    for region in both:
+        assert region("lrange", "k", 0, -1) == [b"newer"]
+        (note,) = discarded.take_notes(region.store)[0]
+        assert (note.rule, [item for _, item in note.content][-1]) == ("replace", b"older")
+        with replayed(region.store) as copy:
+            assert copy.digest() == east.store.digest()
+
+
+def test_a_refill_keeps_its_values_and_ttls(both):
+    east, west = both
+    east.run("""
+        multi / del h z n b t / hincrbyfloat h f 1.5 / hset h g a / zincrby z 2.5 m / incrby n 3 / setbit b 1 1
+        hsetex t ex 500 fields 1 f 1 / hincrby t f 1 / expire h 500 / expire n 500 / exec
+    """)
+    exchange(east.store, west.store)
+    for region in both:
+        values = region.run("hmget h f g / zscore z m / mget n b / hget t f")
+        assert values == [[b"1.5", b"a"], b"2.5", [b"3", b"@"], b"2"]
+        assert min(*region.run("ttl h / ttl n"), *region("httl", "t", "fields", 1, "f")) > 400
+
+
+@pytest.mark.parametrize(
+    ("poll", "left"),
+    [
+        ("multi / get k / del k / exec", b"paid"),
+        (f"multi / mget k {' '.join(map(str, range(200)))} / unlink k / exec", b"paid"),
+        ("""eval "local v = redis.call('get', KEYS[1]); redis.call('del', KEYS[1]); return v" 1 k""", b"paid"),
+        ("multi / get j / del k / exec", None),
+        ("multi / get k / exec / multi / del k / exec", None),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_an_empty_poll_deletes_nothing_but_an_invalidation_does(both, poll, left):
+    east, west = both
+    east("set", "k", "paid")
+    west.after(east).run(poll)
+    exchange(east.store, west.store)
+    assert [region("get", "k") for region in both] == [left] * 2

@@ -1,0 +1,1 @@
+"""The exhaustive search over pairs of command sequences in two regions."""

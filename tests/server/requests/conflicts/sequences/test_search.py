@@ -1,0 +1,102 @@
+"""Every outcome of two regions' sequences fits an order on one server or is reported, and common ones are right."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from tests.server.requests.conflicts.sequences.domains import (
+    DOMAINS,
+    HASH,
+    LATE,
+    LIST,
+    OLD_TTL,
+    SET,
+    STRING,
+    ZSET,
+    Domain,
+)
+from tests.server.requests.conflicts.sequences.oracle import units_of
+from tests.server.requests.conflicts.sequences.search import ALTERNATING, SUCCESSIVE, Case, Verdict, searching
+from tests.support.sampling import SOAK
+
+SAMPLE = 150
+# What applications send: the reads, the setup, and each region's commands. Those in brackets are a transaction.
+COMMON = [
+    (LIST, "rpush k x", f"[del k / rpush k @ @@ / {LATE}]"),
+    (LIST, "", "[del k / rpush k @ / rpush k @@]"),
+    (HASH, "hset k f 9", f"[del k / hset k f@ @ / hincrby k n @ / {LATE}]"),
+    (ZSET, "zadd k 9 x", "[del k / zincrby k @ x / zadd k 1 m@]"),
+    (STRING, "set k 9", "[del k / incrby k @]"),
+    (STRING, "", "[del k / setbit k @ 1]"),
+    (STRING, "", "set k @", "[get k / del k]"),
+    (LIST, "rpush k x", "rpush k @", "[lrange k 0 -1 / del k]"),
+    (HASH, "hset k f 9", "hincrby k f 1", "[hgetall k / del k]"),
+    (STRING, "", f"incr k / {LATE} nx / incr k"),
+    (STRING, "", f"[incr k / {LATE}]"),
+    (STRING, "set k 9", f"set k @ / {LATE} / del k"),
+    (STRING, "incr k", "incr k / incr k", "incr k / getset k 0"),
+    (STRING, "", "[setbit k @ 1 / setbit k 2@ 1 / setbit k @ 1]"),
+    (HASH, f"hset k f 9 / {OLD_TTL}", f"[hset k seen @ / hincrby k hits 1 / {LATE}]"),
+    (HASH, "hset k f1 9 f2 9", "hset k g@ 1 / hdel k f@ / hset k h@ 1"),
+    (HASH, f"hset k f 9 / {OLD_TTL}", f"[hset k g 1 / {LATE}]", "del k"),
+    (SET, "sadd k x", f"sadd k @ / {LATE} / srem k @"),
+    (LIST, "rpush k x y", "rpush k @ / rpush k @", "rpush k @ / lpop k / lpop k"),
+    (LIST, "rpush k x y", "lpush k @", "lpush k @ / rpop k"),
+    (LIST, "rpush k x y", "rpush k @", "[lrange k 0 0 / ltrim k 1 -1]"),
+    (LIST, "rpush k x", "[lrem k 0 @ / lpush k @ / ltrim k 0 9]"),
+    (ZSET, "zadd k 1 old", f"[zremrangebyscore k 0 5 / zadd k 1@ m@ / {LATE}]"),
+    (ZSET, "", f"[zremrangebyscore k 0 5 / zadd k 1@ m@ / {LATE}]"),
+    (ZSET, "zadd k 5 x", "zadd k gt 1@ x / zadd k gt 3 x"),
+    (ZSET, "zadd k 1 x 2 y", "zadd k 1@ m@", "zadd k 1@ m@ / zpopmin k"),
+    (ZSET, "zadd j 5 x", "zincrby j 1 x", "zincrby j 1 x / zunionstore k 1 j"),
+    (SET, "sadd j x", "[sunionstore k j / smembers k / del k]"),
+    (SET, "sadd j x", f"sunionstore k j / {LATE}"),
+    (LIST, "rpush k x", "rpush k @", "rpush k @ / rename k j"),
+]
+
+
+def units(text, side):
+    return units_of(tuple(text.strip("[]").split(" / ")), side, atomic=text.startswith("["))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "policy"),
+    [
+        pytest.param(name, policy, marks=[pytest.mark.soak] * (policy != "lww" or bool(domain.eviction)))
+        for name, domain in DOMAINS.items()
+        for policy in domain.policies
+    ],
+)
+def test_no_outcome_is_wrong_in_silence(tmp_path, name, policy, record_property):
+    with searching(tmp_path, DOMAINS[name], policy) as search:
+        counts, silent = Counter(), []
+        for outcome in search.judge(search.cases() if SOAK else search.sample(Random(name), SAMPLE)):
+            counts[outcome.verdict.name] += 1
+            silent += [f"{outcome.case} gives {outcome.final!r}"] * (outcome.verdict is Verdict.SILENT)
+    record_property("outcomes", dict(counts))
+    assert sorted(silent, key=len)[:20] == []
+    assert counts["RIGHT"]
+
+
+def test_the_search_finds_a_race_that_nothing_reports(tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.server.requests.conflicts.sequences.search.take_races", lambda _: [])
+    with searching(tmp_path, DOMAINS["queues"], "lww") as search:
+        (outcome,) = search.judge([Case("rpush k x y", (units("lpop k", 1), units("lpop k", 2)))])
+    assert outcome.verdict is Verdict.SILENT
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reads", [STRING, LIST, HASH, SET, ZSET], ids=lambda reads: reads.split()[0])
+def test_common_sequences_merge_without_a_report(tmp_path, reads):
+    cases = [
+        Case(setup, (units(east, 1), units(west, 2)), timing)
+        for shown, setup, *texts in COMMON
+        if shown == reads
+        for east, west in {(texts[0], texts[-1]), (texts[-1], texts[0])}
+        for timing in (SUCCESSIVE, ALTERNATING)
+    ]
+    with searching(tmp_path, Domain((), "", f"dump j / {reads}"), "lww") as search:
+        found = [(str(each.case), each.verdict, each.races) for each in search.judge(cases)]
+    assert [each for each in found if each[1] is not Verdict.RIGHT] == []
