@@ -6,7 +6,7 @@ import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Final
+from typing import Any, Final, Protocol
 
 import trio
 
@@ -100,6 +100,10 @@ class FairLimiter:
             granted.set()
 
 
+class _Connected(Protocol):
+    def getpeername(self) -> Any: ...
+
+
 class ConnectionLimit:
     """Allows `most` connections, called `name`. Beyond that, the host with most of them loses its oldest one."""
 
@@ -111,10 +115,10 @@ class ConnectionLimit:
         return len(self._hosts)
 
     @contextmanager
-    def hold(self, stream: trio.SocketStream) -> Iterator[trio.CancelScope]:
+    def hold(self, sock: _Connected) -> Iterator[trio.CancelScope]:
         """Count a connection during the block, which is cancelled if there is no room, or to make room."""
         with trio.CancelScope() as scope:
-            self._hosts[scope] = host = _peer_host(stream)
+            self._hosts[scope] = host = _peer_host(sock)
             if len(self._hosts) > self._most:
                 held = Counter(self._hosts.values())
                 held[host] -= 1
@@ -128,9 +132,9 @@ class ConnectionLimit:
                 self._hosts.pop(scope, None)
 
 
-def _peer_host(stream: trio.SocketStream) -> str:
+def _peer_host(sock: _Connected) -> str:
     try:
-        address = stream.socket.getpeername()
+        address = sock.getpeername()
     except OSError:
         return "unknown"  # it has been reset
     return str(address[0]) if isinstance(address, tuple) else "unknown"

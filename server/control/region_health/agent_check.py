@@ -140,7 +140,7 @@ class AgentCheck:
 
     async def _serve(self, stream: trio.SocketStream) -> None:
         try:
-            with self._askers.hold(stream), trio.move_on_after(ASKER_SECONDS):
+            with self._askers.hold(stream.socket), trio.move_on_after(ASKER_SECONDS):
                 async with stream:
                     await stream.send_all(self.answer(trio.current_time()))
                     await stream.send_eof()

@@ -113,7 +113,7 @@ class NameServer:
         held = b""
         with (
             stream.socket,
-            self._connections.hold(stream),
+            self._connections.hold(stream.socket),
             suppress(trio.BrokenResourceError, trio.TooSlowError, OSError),
         ):
             while True:

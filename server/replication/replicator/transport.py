@@ -397,7 +397,7 @@ class Transport:
         assert self._server_context is not None, "no listener without certificates"
         tls = TlsSocket(stream, self._server_context, server_side=True)
         # The tunnel has its own limit, so that a flood of records cannot lock out the nodes of this region.
-        counted = self._handshakes.hold(stream) if tunnelled is None else trio.CancelScope()
+        counted = self._handshakes.hold(tls) if tunnelled is None else trio.CancelScope()
         try:
             with counted as scope, trio.fail_after(HANDSHAKE_SECONDS * (2 if self.replicator.peers.many else 1)):
                 await trio.lowlevel.checkpoint_if_cancelled()  # a refusal costs no cryptography

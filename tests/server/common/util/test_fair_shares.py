@@ -61,7 +61,7 @@ async def test_the_host_with_most_connections_loses_its_oldest_one():
     limit = ConnectionLimit("connections", 4, lambda _event, host: payers.append(host))
 
     async def connect(name):
-        with limit.hold(SimpleNamespace(socket=SimpleNamespace(getpeername=lambda: (name[0], 1)))):
+        with limit.hold(SimpleNamespace(getpeername=lambda: (name[0], 1))):
             held.append(name)
             await trio.sleep_forever()
         held.remove(name)

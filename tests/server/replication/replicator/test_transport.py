@@ -10,7 +10,7 @@ import struct
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.send_window import WINDOW_BYTES_FIRST
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.replication import Replicator
-from everwrite.server.replication.replicator.transport import Transport
+from everwrite.server.replication.replicator.transport import HANDSHAKES_MAX, Transport
 from tests.support import eventually_async, free_port
 from tests.support.fake_store import FakeStore
 
@@ -309,6 +309,21 @@ def test_garbage_after_the_handshake_ends_one_connection(authority: Path) -> Non
             await eventually_async(lambda: eu.store.get(b"still") == b"there")
             assert us.errors()["errors_oversized"] >= 3
             assert us.errors()["errors_garbage"] >= 2
+
+    run(main)
+
+
+def test_silent_connections_of_one_host_keep_no_peer_from_its_handshake(authority: Path) -> None:
+    async def main() -> None:
+        us, eu = pair(authority)
+        async with running(us), AsyncExitStack() as silent:
+            for _ in range(HANDSHAKES_MAX + 1):
+                stream = await trio.open_tcp_stream("127.0.0.1", us.port, local_address="127.0.0.2")
+                await silent.enter_async_context(stream)
+            await eventually_async(lambda: us.transport.statistics()["handshakes_refused"] == 1)
+            async with running(eu):
+                await connected(us, eu)
+                assert us.transport.statistics()["handshakes"] >= HANDSHAKES_MAX - 2, "they have not timed out"
 
     run(main)
 
