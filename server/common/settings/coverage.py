@@ -21,9 +21,11 @@ from everwrite.server.common.settings.effective_rules import ClusterState, Effec
 from everwrite.server.common.settings.global_settings import Settings, Value
 from everwrite.server.common.settings.instance_settings import SECTION as INSTANCES
 
-__all__ = ["Coverage", "Gap", "filter_of", "gaps_by_holders", "held_by", "name_gaps", "scopes_in"]
+__all__ = ["Coverage", "Gap", "Origins", "filter_of", "gaps_by_holders", "held_by", "name_gaps", "scopes_in"]
 
 _NAMED_MAX: Final = 12
+
+Origins = dict[str, dict[int, tuple[int, int]]]
 
 
 class Gap(msgspec.Struct, frozen=True):
@@ -55,6 +57,8 @@ class Coverage(msgspec.Struct, frozen=True, dict=True):
         scopes: See `scopes_in`.
         residency: The rules by which regions served their clients.
         positions: By region, the Unix time in ms of its newest write in the copy; absent if there is none.
+        origins: By region and origin, the timestamps up to which all parts of the copy have its writes, and any part.
+            None for a release before 0.5.
         lagging: The regions that had acknowledged later writes, or could not be asked.
         unfilled: The source was still bootstrapping, so the copy may lack any key.
         standbys: Whether it has the standby copies of other regions' keys, which backups do and clients do not see.
@@ -69,6 +73,7 @@ class Coverage(msgspec.Struct, frozen=True, dict=True):
     lagging: tuple[str, ...] = ()
     unfilled: bool = False
     standbys: bool = True
+    origins: Origins | None = None
 
     @cached_property
     def _layout(self) -> _Layout:
@@ -86,7 +91,7 @@ class Coverage(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def held(self) -> KeyFilter:
-        """The keys that the copy holds completely, up to `positions`."""
+        """The keys that the copy holds completely, up to its `origins`."""
         if self.unfilled:
             return NO_KEYS
         if self.standbys:
@@ -108,9 +113,32 @@ class Coverage(msgspec.Struct, frozen=True, dict=True):
         ]
 
     def behind(self, other: Coverage) -> list[str]:
-        """The regions of which another copy has writes that this one lacks."""
+        """The regions of which another copy has writes that this one lacks.
+
+        The nodes of a region replicate independently, so a later write of one says nothing about those of another.
+        """
         regions = sorted({*self.lagging, *self.expelled})
-        return [each for each in regions if self.positions.get(each, 0) < other.positions.get(each, 0)]
+        if self.origins is None or other.origins is None:
+            return [each for each in regions if self.positions.get(each, 0) < other.positions.get(each, 0)]
+        # The shards of one region stay apart while a region is away, which must not make each copy lack the last one.
+        bound = int(other.region != self.region)
+        return [
+            region
+            for region in regions
+            if any(
+                self.origins.get(region, {}).get(origin, (0, 0))[0] < reached[bound]
+                for origin, reached in other.origins.get(region, {}).items()
+            )
+        ]
+
+    def until(self, at_ms: int) -> Coverage:
+        """The coverage without the writes after a Unix time."""
+        last = at_ms << 16 | 0xFFFF
+        origins = self.origins and {
+            region: {origin: (min(low, last), min(high, last)) for origin, (low, high) in its.items()}
+            for region, its in self.origins.items()
+        }
+        return replace(self, positions={each: min(ms, at_ms) for each, ms in self.positions.items()}, origins=origins)
 
     def meet(self, other: Coverage) -> Coverage:
         """The coverage of a copy that has parts from both, such as from two shards."""
@@ -118,6 +146,7 @@ class Coverage(msgspec.Struct, frozen=True, dict=True):
         return replace(
             self,
             positions={each: min(self.positions[each], other.positions[each]) for each in shared},
+            origins=None if self.origins is None or other.origins is None else _met(self.origins, other.origins),
             lagging=tuple(sorted({*self.lagging, *other.lagging})),
             unfilled=self.unfilled or bool(self.held - other.held),
         )
@@ -165,6 +194,16 @@ class Coverage(msgspec.Struct, frozen=True, dict=True):
 
     def _filter(self, ranges: Iterable[Range]) -> KeyFilter:
         return filter_of(ranges, self.rules.prefixes)
+
+
+def _met(one: Origins, other: Origins) -> Origins:
+    found: Origins = {}
+    for region in one.keys() | other.keys():
+        sides = one.get(region, {}), other.get(region, {})
+        for origin in sides[0].keys() | sides[1].keys():
+            lows, highs = zip(*(side.get(origin, (0, 0)) for side in sides), strict=True)
+            found.setdefault(region, {})[origin] = min(lows), max(highs)
+    return found
 
 
 @lru_cache(maxsize=16)

@@ -71,6 +71,7 @@ class LogCopier:
             count_keys(backup.sources, positions),
             merge_flushes(archive.flushes, *(position.flushes for position in positions)),
             coverage.positions if coverage else None,
+            coverage.origins if coverage else None,
         )
 
     def synchronize(self, source: Source) -> Position:

@@ -17,7 +17,7 @@ import zstandard
 from everwrite.errors import BackupError, CorruptionError, newer_format
 from everwrite.server.commands.handlers.flush_history import Flush
 from everwrite.server.common.placement.ring import PARTITIONS_MAX
-from everwrite.server.common.settings.coverage import Coverage
+from everwrite.server.common.settings.coverage import Coverage, Origins
 from everwrite.server.services.backup.destinations import Destination
 from everwrite.server.services.backup.encryption import OVERHEAD_BYTES, EncryptionKey, key_id_of
 from everwrite.storage import manifest as manifests
@@ -135,7 +135,7 @@ class Backup(msgspec.Struct, frozen=True):
 class Archive(msgspec.Struct, frozen=True):
     """How far the log after a backup is archived: complete up to `until_ms` at `log_ends`, one for each source.
 
-    `positions` are those of `Coverage` at the end. Tools and nodes before release 0.5 give none.
+    `positions` and `origins` are those of `Coverage` at the end. Tools and nodes before release 0.5 give none.
     """
 
     until_ms: _UnixMs
@@ -145,6 +145,7 @@ class Archive(msgspec.Struct, frozen=True):
     keys: int | None = None
     flushes: list[Flush] = []
     positions: dict[str, int] | None = None
+    origins: Origins | None = None
 
     @classmethod
     def of(cls, backup: Backup) -> Archive:

@@ -40,13 +40,13 @@ def coverages(entries: Sequence[Entry]) -> list[Coverage]:
             nearest = min(((abs(cut_ms - backup.cut_ms), cut_ms) for cut_ms in recorded), default=None)
             model = recorded[nearest[1]] if nearest else Coverage(backup.region, tuple(backup.regions))
             positions = {each: backup.cut_ms for each in backup.regions if each not in backup.missing}
-            coverage = replace(model, region=backup.region, positions=positions, unfilled=False)
-        positions = dict(coverage.positions)
+            coverage = replace(model, region=backup.region, positions=positions, origins=None, unfilled=False)
         if archive.positions is not None:
-            positions |= {each: min(at_ms, archive.until_ms) for each, at_ms in archive.positions.items()}
+            coverage = replace(coverage, positions=coverage.positions | archive.positions, origins=archive.origins)
         elif archive.until_ms > backup.cut_ms:
-            positions |= {each: archive.until_ms for each in backup.regions if each not in archive.missing}
-        found.append(replace(coverage, positions=positions, lagging=tuple(archive.missing)))
+            reached = {each: archive.until_ms for each in backup.regions if each not in archive.missing}
+            coverage = replace(coverage, positions=coverage.positions | reached, origins=None)
+        found.append(replace(coverage.until(archive.until_ms), lagging=tuple(archive.missing)))
     return found
 
 
@@ -103,7 +103,7 @@ def ahead_of(entries: Sequence[Entry], chosen: Entry, at_ms: int) -> tuple[Entry
     found = coverages(entries)
     own = found[entries.index(chosen)]
     for entry, coverage in reversed([*zip(entries, found, strict=True)]):
-        regions = [each for each in own.behind(coverage) if own.positions.get(each, 0) < at_ms]
+        regions = own.behind(coverage.until(at_ms))
         if regions and entry.backup.cut_ms <= at_ms and not coverage.unfilled:
             return entry, regions
     return None

@@ -61,7 +61,7 @@ class BackupRecords:
         return []
 
     def _uncovered(self, records: list[_Record]) -> list[Gap]:
-        own = msgspec.structs.replace(self._coverage(), positions={})
+        own = msgspec.structs.replace(self._coverage(), positions={}, origins=None)
         if self._gaps[0] != (own, records):
             keys = own.keys
             for each in records:

@@ -33,9 +33,9 @@ ALONE = replace(WHOLE, regions=("a",), expelled=("b",))
 def catalog(*copies):
     """A backup each second. A region's name stands for a backup that records no coverage."""
     backups = [
-        Backup("c", each, ["a", "b"], 0, 1000 * at, [], [])
+        Backup("c", each, ["a", "b"], 0, 1000 * at + 10, [], [])
         if isinstance(each, str)
-        else Backup("c", each.region, [*each.regions], 0, 1000 * at, [*each.lagging], [], coverage=each)
+        else Backup("c", each.region, [*each.regions], 0, 1000 * at + 10, [*each.lagging], [], coverage=each)
         for at, each in enumerate(copies)
     ]
     return [Entry(each, Archive.of(each)) for each in backups]
@@ -104,6 +104,28 @@ def test_writes_in_the_archived_log_count(positions, is_ahead):
     assert ahead_of(entries, entries[2], 2000) == ((lost, ["b"]) if is_ahead else None)
 
 
+def vector(region, *timestamps, **fields):
+    """A copy with the writes of the nodes of b up to these timestamps."""
+    origins = {"b": {node: (each, each) for node, each in enumerate(timestamps)}}
+    return coverage(region, {}, positions={"b": max(timestamps) >> 16}, origins=origins, **fields)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_ahead"),
+    [
+        (vector("b", 9, 8), vector("a", 1 << 17, 5), True),
+        (vector("b", 9, 8), vector("a", 1 << 17), True),
+        (vector("b", 9, 8), vector("a", 9, 8), False),
+        (vector("b", 9, 1 << 40), vector("a", 9, 1 << 20), False),  # after the end of the old one
+        (vector("b", 9, 8).meet(vector("b", 9, 2)), vector("a", 9, 5), True),
+        (vector("a", 9, 8).meet(vector("a", 9, 2)), vector("a", 9, 8).meet(vector("a", 9, 2)), False),
+    ],
+)
+def test_a_later_write_of_one_node_does_not_cover_those_of_another(old, new, is_ahead):
+    entries = catalog(old, replace(new, lagging=("b",)))
+    assert (entries[0] in Retention(1).kept(entries), bool(ahead_of(entries, entries[1], 1010))) == (is_ahead,) * 2
+
+
 def test_archives_are_compared_up_to_the_restored_time():
     chosen, lost = catalog(CUT_OFF, replace(WHOLE, region="b"))
     entries = [archived(chosen, 6000, {"b": 2000}), archived(lost, 5000, {"b": 5000})]
@@ -116,7 +138,10 @@ def test_the_archiver_records_positions(ew, server):
     [entry] = repository.catalog().entries
     server.redis.set("later", 1)
     with click.Context(click.Command("backup")), node_session(server.address) as fetch:
-        assert LogCopier(Nodes(fetch), repository).advance(*entry).positions["local"] > entry.backup.cut_ms
+        archive = LogCopier(Nodes(fetch), repository).advance(*entry)
+    repository.write_record(f"archive/{entry.backup.id}", archive)
+    [(_, archive)] = repository.catalog().entries
+    assert max(archive.origins["local"].values())[0] >> 16 == archive.positions["local"] > entry.backup.cut_ms
 
 
 @pytest.mark.parametrize(
