@@ -3,23 +3,27 @@
 from libc.stdint cimport SIZE_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.bindings.groups cimport run_batch
+from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.field_expiry cimport field_deadline as stored_field_deadline
 from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.scores cimport SCORE_SIZE, score_of, store_score
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_MAP, KIND_MAX, KIND_MIN, KIND_MULTI, KIND_SORTED_SET,
-    KIND_STREAM, KIND_STRING, head_deadline,
+    KIND_BOUNDED, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_MAP, KIND_MAX, KIND_MIN, KIND_MULTI, KIND_SEQUENCE,
+    KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, head_deadline,
 )
 from everwrite.crdt.stream_format cimport STREAM_SUMMARY, stream_name_valid
+from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.collections cimport op_remove_elements
-from everwrite.keys.elements cimport kind_content
+from everwrite.keys.elements cimport kind_content, put_next_written
 from everwrite.keys.generic cimport op_clear, op_delete, op_expire_at, op_persist
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_copy, op_read_content
 from everwrite.replica.store cimport Store
+from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u64, load_u64, put_slice, put_u64,
-    reader_left, reader_of, store_u64,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u64, load_u64, put_bytes, put_slice,
+    put_u64, reader_left, reader_of, store_u64,
 )
 from everwrite.util.status cimport Status, check
 
@@ -66,7 +70,6 @@ def read_content(Store store not None, bytes key not None, *, bint siblings=Fals
     """
     cdef Slice name = bytes_slice(key)
     cdef Content content
-    cdef Reader expiries
     cdef int kind
     content_init(&content)
     with nogil:
@@ -74,16 +77,81 @@ def read_content(Store store not None, bytes key not None, *, bint siblings=Fals
         kind = op_read_content(store, name, siblings, &content)
         store.unlock()
     try:
-        if not store._check(kind):
-            return NO_CONTENT
-        elements, field_expiries = _decoded_elements(kind, buffer_slice(&content.elements)), {}
-        expiries = reader_of(buffer_slice(&content.field_expiries))
-        for field, _ in elements if reader_left(&expiries) else ():
-            if expiry_ms := get_u64(&expiries):
-                field_expiries[field] = expiry_ms
-        return KeyContent(KIND_NAMES[kind], elements, field_expiries, content.expiry_ms or None)
+        return _key_content(&content) if store._check(kind) else NO_CONTENT
     finally:
         content_free(&content)
+
+
+def read_page(Store store not None, bytes key not None, bytes after, size_t bytes_max):
+    """A `KeyContent` with about `bytes_max` bytes of a collection's elements, and the `after` of the next page.
+
+    `after` is None for the first page, and after the last. Any other key is one page, as `read_content` gives it with
+    its siblings. The pages are no snapshot.
+    """
+    cdef Content page
+    content_init(&page)
+    with nogil:
+        store.lock()
+    try:
+        page.kind = store._check(store.keyspace.begin(bytes_slice(key)))
+        if is_paged_kind(page.kind):
+            page.expiry_ms = head_deadline(&store.keyspace.head)
+            names, is_last = read_element_page(store.keyspace, after, bytes_max, None, &page)
+            return _key_content(&page), None if is_last else names[len(names) - 1]
+        found = store._check(op_read_content(store, bytes_slice(key), True, &page))
+        return _key_content(&page) if found else NO_CONTENT, None
+    finally:
+        store.unlock()
+        content_free(&page)
+
+
+cdef object _key_content(Content* content):
+    cdef Reader expiries = reader_of(buffer_slice(&content.field_expiries))
+    elements, field_expiries = _decoded_elements(content.kind, buffer_slice(&content.elements)), {}
+    for field, _ in elements if reader_left(&expiries) else ():
+        if expiry_ms := get_u64(&expiries):
+            field_expiries[field] = expiry_ms
+    return KeyContent(KIND_NAMES[content.kind], elements, field_expiries, content.expiry_ms or None)
+
+
+cdef bint is_paged_kind(int kind) noexcept:
+    """The content of any other kind is small, or depends on the dots of several elements."""
+    return kind in (KIND_SET, KIND_MAP, KIND_SORTED_SET, KIND_SEQUENCE, KIND_STREAM)
+
+
+cdef tuple read_element_page(Keyspace keys, bytes after, size_t limit, set wanted, Content* page):
+    """Read the loaded key's next elements, or only the `wanted` ones among them.
+
+    Returns their names, with expired fields, and whether they are the last.
+    """
+    cdef Walk walk
+    cdef Slice name
+    cdef size_t start, size = 0
+    cdef int64_t expiry_ms
+    names = []
+    try:
+        check(keys.walk_elements(page.kind, &walk))
+        walk.now_ms, walk.beyond_edge = live_elements_view(page.kind), after is not None
+        check(put_bytes(&walk.edge, <const uint8_t*>after, len(after)) if after else 0)
+        while size <= limit:
+            start = page.elements.size
+            if not keys.errors.check(put_next_written(keys, page.kind, &walk, &name, &page.elements)):
+                return names, True
+            if wanted is not None and slice_bytes(name) not in wanted:
+                page.elements.size = start
+                continue
+            names.append(slice_bytes(name))
+            size += page.elements.size - start + sizeof(Dot)
+            if page.kind == KIND_MAP and keys.head.field_deadline and page.elements.size > start:
+                expiry_ms = stored_field_deadline(keys.lsm, keys.loaded_key(), name, &keys.their_element)
+                keys.errors.check(<int>min(expiry_ms, 0))
+                if 0 < expiry_ms <= keys.field_time():
+                    page.elements.size = start
+                else:
+                    check(put_u64(&page.field_expiries, <uint64_t>expiry_ms))
+        return names, False
+    finally:
+        walk_free(&walk, keys.lsm)
 
 
 def plain_strings(Store store not None, list keys not None, size_t bytes_max):

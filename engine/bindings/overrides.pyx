@@ -1,7 +1,8 @@
 """Overriding a former owner's late writes to a key, and replaying them elsewhere; see replica/fences.pyx."""
 
-from libc.stdint cimport SIZE_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport SIZE_MAX, uint8_t, uint64_t
 
+from everwrite.bindings.contents cimport is_paged_kind, read_element_page
 from everwrite.bindings.groups cimport run_batch
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, REGISTER_TOMBSTONE, Change, Part, change_check, change_parse,
@@ -9,7 +10,6 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.field_expiry cimport field_deadline as stored_field_deadline
 from everwrite.crdt.state cimport (
     SPACE_USER, Element, Head, Kind, Row, element_decode, element_encode, head_clear, head_context_dict, head_count,
     head_deadline, head_decode, head_encode, head_row,
@@ -17,7 +17,6 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.delete_wins cimport stamps_writes
 from everwrite.keys.deltas cimport delta_begin, delta_begin_delete, delta_end, put_element, put_tombstone
-from everwrite.keys.elements cimport put_next_written
 from everwrite.keys.field_ttls cimport put_field_ttl
 from everwrite.keys.generic cimport op_expire_at
 from everwrite.keys.keyspace cimport Keyspace
@@ -28,15 +27,12 @@ from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Reader, Slice, buffer_slice, empty_slice, get_slice, put_bytes, put_slice, put_u8, put_u64, reader_of, slice_of,
+    Reader, Slice, buffer_slice, empty_slice, get_slice, put_bytes, put_slice, put_u8, reader_of, slice_of,
 )
 from everwrite.util.status cimport check
 
 from everwrite.crdt.clock import merge
 from everwrite.errors import ClockDriftError, ProtocolError
-
-# The content of any other kind is small, or depends on the dots of several elements.
-_PAGED_KINDS = Kind.KIND_SET, Kind.KIND_MAP, Kind.KIND_SORTED_SET, Kind.KIND_SEQUENCE, Kind.KIND_STREAM
 
 
 def key_positions(Store store not None, bytes key not None):
@@ -82,7 +78,7 @@ cdef object _override_page(Store store, bytes key, dict positions, cursor, size_
     cdef Content page
     cdef Dot newest = _observe_late(keys, positions)
     cdef int kind = store._check(keys.begin(name))
-    if kind not in _PAGED_KINDS:
+    if not is_paged_kind(kind):
         return _override_locked(store, key, positions, store)
     # A late delete can defeat every origin but the one that rewrites the key, so another leader starts anew.
     writers = head_context_dict(&keys.head) | {keys.own_origin: 0} if stamps_writes(keys) else {}
@@ -91,14 +87,14 @@ cdef object _override_page(Store store, bytes key, dict positions, cursor, size_
     content_init(&page)
     page.kind, page.expiry_ms = kind, head_deadline(&keys.head)
     try:
-        names, is_last = _read_elements(keys, after, page_bytes, None, &page)
+        names, is_last = read_element_page(keys, after, page_bytes, None, &page)
         if is_last and after is None:
             return _override_locked(store, key, positions, store)
         if is_last and writers and writers != first_writers:
             # Other origins have written behind the cursor, and could do so again after any step but the last.
             wanted = _written_by_others(keys, kind).union(names, _written_by_others(keys, Kind.KIND_FIELD_TTL))
             page.elements.size = page.field_expiries.size = 0
-            names, _ = _read_elements(keys, None, SIZE_MAX, wanted, &page)
+            names, _ = read_element_page(keys, None, SIZE_MAX, wanted, &page)
         if writers:
             _row_in(&keys.head, keys.own_origin).basis = keys.clock.last
         store._check(delta_begin(keys) or put_expiry(&keys.delta, page.expiry_ms))
@@ -135,41 +131,6 @@ cdef set _written_by_others(Keyspace keys, int kind):
                 if element.rows[i].origin != keys.own_origin and element.rows[i].counter > element.rows[i].floor:
                     names.add(slice_bytes(name))
         return names
-    finally:
-        walk_free(&walk, keys.lsm)
-
-
-cdef tuple _read_elements(Keyspace keys, bytes after, size_t limit, set wanted, Content* page):
-    """Read the loaded key's next elements, or only the `wanted` ones among them.
-
-    Returns their names, with expired fields, and whether they are the last.
-    """
-    cdef Walk walk
-    cdef Slice name
-    cdef size_t start, size = 0
-    cdef int64_t expiry_ms
-    names = []
-    try:
-        check(keys.walk_elements(page.kind, &walk))
-        walk.now_ms, walk.beyond_edge = live_elements_view(page.kind), after is not None
-        check(put_bytes(&walk.edge, <const uint8_t*>after, len(after)) if after else 0)
-        while size <= limit:
-            start = page.elements.size
-            if not keys.errors.check(put_next_written(keys, page.kind, &walk, &name, &page.elements)):
-                return names, True
-            if wanted is not None and slice_bytes(name) not in wanted:
-                page.elements.size = start
-                continue
-            names.append(slice_bytes(name))
-            size += page.elements.size - start + sizeof(Dot)
-            if page.kind == Kind.KIND_MAP and keys.head.field_deadline and page.elements.size > start:
-                expiry_ms = stored_field_deadline(keys.lsm, keys.loaded_key(), name, &keys.their_element)
-                keys.errors.check(<int>min(expiry_ms, 0))
-                if 0 < expiry_ms <= keys.field_time():
-                    page.elements.size = start
-                else:
-                    check(put_u64(&page.field_expiries, <uint64_t>expiry_ms))
-        return names, False
     finally:
         walk_free(&walk, keys.lsm)
 

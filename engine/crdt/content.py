@@ -25,6 +25,10 @@ class KeyContent(NamedTuple):
     field_expiries_ms: dict[bytes, int] = {}  # noqa: RUF012  # never modified
     expiry_ms: int | None = None
 
+    def shared_elements(self) -> list[tuple[bytes, bytes]]:
+        """The elements that each part needs: those of a stream are only accepted together with its summary."""
+        return [each for each in self.elements if each[0] == _STREAM_SUMMARY] if self.kind == "stream" else []
+
     def split(self, elements_max: int, bytes_max: int) -> Iterator[KeyContent]:
         """Parts within these limits, or of one element, which give this content when they are added in order."""
         elements, expiries = self.elements, self.field_expiries_ms
@@ -34,8 +38,7 @@ class KeyContent(NamedTuple):
             yield from (KeyContent(self.kind, [each]) for each in parts)
             yield self._replace(elements=[last])
             return
-        # A stream's elements are only accepted together with its summary.
-        shared = [each for each in elements if each[0] == _STREAM_SUMMARY] if self.kind == "stream" else []
+        shared = self.shared_elements()
 
         def part(start: int, end: int, expiry_ms: int | None = None) -> KeyContent:
             some = elements[start:end]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from itertools import count, islice
+from typing import Any, Final
 
 from everwrite.errors import ServerError
 from everwrite.server.commands.rdb.values import (
@@ -25,6 +26,8 @@ __all__ = ["KeyReader", "Words", "as_map"]
 
 Words = tuple[bytes, ...]
 
+_REPEATED_ID: Final = "regions have added entries with the same ID, which Redis's format cannot hold"
+
 
 def as_map(flat: list[Any]) -> dict[bytes, Any]:
     """A map that RESP2 has sent as an array."""
@@ -35,7 +38,8 @@ class KeyReader:
     """Reads one key through `call`, which runs a command and returns its RESP2 reply or raises.
 
     `parse_*` take the reply to a type's `whole_command`, and `read_*` read `page_items` at a time. They return None if
-    the key has become empty, and raise RdbError for a value that Redis's format cannot hold.
+    the key has become empty, and raise RdbError for a value that Redis's format cannot hold. `*_pages` give the pages,
+    in which a scan may repeat a member, and `some_*` those of the named members that exist.
     """
 
     def __init__(
@@ -80,25 +84,52 @@ class KeyReader:
             ms, sequence = parse_id(rows[-1][0])
             start = b"%d-%d" % divmod((ms << 64) + sequence + 1, 1 << 64)
 
+    def list_pages(self) -> Iterator[list[bytes]]:
+        for start in count(0, self._page_items):
+            if not (page := self._call(b"LRANGE", self._key, b"%d" % start, b"%d" % (start + self._page_items - 1))):
+                return
+            yield page
+
+    def member_pages(self) -> Iterator[list[bytes]]:
+        return filter(None, self._scan(b"SSCAN"))
+
+    def score_pages(self) -> Iterator[SortedSet]:
+        return filter(None, map(self.parse_zset, self._scan(b"ZSCAN")))
+
+    def field_pages(self) -> Iterator[Hash]:
+        return filter(None, map(self.parse_hash, self._scan(b"HSCAN")))
+
+    def entry_pages(self) -> Iterator[list[tuple[StreamId, list[bytes]]]]:
+        entries = self._entries()
+        return iter(lambda: [*islice(entries, self._page_items)], [])
+
+    def some_members(self, names: list[bytes]) -> Set:
+        found = self._call(b"SMISMEMBER", self._key, *names)
+        return Set([name for name, exists in zip(names, found, strict=True) if exists])
+
+    def some_scores(self, names: list[bytes]) -> SortedSet:
+        found = zip(names, self._call(b"ZMSCORE", self._key, *names), strict=True)
+        return SortedSet({name: float(score) for name, score in found if score is not None})
+
+    def some_fields(self, names: list[bytes]) -> Hash:
+        found = zip(names, self._call(b"HMGET", self._key, *names), strict=True)
+        return self.parse_hash([word for pair in found if pair[1] is not None for word in pair]) or Hash({})
+
     def read_list(self) -> List | None:
-        items: list[bytes] = []
-        while page := self._call(b"LRANGE", self._key, b"%d" % len(items), b"%d" % (len(items) + self._page_items - 1)):
-            items += page
-        return List(items) if items else None
+        return self.parse_list([item for page in self.list_pages() for item in page])
 
     def read_set(self) -> Set | None:
-        members = {member for page in self._scan(b"SSCAN") for member in page}
-        return Set(list(members)) if members else None
+        return self.parse_set([*{member for page in self.member_pages() for member in page}])
 
     def read_zset(self) -> SortedSet | None:
-        scores = {name: float(score) for page in self._scan(b"ZSCAN") for name, score in as_map(page).items()}
+        scores = {name: score for page in self.score_pages() for name, score in page.scores.items()}
         return SortedSet(scores) if scores else None
 
     def read_hash(self) -> Hash | None:
         value = Hash({})
-        for page in filter(None, self._scan(b"HSCAN")):
-            value.fields |= as_map(page)
-            value.expiries |= self._field_expiries(page[::2])
+        for page in self.field_pages():
+            value.fields |= page.fields
+            value.expiries |= page.expiries
         return value if value.fields else None
 
     def _field_expiries(self, names: list[bytes]) -> dict[bytes, int]:
@@ -113,8 +144,21 @@ class KeyReader:
         # A field that has gone meanwhile counts as expired.
         return {name: max(ms, 1) for name, ms in zip(names, times, strict=True) if ms != -1}
 
+    def _entries(self) -> Iterator[tuple[StreamId, list[bytes]]]:
+        previous = None
+        for entry_id, (fields,) in self._range((b"XRANGE", self._key), b"COUNT"):
+            if entry_id == previous:
+                raise RdbError(_REPEATED_ID)
+            yield (previous := entry_id), fields
+
     def read_stream(self) -> Stream:
-        entries = [(entry_id, fields) for entry_id, (fields,) in self._range((b"XRANGE", self._key), b"COUNT")]
+        return self._stream_of([*self._entries()])
+
+    def read_stream_header(self) -> Stream:
+        """The stream without its entries."""
+        return self._stream_of([])
+
+    def _stream_of(self, entries: list[tuple[StreamId, list[bytes]]]) -> Stream:
         groups = self.read_groups()
         return _stream(entries, as_map(self._call(b"XINFO", b"STREAM", self._key)), groups)
 
@@ -133,7 +177,7 @@ class KeyReader:
 
 def _stream(entries: list[tuple[StreamId, list[bytes]]], info: dict[bytes, Any], groups: list[Group]) -> Stream:
     if len(dict(entries)) < len(entries):
-        raise RdbError("regions have added entries with the same ID, which Redis's format cannot hold")
+        raise RdbError(_REPEATED_ID)
     last_id, deleted_id = parse_id(info[b"last-generated-id"]), parse_id(info.get(b"max-deleted-entry-id", b"0-0"))
     return Stream(entries, last_id, deleted_id, max(info.get(b"entries-added", 0), len(entries)), groups)
 
@@ -151,5 +195,5 @@ def _whole_group(info: dict[bytes, Any]) -> Group:
         Consumer(each[b"name"], each[b"seen-time"], each.get(b"active-time", -1), [])
         for each in map(as_map, info[b"consumers"])
     ]
-    pending = [(owner or b"", Pending(parse_id(name), ms, count)) for name, owner, ms, count in info[b"pending"]]
+    pending = [(owner or b"", Pending(parse_id(name), ms, times)) for name, owner, ms, times in info[b"pending"]]
     return _group(info, consumers, pending)

@@ -97,6 +97,8 @@ ROWS: tuple[Row, ...] = (
         "Read a page of the change feed: EW.CHANGES [CURSOR cursor] [PREFIX prefix] [SNAPSHOT mode] [BLOCK ms]"),
     Row("ew.coverage", 1, "readonly noscript", "", "0.5.0",
         "Wait for the writes of all regions, and describe which keys this region's listings cover"),
+    Row("ew.disks", 1, "readonly noscript", "@dangerous", "0.5.0",
+        "Describe the room for more data on each data node of the cluster"),
     Row("ew.compact", -1, "admin noscript", "", "0.2.0",
         "Return the disk space of deleted keys on this node, and of its retained log: EW.COMPACT [TRUNCATE]"),
     Row("ew.why", 2, "readonly", "", "0.1.0", "Explain a key: its context, and the region that wrote its visible value",

@@ -28,7 +28,8 @@ from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.routing import Routing
-from everwrite.server.services.backup.node_coverage import coverage_command, node_coverage
+from everwrite.server.services.backup.capacity import Disk, disks_in
+from everwrite.server.services.backup.node_coverage import json_commands, node_coverage
 from everwrite.server.services.backup.source import BackupSource
 from everwrite.server.services.inspection.address_lookup import AddressLookup
 from everwrite.server.services.inspection.backup_records import BackupRecords
@@ -147,7 +148,12 @@ class Web:
             healer=core.healer,
         )
         self.remote.servers[BACKUP] = self.backups.serve
-        redis.control.add(coverage_command(self.frontend, self.backups.listing_coverage))
+
+        async def disks() -> list[Disk]:
+            return disks_in(await self.inspector.status(), has_residency=core.membership.residency.active)
+
+        answers = {"ew.coverage": self.backups.listing_coverage, "ew.disks": disks}
+        redis.control.add(json_commands(self.frontend, answers))
         self.http: HttpServer = self._server(redis.tls, budget, regions, failover)
 
     async def _alert(self, alert: Mapping[str, Any]) -> bool:

@@ -1,101 +1,230 @@
-"""Checks that a restore fits under the cluster's `maxmemory`, and that none of its keys was evicted."""
+"""Whether an import or a restore fits on a cluster's disks and under its `maxmemory`, and whether keys were evicted."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, Final, Literal, NamedTuple
 
-from everwrite.errors import BackupError
-from everwrite.server.common.settings.effective_rules import limits_at
+import msgspec
+import zstandard
+
+from everwrite.crdt.database_keys import DATABASES
+from everwrite.errors import ProtocolError
 from everwrite.server.common.settings.memory_settings import NO_EVICTION, limit_path
-from everwrite.server.services.backup.key_writer import Existing, KeyWriter, run_retried
 
-if TYPE_CHECKING:
-    from everwrite.client.blocking import Client
-    from everwrite.server.common.settings.global_settings import Settings
-    from everwrite.server.services.backup.image import Image
-    from everwrite.server.services.backup.messages import Layout
-
-__all__ = ["Capacity"]
+__all__ = ["SIZE_SAMPLES", "Capacity", "Disk", "Incoming", "Limit", "Load", "disks_in"]
 
 # For the leaders to evict what is above a limit.
 SETTLE_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 0.05
+# The size of a larger collection is extrapolated from so many elements.
+SIZE_SAMPLES: Final = 1000
+# A source is not measured if the disks have room for so many times its size.
+EXPANSION_MAX: Final = 10
+# Tables are compressed in blocks.
+BLOCK_BYTES: Final = 32 << 10
+
+# Runs commands that may be repeated, in a database or without one. Refusals are among the replies.
+Send = Callable[[Sequence[tuple[bytes, ...]], int | None], list[Any]]
 
 
-class _Usage(NamedTuple):
+class Disk(msgspec.Struct, frozen=True):
+    """A data node in the reply to EW.DISKS.
+
+    `share`: its part of its region's keys. `gets_all`: no residency rule can keep the asked region's writes from it.
+    """
+
+    node: str
+    headroom_bytes: int
+    used_bytes: int
+    share: float
+    gets_all: bool
+
+
+class Limit(NamedTuple):
+    """The `maxmemory` of one `database`, or with None that of all the others."""
+
+    database: int | None
+    size: int
     used: int
+    evicts: bool
     evicted: int
+
+    @property
+    def setting(self) -> str:
+        """Its name in CONFIG SET."""
+        return "maxmemory" if self.database is None else limit_path(self.database)
+
+
+class Incoming(NamedTuple):
+    """A key to be written. `size`: as MEMORY USAGE will report it. `data`: its names and values, produced lazily."""
+
+    key: bytes
+    size: int
+    data: Iterable[bytes]
+
+
+class Load(NamedTuple):
+    """What a tool is about to write. Each function gives batches of keys with their database.
+
+    Attributes:
+        source_bytes: The size of the source in its own format; None if it is unknown.
+        existing: The cluster has none of the keys ("absent"), keeps or overwrites those that it has, or is emptied.
+        deleted: The other keys that will be deleted.
+    """
+
+    batches: Callable[[], Iterable[tuple[int, Sequence[Incoming]]]]
+    source_bytes: int | None
+    existing: Literal["absent", "keep", "overwrite", "flush"]
+    deleted: Callable[[], Iterable[tuple[int, Sequence[bytes]]]] = tuple
+
+
+def disks_in(status: Mapping[str, Any], *, has_residency: bool) -> list[Disk]:
+    """The disks of the data nodes that have reported theirs in a cluster's status."""
+    partitions = {each["region"]: each["ring"]["partitions"] for each in status["regions"] if each["ring"]}
+    return [
+        Disk(
+            f"{each['region']}/{each['node']}", each["vitals"]["disk_headroom_bytes"], each["disk_bytes"] or 0,
+            each["partitions"] / partitions[each["region"]], each["region"] == status["region"] or not has_residency,
+        )
+        for each in status["nodes"]
+        if each["partitions"] and each["region"] in partitions
+        and (each["vitals"] or {}).get("disk_headroom_bytes") is not None
+    ]  # fmt: skip
 
 
 class Capacity:
-    """The limits on the databases of a `writer`. Without any, it sends no command. Methods raise `EverwriteError`.
+    """The limits of the cluster behind `send`. Methods raise what that raises.
 
-    A *pool* is the number of a database with its own limit, or None for the cluster's.
+    Attributes:
+        limits: By database, as of the last look. Databases without a limit are absent.
+        is_tight: Whether `shortage` has found that a limit or a disk may be reached.
     """
 
-    def __init__(
-        self, settings: Settings, target: Layout, writer: KeyWriter, client_of: Callable[[int], Client]
-    ) -> None:
-        shared, own = limits_at(settings, target.region)
-        self._pools = {n: n if n in own else None for n in writer.scope.databases if own.get(n, shared).size}
-        self._limits = {pool: own.get(number, shared) for number, pool in self._pools.items()}
-        self._writer, self._client_of = writer, client_of
-        self._sees_all_evictions = len(target.holdings.get(target.node, ())) == 1 << target.bits
-        self._before = self._usage()
+    def __init__(self, send: Send, warn: Callable[[str], object]) -> None:
+        self._send, self._warn = send, warn
+        self.limits = self._read_limits()
+        self.is_tight = False
 
-    @property
-    def is_limited(self) -> bool:
-        """Whether any of the databases has a limit."""
-        return bool(self._pools)
-
-    def check(self, image: Image, existing: Existing, *, allow_eviction: bool) -> None:
-        """Raise `BackupError` if the restore would exceed a limit."""
-        growth = Counter[int | None]()
-        for number, pool in self._pools.items():
-            if not allow_eviction or self._limits[pool].policy == NO_EVICTION:
-                growth[pool] += self._writer.growth(image, number, existing)
-        for pool, added in growth.items():
-            (size, policy), needed = self._limits[pool], self._before[pool].used + added
-            if added > 0 and needed > size:
-                raise BackupError(
-                    f"the cluster would hold about {needed:,} bytes with a limit of {size:,}, so nothing was restored: "
-                    f"run `everwrite config set {limit_path(pool)}={needed * 11 // 10 // (1 << 20) + 1}mb`, or choose "
-                    "fewer keys" + "; for a cache, add --allow-eviction" * (policy != NO_EVICTION)
+    def shortage(self, load: Load, *, allow_eviction: bool) -> str:
+        """Why a load does not fit, for an error; empty if it does. It is read only if it may not fit."""
+        limits = {number: each for number, each in self.limits.items() if not (each.evicts and allow_eviction)}
+        bytes_max = EXPANSION_MAX * (float("inf") if load.source_bytes is None else load.source_bytes)
+        disks = [each for each in self._read_disks() if each.share * bytes_max > each.headroom_bytes]
+        self.is_tight = bool(self.limits or disks)
+        growth, stored_bytes = self._measure(load, range(DATABASES) if disks else limits, compresses=bool(disks))
+        for limit in dict.fromkeys(limits.values()):
+            added = sum(growth[number] for number, its in limits.items() if its == limit)
+            needed = added + limit.used * (load.existing != "flush")
+            if added > 0 and needed > limit.size:
+                return (
+                    f"the cluster would hold about {needed:,} bytes, but its {limit.setting} is {limit.size:,}, so it "
+                    f"would {'evict keys' if limit.evicts else 'refuse writes'}. Run `everwrite config set "
+                    f"{limit_path(limit.database)}={needed * 11 // 10 // (1 << 20) + 1}mb`"
+                    + "; for a cache, add --allow-eviction"
+                    * limit.evicts
                 )
+        for disk in disks:
+            needed = int(disk.share * stored_bytes)
+            if needed > (room := disk.headroom_bytes + disk.used_bytes * (load.existing == "flush")):
+                text = f"the keys would take about {needed:,} bytes on {disk.node}, whose disk has room for {room:,}"
+                if disk.gets_all:
+                    return f"{text}. Enlarge its volume, or delete data"
+                self._warn(f"{text}, unless residency rules keep them out of its region")
+        return ""
 
-    def evicted(self, image: Image) -> int:
-        """The number of the image's keys that are missing after the restore, where keys may have been evicted."""
-        evicting = {pool: limit for pool, limit in self._limits.items() if limit.policy != NO_EVICTION}
-        deadline, usage = time.monotonic() + SETTLE_SECONDS, self._usage()
-        while time.monotonic() < deadline and any(usage[pool].used > each.size for pool, each in evicting.items()):
+    def evicting(self, databases: Iterable[int]) -> list[int]:
+        """Those of some databases whose limit evicts keys."""
+        return [number for number in databases if number in self.limits and self.limits[number].evicts]
+
+    def settle(self, databases: Collection[int]) -> Limit | None:
+        """Wait until these databases are within their evicting limits. Returns a limit that stays exceeded."""
+        deadline = time.monotonic() + SETTLE_SECONDS
+        while exceeded := [
+            limit
+            for number, limit in self._read_limits().items()
+            if number in databases and limit.evicts and limit.used > limit.size
+        ]:
+            if time.monotonic() >= deadline:
+                return exceeded[0]
             time.sleep(POLL_SECONDS)
-            usage = self._usage()
-        # Clients may delete restored keys too, which is no failure.
-        return sum(
-            self._writer.count_missing(image, number)
-            for number, pool in self._pools.items()
-            if pool in evicting and (usage[pool].evicted != self._before[pool].evicted or not self._sees_all_evictions)
-        )
+        return None
 
-    def _usage(self) -> dict[int | None, _Usage]:
-        if not self._pools:
-            return {}
-        while (fields := self._info()).get("maxmemory_counting") == "1":
-            time.sleep(POLL_SECONDS)
-        found = dict.fromkeys(self._limits, _Usage(0, 0))
-        for name, text in fields.items():
-            if name.startswith("maxmemory_db"):
-                own = dict(pair.split("=") for pair in text.split(","))
-                found[int(name.removeprefix("maxmemory_db"))] = _Usage(int(own["used"]), int(own["evicted_keys"]))
-        # Until the node applies the limit, `used_memory` is that of its process.
-        used = int(fields["used_memory"]) if int(fields["maxmemory"]) else 0
-        found[None] = _Usage(used, int(fields["evicted_keys"]) - sum(each.evicted for each in found.values()))
-        return found
+    def look(self) -> set[int]:
+        """Update `limits`, and return the databases under whose limit the asked node has evicted keys meanwhile."""
+        before, self.limits = self.limits, self._read_limits()
+        return {n for n, limit in self.limits.items() if limit.evicted > (before[n].evicted if n in before else 0)}
 
-    def _info(self) -> dict[str, str]:
-        [reply] = run_retried(self._client_of(0), [("INFO", "memory", "stats")])
-        text = reply.decode() if isinstance(reply, bytes) else reply
+    def _measure(self, load: Load, databases: Collection[int], *, compresses: bool) -> tuple[Counter[int], int]:
+        """By database, the growth under `maxmemory`; and with `compresses` a low estimate of the growth on disk."""
+        growth, gross, compressed = Counter[int](), 0, 0
+        for database, batch in load.batches() if databases else ():
+            if database not in databases:
+                continue
+            limit = self.limits.get(database)
+            is_empty = load.existing in ("absent", "flush") or (limit is not None and not limit.used)
+            sizes = [0] * len(batch) if is_empty else self._sizes(database, [each.key for each in batch])
+            for each, size in zip(batch, sizes, strict=True):
+                growth[database] += 0 if size and load.existing == "keep" else each.size - size
+            if compresses:
+                gross += sum(each.size for each in batch)
+                compressed += _compressed_bytes(piece for each in batch for piece in each.data)
+        for database, keys in load.deleted() if databases else ():
+            growth[database] -= sum(self._sizes(database, keys)) if database in databases else 0
+        # The keys that go are assumed to compress like those that come.
+        return growth, compressed * growth.total() // max(gross, 1)
+
+    def _sizes(self, database: int, keys: Sequence[bytes]) -> list[int]:
+        replies = self._send([(b"MEMORY", b"USAGE", key, b"SAMPLES", b"%d" % SIZE_SAMPLES) for key in keys], database)
+        # The command fails for some keys, such as those with unresolved siblings.
+        return [size if isinstance(size, int) else 0 for size in replies]
+
+    def info(self, *sections: bytes) -> dict[str, str]:
+        """The fields of sections of INFO; none if the node refuses the command."""
+        [reply] = self._send([(b"INFO", *sections)], None)
+        text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply if type(reply) is str else ""
         return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
+
+    def _read_disks(self) -> list[Disk]:
+        version = self.info(b"server").get("everwrite_version", "")
+        if not version or version.startswith(("0.1.", "0.2.", "0.3.", "0.4.")):
+            return []
+        [reply] = self._send([(b"EW.DISKS",)], None)
+        if not isinstance(reply, bytes):
+            self._warn(f"the space on the cluster's disks cannot be checked: {reply}")
+            return []
+        try:
+            return msgspec.json.decode(reply, type=list[Disk])
+        except msgspec.DecodeError as error:
+            raise ProtocolError(f"the reply to EW.DISKS is malformed: {error}") from None
+
+    def _read_limits(self) -> dict[int, Limit]:
+        while (fields := self.info(b"memory", b"stats")).get("maxmemory_counting") == "1":
+            time.sleep(POLL_SECONDS)
+        if not fields:
+            self._warn("the cluster's maxmemory and disks cannot be checked without +info, so it may evict keys")
+        limits = {}
+        for number in range(DATABASES):
+            if text := fields.get(f"maxmemory_db{number}"):
+                own = dict(pair.split("=") for pair in text.split(","))
+                evicts = own["policy"] != NO_EVICTION
+                limits[number] = Limit(
+                    number, int(own["maxmemory"]), int(own["used"]), evicts, int(own["evicted_keys"])
+                )
+        if size := int(fields.get("maxmemory", 0)):
+            evicted = int(fields["evicted_keys"]) - sum(each.evicted for each in limits.values())
+            shared = Limit(None, size, int(fields["used_memory"]), fields["maxmemory_policy"] != NO_EVICTION, evicted)
+            limits = dict.fromkeys(range(DATABASES), shared) | limits
+        return {number: limit for number, limit in limits.items() if limit.size}
+
+
+def _compressed_bytes(pieces: Iterable[bytes]) -> int:
+    compress, block, total = zstandard.ZstdCompressor(level=1).compress, bytearray(), 0
+    for piece in pieces:
+        block += piece
+        if len(block) >= BLOCK_BYTES:
+            total += len(compress(block))
+            block.clear()
+    return total + len(compress(block))

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from everwrite.server.services.backup.nodes import Nodes
     from everwrite.server.services.backup.repository import Repository
 
-__all__ = ["erased_keys", "erasures_of", "record_erasures", "recorded_erasures"]
+__all__ = ["erased_keys", "erasures_of", "record_erasures", "recorded_erasures", "repository_erasures"]
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -49,11 +49,16 @@ def record_erasures(nodes: Nodes, repository: Repository) -> None:
 def recorded_erasures(repository: Repository, image: Image) -> set[Order]:
     """The erasures that an image or its repository knows of. Raises an `EverwriteError`."""
     found = {order for store in image.stores for order in orders_in(store) if not order.dry_run}
-    stores = {source.store_id for source in image.backup.sources}
+    return found | repository_erasures(repository, image.at_ms, {each.store_id for each in image.backup.sources})
+
+
+def repository_erasures(repository: Repository, at_ms: int, stores: set[int]) -> set[Order]:
+    """Those of a repository's erasures that concern the state of some stores at a time. Raises `EverwriteError`."""
+    found = set()
     for name in repository.destination.sizes("erasures"):
         record = None if "/." in name else repository.read_record(name, _Record)
         # A later cluster in the same repository has no marks of the erasure, and may use the names again.
-        if record and (image.at_ms <= record.order.at_ms or stores.intersection(record.stores)):
+        if record and (at_ms <= record.order.at_ms or stores.intersection(record.stores)):
             found.add(record.order)
     return found
 

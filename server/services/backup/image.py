@@ -54,8 +54,8 @@ CACHE_BYTES: Final = 32 << 20
 class Image:
     """A cluster's data at `at_ms`, as read-only `stores` that each answer for some partitions. Made by `rebuilt`."""
 
-    def __init__(self, entry: Entry, at_ms: int, stores: list[Database]) -> None:
-        self.backup, self.at_ms, self.stores = entry.backup, at_ms, stores
+    def __init__(self, entry: Entry, at_ms: int, stores: list[Database], source_bytes: int) -> None:
+        self.backup, self.at_ms, self.stores, self.source_bytes = entry.backup, at_ms, stores, source_bytes
         self._settings = newest_in(stores[0]).settings
         self.regional = regional_in(self._settings)
         self.rules = rules_in(self._settings)
@@ -195,7 +195,7 @@ def rebuilt(download: Download, entry: Entry, at_ms: int, progress: Progress) ->
                 store.set_time(at_ms)
                 stores.append(store)
         progress("reading the backup", total, total)
-        yield Image(entry, at_ms, stores)
+        yield Image(entry, at_ms, stores, total)
 
 
 class Verified(NamedTuple):

@@ -26,8 +26,9 @@ from everwrite.errors import (
     shown_key,
 )
 from everwrite.server.commands.handlers.key_sizes import memory_usage
-from everwrite.server.commands.handlers.loading import commands_for
+from everwrite.server.commands.handlers.loading import commands_for, content_pages, has_redis_hash
 from everwrite.server.common.util.batches import batches_of
+from everwrite.server.services.backup.capacity import SIZE_SAMPLES, Incoming, Load
 from everwrite.server.services.backup.erased import erased_keys
 
 if TYPE_CHECKING:
@@ -52,8 +53,6 @@ GROUPED_VALUE_BYTES: Final = 4096
 GROUP_KEYS: Final = 250
 # An MSET may have to cross a slow link to its home within one timeout.
 GROUP_BYTES: Final = 64 << 10
-# The size of a larger collection is extrapolated from so many elements.
-SIZE_SAMPLES: Final = 1000
 RETRY_SECONDS: Final = 60.0
 TRANSIENT_CODES: Final = ("LOADING", "OVERLOADED", "TRYAGAIN", "BUSY")
 
@@ -87,10 +86,15 @@ class Counts:
 
 
 class KeyWriter:
-    """`client_of` gives the client of a database. Methods raise an `EverwriteError`; `counts` stays valid then."""
+    """`client_of` gives the client of a database. Methods raise an `EverwriteError`; `counts` stays valid then.
+
+    Attributes:
+        sketch_hashes: For the HyperLogLogs that it has written, whether they have Redis's hash function.
+    """
 
     def __init__(self, client_of: Callable[[int], Client], scope: Scope, progress: Progress) -> None:
         self.counts = Counts()
+        self.sketch_hashes: set[bool] = set()
         self._client_of, self.scope, self._progress = client_of, scope, progress
         self._total = 0
         self._erased: set[bytes] = set()
@@ -132,24 +136,24 @@ class KeyWriter:
                 counts.deleted += not live and existing == "replace"
         counts.restored -= counts.kept
 
-    def growth(self, image: Image, database: int, existing: Existing) -> int:
-        """By how many bytes the restore would change what a database counts under `maxmemory`."""
+    def load(self, image: Image, existing: Existing) -> Load:
+        """What the restore would write and delete."""
 
-        def current(keys: Sequence[bytes]) -> list[int]:
-            pipeline = self._client_of(database).pipeline()
-            for key in keys:
-                pipeline.execute("MEMORY", "USAGE", key, "SAMPLES", SIZE_SAMPLES)
-            # The command fails for some keys, such as those with unresolved siblings.
-            return [size if isinstance(size, int) else 0 for size in pipeline.run(raise_errors=False)]
+        def incoming(store: Database, key: bytes) -> Incoming:
+            data = (each for page in content_pages(store, key) for element in page.elements for each in element)
+            return Incoming(client_key(key), memory_usage(store, key, SIZE_SAMPLES), chain([key], data))
 
-        total = 0
-        for batch in self._live_batches(image, database):
-            sizes = [0] * len(batch) if existing == "refuse" else current([client_key(each[1]) for each in batch])
-            for (store, key, _), size in zip(batch, sizes, strict=True):
-                total += 0 if size and existing == "keep" else memory_usage(store, key, SIZE_SAMPLES) - size
-        if existing == "replace":
-            total -= sum(sum(current(keys)) for keys in self._others(image, database))
-        return total
+        def batches() -> Iterator[tuple[int, list[Incoming]]]:
+            for database in self.scope.databases:
+                for batch in self._live_batches(image, database):
+                    yield database, [incoming(store, key) for store, key, _ in batch]
+
+        def deleted() -> Iterator[tuple[int, list[bytes]]]:
+            for database in self.scope.databases if existing == "replace" else ():
+                yield from ((database, keys) for keys in self._others(image, database))
+
+        mode: Final = "absent" if existing == "refuse" else "keep" if existing == "keep" else "overwrite"
+        return Load(batches, image.source_bytes, mode, deleted)
 
     def count_missing(self, image: Image, database: int) -> int:
         """How many of the image's keys in a database the cluster lacks, although they have not expired."""
@@ -207,15 +211,18 @@ class KeyWriter:
     def _write_keys(self, database: int, keys: Iterator[_Found], *, keep: bool) -> None:
         batch: list[Words] = []
         size = 0
-        for store, stored, _ in keys:
+        for store, stored, kind in keys:
             key, expiry_ms = client_key(stored), access.deadline(store, stored)
             expired = expiry_ms is not None and expiry_ms <= time.time() * 1000
-            commands = [] if expired else commands_for(store, stored, key, keep=keep)
+            rest = commands_for(store, stored, key, keep=keep)
+            commands = [] if expired else [*islice(rest, 2)]
             if not commands:
                 self.counts.expired += 1
                 continue
+            if kind == "hyperloglog":
+                self.sketch_hashes.add(has_redis_hash(contents.read_content(store, stored)))
             if len(commands) > 1:
-                self._write_large(self._client_of(database), key, commands, keep=keep)
+                self._write_large(self._client_of(database), key, chain(commands, rest), keep=keep)
                 continue
             batch += commands
             size += sum(map(len, commands[0]))
@@ -252,7 +259,7 @@ class KeyWriter:
             counts.restored += len(batch) - kept
         self._progress("restoring keys", counts.restored + counts.kept + counts.expired, self._total)
 
-    def _write_large(self, client: Client, key: bytes, commands: Sequence[Words], *, keep: bool) -> None:
+    def _write_large(self, client: Client, key: bytes, commands: Iterator[Words], *, keep: bool) -> None:
         # Not NX: its retry could not tell the first piece from a key that was there.
         if keep and run_retried(client, [("EXISTS", key)])[0]:
             self.counts.kept += 1
@@ -292,14 +299,14 @@ def _has_content(store: Database, key: bytes) -> bool:
     """As `_is_live`, but false also for a hash whose fields have all expired by now."""
     if not _is_live(store, key) or store.kind(key) != "map":
         return _is_live(store, key)
-    content, now_ms = contents.read_content(store, key), time.time() * 1000
-    return any(content.field_expiries_ms.get(name, float("inf")) > now_ms for name, _ in content.elements)
+    pages, now_ms = content_pages(store, key), time.time() * 1000
+    return any(each.field_expiries_ms.get(name, float("inf")) > now_ms for each in pages for name, _ in each.elements)
 
 
-def run_retried(client: Client, commands: Sequence[Words]) -> list[Any]:
+def run_retried(client: Client, commands: Sequence[Words], *, raises: bool = True) -> list[Any]:
     """The replies to independent, idempotent commands, which are retried for a minute through failovers.
 
-    Raises `BackupError` for any other refusal, and `AuthenticationError`.
+    Raises `BackupError` for any other refusal, and `AuthenticationError`. Without `raises`, these are replies.
     """
     replies: list[Any] = [None] * len(commands)
     waiting = list(range(len(commands)))
@@ -315,10 +322,11 @@ def run_retried(client: Client, commands: Sequence[Words]) -> list[Any]:
         for index, result in zip(waiting, results, strict=True):
             replies[index] = result
         waiting = [index for index in waiting if isinstance(replies[index], Exception)]
+        waiting = waiting if raises else [index for index in waiting if _is_transient(replies[index])]
         if not waiting:
             return replies
         for index in waiting:
-            failure, (name, subject, *_) = replies[index], commands[index]
+            failure, (name, subject, *_) = replies[index], (*commands[index], "")
             if isinstance(failure, AuthenticationError):
                 raise failure
             if not _is_transient(failure) or time.monotonic() > deadline:

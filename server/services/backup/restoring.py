@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from everwrite.crdt.database_keys import (
     DATABASES,
@@ -30,9 +31,10 @@ from everwrite.server.services.backup.config_writer import add_homes, add_script
 from everwrite.server.services.backup.erased import erased_keys, erasures_of, recorded_erasures
 from everwrite.server.services.backup.flushes import join_shards, merge_flushes
 from everwrite.server.services.backup.image import Image, rebuilt
-from everwrite.server.services.backup.key_writer import Counts, Existing, KeyWriter, Scope
+from everwrite.server.services.backup.key_writer import Counts, Existing, KeyWriter, Scope, run_retried
 from everwrite.server.services.backup.residency import RestoreResidency
 from everwrite.server.services.backup.restore_coverage import RestoreCoverage
+from everwrite.server.services.backup.sketch_hashes import mixing_warning
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
@@ -291,8 +293,9 @@ class Restore:
             result.unrepaired = [*map(client_key, image.unrepaired(writer.keys(image)))]
             self._check_scopes(image, nodes, adds_settings=config)
             residency.check(image, self.scope, spared, keeps_rules=self.config is not False)
-            capacity = Capacity(rules.state.settings, target, writer, client_of)
-            capacity.check(image, self.existing, allow_eviction=self.allow_eviction)
+            capacity = Capacity(partial(_send, client_of), result.warnings.append)
+            if shortage := capacity.shortage(writer.load(image, self.existing), allow_eviction=self.allow_eviction):
+                raise BackupError(f"nothing was restored: {shortage}")
             if self.dry_run:
                 writer.preview(image, self.existing)
                 return result
@@ -301,7 +304,7 @@ class Restore:
                 result.settings = add_settings(image, nodes, target)
             self.started = download.resumable = True
             try:
-                self._write(image, writer, capacity)
+                self._write(image, writer, capacity, target)
             except (KeyboardInterrupt, EverwriteError):
                 new = set[Order]()
                 with suppress(EverwriteError):  # the first failure is the one to report
@@ -309,6 +312,10 @@ class Restore:
                 _check_not_erased(new, image, writer)
                 raise
             new = {*erasures_of(nodes)} - orders
+            if writer.sketch_hashes and not is_source(target, [self.entry]):
+                hashes = capacity.info(b"server").get("hyperloglog_hashes", "everwrite")
+                texts = (mixing_warning(hashes, "restored", has_redis_hash=each) for each in writer.sketch_hashes)
+                result.warnings += filter(None, texts)
             if config:
                 result.homes = add_homes(image, nodes, target)
                 result.scripts = add_scripts(image, client_of(0))
@@ -316,13 +323,17 @@ class Restore:
             _check_not_erased(new, image, writer)
         return result
 
-    def _write(self, image: Image, writer: KeyWriter, capacity: Capacity) -> None:
-        if self.existing == "replace" and capacity.is_limited:
-            writer.delete_others(image)  # they would displace restored keys
+    def _write(self, image: Image, writer: KeyWriter, capacity: Capacity, target: Layout) -> None:
+        if self.existing == "replace" and capacity.is_tight:
+            writer.delete_others(image)  # they would take the room of restored keys
         writer.write(image, self.existing)
         if self.existing == "replace":
             writer.delete_others(image)
-        writer.counts.evicted = evicted = capacity.evicted(image)
+        capacity.settle(self.scope.databases)
+        risen, is_sharded = capacity.look(), len(target.holdings.get(target.node, ())) < 1 << target.bits
+        # Without evictions, a missing key is one that a client has deleted, which is no failure.
+        suspects = [number for number in capacity.evicting(self.scope.databases) if number in risen or is_sharded]
+        writer.counts.evicted = evicted = sum(writer.count_missing(image, number) for number in suspects)
         if evicted and not self.allow_eviction:
             raise BackupError(
                 f"the cluster has evicted or deleted {plural(evicted, 'restored key')}: raise its maxmemory, or accept "
@@ -350,6 +361,10 @@ class Restore:
                         f"{what} is regional in the backup and global in the cluster, so nothing was restored: "
                         f"run `everwrite config set {path}=regional`, or choose other {others}"
                     )
+
+
+def _send(client_of: Callable[[int], Client], commands: Sequence[tuple[bytes, ...]], database: int | None) -> list[Any]:
+    return run_retried(client_of(database or 0), commands, raises=False)
 
 
 def _check_not_erased(orders: Collection[Order], image: Image, writer: KeyWriter) -> None:

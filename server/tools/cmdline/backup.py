@@ -43,6 +43,7 @@ __all__ = ["backup", "backups", "restore"]
 
 EXIT_DAMAGED = 5
 DAY_SECONDS = 86_400
+_ERASURE_OPTIONS = ("erasures_from", "key_file", "scratch")
 
 _node_option = click.option(
     "--node", "address", type=NodeAddress(), metavar="HOST:PORT",
@@ -113,7 +114,9 @@ def _is_online(ctx: click.Context, offline_form: str, online_form: str) -> bool:
         raise click.UsageError(f"give either {online_form} for a running cluster, or {offline_form} for a closed store")
     for param in ctx.command.params:
         given = ctx.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
-        if not online and given and param.name not in ("path", "to", "output"):
+        # The login, the key and the scratch directory may be those of the source of erasures.
+        is_allowed = ctx.params.get("erasures_from") and (not param.expose_value or param.name in _ERASURE_OPTIONS)
+        if not online and given and not is_allowed and param.name not in ("path", "to", "output"):
             raise click.UsageError(f"{param.opts[0]} needs --node")
     if not online and any(re.match("(?i)s3:/", str(ctx.params[name])) for name in ("path", "to")):
         raise click.UsageError("s3:// needs --node")
@@ -326,6 +329,11 @@ def backup(
 @click.option(
     "--redis", metavar="HOST:PORT", help="The cluster's Redis address.  [default: the node's host and Redis port]"
 )
+@click.option(
+    "--erasures-from", metavar="PLACE",
+    help="Leave out of an offline BACKUP the keys that were erased since, as known to a node's HOST:PORT, the DEST of "
+    "online backups, a later offline backup, or a stopped node's data directory.",
+)  # fmt: skip
 @_scratch_option
 @_key_option
 @login_options
@@ -348,6 +356,7 @@ def restore(
     dry_run: bool,
     config: bool | None,
     redis: str | None,
+    erasures_from: str | None,
     scratch: Path | None,
     key_file: Path | None,
     output: str,
@@ -362,18 +371,13 @@ def restore(
     \b
         everwrite restore /mnt/backups --node 10.0.0.1:7380 --at 2026-12-24T18:30:00Z
         everwrite restore /mnt/backups --node 10.0.0.1:7380 --prefix cart: --existing overwrite
-        everwrite restore copy-of-data data
+        everwrite restore copy-of-data data --erasures-from 10.0.0.1:7380
     """
     if not _is_online(ctx, "BACKUP TO", "SOURCE --node HOST:PORT"):
-        import everwrite
-
-        if Path(path, "REPOSITORY").is_file():
-            raise click.UsageError(f"{path} holds backups of a running cluster: restore them into one with --node")
-        info = everwrite.restore(path, ctx.params["to"])
-        if "ring" in info.files:
-            _Reporter(output).warning("an offline backup knows of no later `everwrite erase`: repeat any such erasure")
-        _tell_offline(info, to, output)
+        _restore_offline(path, ctx.params["to"], erasures_from, scratch, key_file, output)
         return
+    if erasures_from is not None:
+        raise click.UsageError("--erasures-from is for an offline backup: with --node, erased keys are always left out")
     from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes
     from everwrite.server.services.backup.download import downloading
     from everwrite.server.services.backup.key_writer import Scope
@@ -649,10 +653,36 @@ def _tell_restored(reporter: _Reporter, entry: Entry, at_ms: int, result: Result
     reporter.result(content, *lines, *[DRY_RUN_NOTE] * dry_run)
 
 
-def _tell_offline(info: BackupInfo, to: Path | None, output: str) -> None:
+def _restore_offline(
+    path: str, to: Path, erasures_from: str | None, scratch: Path | None, key_file: Path | None, output: str
+) -> None:
+    import everwrite
+    from everwrite.integrity.node_state import STATE_FILES
+
+    reporter = _Reporter(output)
+    if Path(path, "REPOSITORY").is_file():
+        raise click.UsageError(f"{path} holds backups of a running cluster: restore them into one with --node")
+    if erasures_from is None:
+        info = everwrite.restore(path, to)
+        if not info.files.keys().isdisjoint(STATE_FILES):
+            reporter.warning("this backup may have keys that were erased since: --erasures-from leaves those out")
+        _tell_offline(info, to, output)
+        return
+    from everwrite.server.tools.cmdline.offline_restore import restore_without_erased
+
+    with _interrupted_by_sigterm():
+        info, erased = restore_without_erased(
+            path, to, erasures_from, scratch, lambda at: _open(at, key_file, reporter)
+        )
+    _tell_offline(info, to, output, erased=erased)
+    if output != "json":
+        click.echo(f"erased since, and left out: {plural(erased, 'key')}")
+
+
+def _tell_offline(info: BackupInfo, to: Path | None, output: str, **more: int) -> None:
     files, size = len(info.files), info.bytes
     if output == "json":
-        click.echo(json.dumps({"path": str(to), "files": files, "bytes": size, "moment_ms": info.moment_ms}))
+        click.echo(json.dumps({"path": str(to), "files": files, "bytes": size, "moment_ms": info.moment_ms} | more))
     else:
         click.echo(f"{to}: {plural(files, 'file')}, {plural(size, 'byte')}")
 

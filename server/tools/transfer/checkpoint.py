@@ -40,7 +40,7 @@ class Position(msgspec.Struct, kw_only=True):
     # The database that is selected at `applied`.
     database: int = 0
     skipped: int = 0
-    # See `Capacity.counters`.
+    # See `ImportLimits.counters`.
     evicted: dict[str, int] = {}
 
 

@@ -4,19 +4,29 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby, islice
 from operator import itemgetter
 from typing import Final
 
+from everwrite.errors import ServerError
 from everwrite.server.commands.rdb.types import type_of
-from everwrite.server.commands.rdb.values import Entry, Hash
+from everwrite.server.commands.rdb.values import Entry, Hash, RdbError, Value
 from everwrite.server.tools.transfer.key_set import KeySet
+from everwrite.server.tools.transfer.large_keys import paired_pages
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
 from everwrite.server.tools.transfer.scope import EVERYTHING, Scope
 
-__all__ = ["ONLY_IN_TARGET", "batches", "difference", "differences", "lasts_until", "verify_libraries"]
+__all__ = [
+    "ONLY_IN_TARGET",
+    "batches",
+    "difference",
+    "differences",
+    "lasts_until",
+    "server_differences",
+    "verify_libraries",
+]
 
 ONLY_IN_TARGET: Final = "only in the target"
 # Redis 6 reports and replicates TTLs as durations, and the two sides have their own clocks.
@@ -37,28 +47,94 @@ def differences(
     """The source's `entries` that the target does not match, with the reason; then its other keys within `scope`."""
     with KeySet() as seen:
         for database, batch in batches(entries):
-            keys = seen.add_new(database, batch)
-            if database in target.connection.databases:
-                copies = target.read(database, keys)
-            else:
-                copies = [Entry(database, key, None) for key in keys]
-            report.verified += len(keys)
-            now_ms = int(time.time() * 1000)
+            copies, now_ms = _copies(target, database, seen.add_new(database, batch), None), int(time.time() * 1000)
+            report.verified += len(copies)
             for copy in copies:
                 if reason := difference(batch[copy.key], copy, now_ms):
                     yield batch[copy.key], reason
-        for database, keys in target.key_batches():
-            now_ms = int(time.time() * 1000)
-            for copy in target.read(
-                database, [key for key in seen.add_new(database, keys) if scope.has(database, key)]
-            ):
-                if reason := difference(absent := Entry(database, copy.key, None), copy, now_ms):
-                    yield absent, reason
+        yield from _others(target, seen, scope)
+
+
+def server_differences(
+    source: Scanner, target: Scanner, report: Report, scope: Scope, holds: Callable[[Entry], bool] = bool
+) -> Iterator[tuple[Entry, str]]:
+    """As `differences` for the keys of a server, but large collections are compared in pages, and not returned.
+
+    `holds` tells whether the target can hold an entry or a page, and may remove a part that it cannot.
+    """
+    has_lookups = source.connection.is_at_least((6, 2)) is not False
+    with KeySet() as seen:
+        for database, keys in source.key_batches():
+            ours, theirs = dict[bytes, bytes](), dict[bytes, bytes]()
+            read = source.read(database, keys, ours if has_lookups else None)
+            batch = {each.key: each for each in read if each.value is not None}
+            held = seen.add_new(database, (key for key, entry in batch.items() if holds(entry)))
+            copies, now_ms = _copies(target, database, held, theirs if has_lookups else None), int(time.time() * 1000)
+            report.verified += len(copies)
+            for copy in copies:
+                entry = batch[copy.key]
+                if copy.value is None or not (copy.key in ours or copy.key in theirs):
+                    reason = difference(entry, copy, now_ms)
+                else:
+                    sides = source.at(copy.key), target.at(copy.key)
+                    kinds = _kind(entry, ours), _kind(copy, theirs)
+                    reason = _type_difference(*kinds) or _paged_difference(entry, kinds[0], sides, report, holds)
+                    reason = reason or difference(entry._replace(value=b""), copy._replace(value=b""), now_ms)
+                if reason:
+                    yield entry, reason
+        yield from _others(target, seen, scope)
+
+
+def _copies(target: Scanner, database: int, keys: list[bytes], large: dict[bytes, bytes] | None) -> list[Entry]:
+    if database in target.connection.databases:
+        return target.read(database, keys, large)
+    return [Entry(database, key, None) for key in keys]
+
+
+def _others(target: Scanner, seen: KeySet, scope: Scope) -> Iterator[tuple[Entry, str]]:
+    for database, keys in target.key_batches():
+        now_ms = int(time.time() * 1000)
+        for copy in target.read(
+            database, [key for key in seen.add_new(database, keys) if scope.has(database, key)], {}
+        ):
+            if reason := difference(absent := Entry(database, copy.key, None), copy, now_ms):
+                yield absent, reason
+
+
+def _kind(entry: Entry, large: dict[bytes, bytes]) -> bytes:
+    return large.get(entry.key) or type_of(entry.value or b"").name
+
+
+def _type_difference(source: bytes, target: bytes) -> str:
+    return "" if source == target else f"a {source.decode()} in the source, a {target.decode()} in the target"
+
+
+def _paged_difference(
+    entry: Entry, kind: bytes, sides: tuple[Scanner, Scanner], report: Report, holds: Callable[[Entry], bool]
+) -> str:
+    readers = [side.reader(entry.database, entry.key) for side in sides]
+    try:
+        for one, other in paired_pages(kind, *readers):
+            page = entry._replace(value=one)
+            if holds(page) and (reason := _value_difference(one, other, int(time.time() * 1000) + _TOLERANCE_MS)):
+                break
+        else:
+            return ""
+    except RdbError as error:
+        report.skip(entry, str(error))
+        return ""
+    except ServerError as error:
+        if error.code not in ("ERR", "NOGROUP", "WRONGTYPE"):
+            raise
+        reason = f"it has changed during the comparison: {error}"
+    # It may have expired between two pages.
+    return "" if 0 < entry.expiry_ms <= time.time() * 1000 + _TOLERANCE_MS else reason
 
 
 def verify_libraries(codes: Iterable[bytes], target: Scanner, report: Report) -> None:
     """Report the function libraries that the target lacks."""
-    for code in set(codes) - set(target.libraries().values()):
+    wanted = set(codes)
+    for code in {code for each in target.servers() for code in wanted.difference(each.libraries().values())}:
         name = re.search(rb"name=(\w+)", code)
         report.differ(None, f"the function library {name[1].decode() if name else ''} is missing or differs")
 
@@ -75,15 +151,18 @@ def difference(source: Entry, target: Entry, now_ms: int) -> str:
         return "missing in the target" if present is source else ONLY_IN_TARGET
     if 0 < source.expiry_ms <= now_ms and not 0 < target.expiry_ms <= soon_ms:
         return ONLY_IN_TARGET
-    value_type, other_type = type_of(source.value), type_of(target.value)
-    if value_type is not other_type:
-        return f"a {value_type.name.decode()} in the source, a {other_type.name.decode()} in the target"
-    if isinstance(source.value, Hash) and isinstance(target.value, Hash):
-        if reason := _hash_difference(source.value, target.value, soon_ms):
-            return reason
-    elif value_type.comparable(source.value) != value_type.comparable(target.value):
-        return "the values differ"
+    if reason := _value_difference(source.value, target.value, soon_ms):
+        return reason
     return "" if _same_expiry(source.expiry_ms, target.expiry_ms) else "the TTLs differ"
+
+
+def _value_difference(source: Value, target: Value, soon_ms: int) -> str:
+    if isinstance(source, Hash) and isinstance(target, Hash):
+        return _hash_difference(source, target, soon_ms)
+    value_type = type_of(source)
+    if reason := _type_difference(value_type.name, type_of(target).name):
+        return reason
+    return "" if value_type.comparable(source) == value_type.comparable(target) else "the values differ"
 
 
 def lasts_until(entry: Entry) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 import tempfile
 import threading
@@ -15,10 +16,16 @@ from typing import BinaryIO, Final
 from everwrite.errors import ConfigError, ConnectionLostError, ProtocolError, ServerError
 from everwrite.server.commands.rdb.files import FileReader, check_file, write_file
 from everwrite.server.commands.rdb.values import Entry, RdbError
-from everwrite.server.tools.transfer.capacity import Capacity
 from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
-from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, batches, differences, verify_libraries
+from everwrite.server.tools.transfer.comparison import (
+    ONLY_IN_TARGET,
+    batches,
+    differences,
+    server_differences,
+    verify_libraries,
+)
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from everwrite.server.tools.transfer.import_limits import ImportLimits
 from everwrite.server.tools.transfer.inputs import open_input, open_reader, reading
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.preflight import (
@@ -76,7 +83,7 @@ def import_file(path: Path, to: Endpoint, options: Options, report: Report) -> N
             _load_file(file, target, exclusive, options, report)
         if options.verify or options.verify_only:
             reader = open_reader(file, "verifying", report)
-            _verify_keys(reader.entries(), target, exclusive, report)
+            _report_differences(differences(reader.entries(), target, report), exclusive, report)
             verify_libraries(reader.libraries, target, report)
 
 
@@ -95,7 +102,7 @@ def import_server(source: Endpoint, to: Endpoint, options: Options, report: Repo
         if verifies and not options.dry_run:
             total, report.verified = origin.size(), 0
             report.begin("verifying", lambda: min(report.verified / total, 1) if total else None)
-            _verify_keys(origin.entries(), target, exclusive, report, scope)
+            _report_differences(server_differences(origin, target, report, scope), exclusive, report)
             verify_libraries(origin.libraries().values(), target, report)
 
 
@@ -116,8 +123,8 @@ def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Re
 
     Raises ConfigError if it exceeds the target's capacity, or if a flush would only delete keys.
     """
-    Capacity(target.connection, report, options.allow_eviction).check(
-        lambda: open_reader(file, "checking", report).entries(), flush=options.flush
+    ImportLimits(target.connection, report, options.allow_eviction).check(
+        lambda: open_reader(file, "checking", report).entries(), file.seek(0, os.SEEK_END), flush=options.flush
     )
     if not (options.flush or options.dry_run):
         return
@@ -167,17 +174,15 @@ def _is_unused(target: Scanner, report: Report, own_checkpoint: bytes = b"") -> 
 def _load_file(file: BinaryIO, target: Scanner, empty: bool, options: Options, report: Report) -> FileReader:
     reader = open_reader(file, "loading", report)
     loader = Loader(target.connection, report, reader)
-    with Capacity(target.connection, report, options.allow_eviction).confirming(reader.entries()) as entries:
+    with ImportLimits(target.connection, report, options.allow_eviction).confirming(reader.entries()) as entries:
         # A region can forward the writes of keys that it does not list.
         loader.load(entries, absent=empty and not target.connection.residency_warning)
     loader.load_code(reader.libraries, reader.scripts)
     return reader
 
 
-def _verify_keys(
-    entries: Iterable[Entry], target: Scanner, exclusive: bool, report: Report, scope: Scope = EVERYTHING
-) -> None:
-    for entry, reason in differences(entries, target, report, scope):
+def _report_differences(found: Iterable[tuple[Entry, str]], exclusive: bool, report: Report) -> None:
+    for entry, reason in found:
         report.only_in_target += reason == ONLY_IN_TARGET
         if exclusive or reason != ONLY_IN_TARGET:
             report.differ(entry, reason)
@@ -189,7 +194,7 @@ class _ServerImport:
     def __init__(self, source: Scanner, target: Scanner, scope: Scope, options: Options, report: Report) -> None:
         self._source = source
         self._scope = scope
-        self._capacity = Capacity(target.connection, report, options.allow_eviction)
+        self._limits = ImportLimits(target.connection, report, options.allow_eviction)
         self._target = target
         self._options = options
         self._report = report
@@ -211,6 +216,11 @@ class _ServerImport:
                 f"stopped; the target keeps the checkpoint {self._checkpoint}. Run the same command"
                 f"{' without --flush' * self._options.flush} to resume; leave out --follow to finish, before the "
                 "application uses the target"
+            )
+        elif self._report.resumed and self._scope.is_behind:
+            self._report.fail(
+                "the cut-over is unfinished: repeat it when the source has the writes of all regions. To do without "
+                f"them, delete the target's key {self._checkpoint}"
             )
         else:
             self._checkpoint.remove()
@@ -258,18 +268,18 @@ class _ServerImport:
         return [int(name[2:]) for name in self._source.connection.info(b"keyspace")] or [0]
 
     def _report_evictions(self, position: Position) -> None:
-        self._capacity.report_evictions(self._source_databases)
-        position.evicted = self._capacity.counters()
+        self._limits.report_evictions(self._source_databases)
+        position.evicted = self._limits.counters()
 
     def _report_last_evictions(self, position: Position) -> None:
-        if self._capacity.counters():
-            self._capacity.await_evictions(self._source_databases())
+        if self._limits.counters():
+            self._limits.await_evictions(self._source_databases())
             if not self._options.verify:
                 self._report.warn("evictions were counted on one node: in a sharded region, check with --verify-only")
         self._report_evictions(position)
 
     def _begin_copy(self, position: Position) -> None:
-        position.evicted = self._capacity.counters()
+        position.evicted = self._limits.counters()
         # Before the flush, so that no earlier position survives a part of it.
         if self._options.follow or self._checkpoint.found:
             self._checkpoint.save(position)
@@ -322,7 +332,7 @@ class _ServerImport:
         if self._options.follow or continues:
             check_readable(self._source, follow=True)
         if found and continues:
-            self._capacity.resume(found.evicted)
+            self._limits.resume(found.evicted)
             self._resume(position := found)
             link.start()
         elif not self._copy_snapshot(link, position := self._plan_copy(scans=False)):
@@ -393,10 +403,10 @@ class _ServerImport:
         total = source.size()
         if not (options.flush or options.dry_run):
             report.begin("checking")
-            self._capacity.check(source.entries, flush=False)
+            self._limits.check(source.entries, source.size_bytes(), flush=False)
             self._begin_copy(position)
             report.begin("scanning", lambda: min(report.keys / total, 1) if total else None)
-            with self._capacity.confirming(source.entries()) as entries:
+            with self._limits.confirming(source.entries()) as entries:
                 self._loader.load(entries)
             self._loader.load_code(source.libraries().values())
             return

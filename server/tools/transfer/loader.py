@@ -16,6 +16,7 @@ from everwrite.server.commands.rdb.commands import Command
 from everwrite.server.commands.rdb.files import FileReader
 from everwrite.server.commands.rdb.types import commands_of
 from everwrite.server.commands.rdb.values import Entry
+from everwrite.server.services.backup.sketch_hashes import mixing_warning
 from everwrite.server.tools.transfer.batch import Batch
 from everwrite.server.tools.transfer.connection import Connection, is_transient, pack
 from everwrite.server.tools.transfer.report import Report
@@ -25,14 +26,6 @@ __all__ = ["ARGUMENT_BYTES_MAX", "Loader"]
 _BATCHES_IN_FLIGHT: Final = 3
 # A longer argument makes a node close the connection.
 ARGUMENT_BYTES_MAX: Final = 64 << 20
-# By the target's hash functions, that of new sketches first, and by whether the imported sketch has Redis's.
-_SKETCH_WARNINGS: Final = {
-    ("everwrite", True): "imported HyperLogLogs will count their items again: run `everwrite upgrade finalize` first",
-    ("everwrite,redis", True): "this cluster's own HyperLogLogs keep the hash function of release 0.4, so a union of "
-    "one of them with an imported one counts their common items twice",
-    ("redis,everwrite", False): "some imported HyperLogLogs keep the hash function of release 0.4, so a union of one "
-    "of them with one of this cluster's own counts their common items twice",
-}
 
 
 class Loader:
@@ -92,7 +85,7 @@ class Loader:
         if isinstance(value, bytes) and value.startswith(b"HYLL"):
             # Everwrite's own files have no auxiliary fields.
             value = hyperloglog.from_redis(value) if self._file and self._file.auxiliary else value
-            if warning := _SKETCH_WARNINGS.get((self._hashes, hyperloglog.has_redis_hash(value))):
+            if warning := mixing_warning(self._hashes, "imported", has_redis_hash=hyperloglog.has_redis_hash(value)):
                 self._report.warn(warning)
         commands = commands_of(key, value, expiry_ms, replace=not absent)
         if any(map(_is_too_large, commands)):

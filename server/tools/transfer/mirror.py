@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -25,7 +24,7 @@ from everwrite.server.tools.transfer.source_coverage import await_coverage
 
 __all__ = ["Mirror"]
 
-# Of the pages in one transaction. A longer backlog is applied in parts, between which the target is not consistent.
+# A longer backlog is applied in parts, between which the target is not consistent. Its largest transaction is extra.
 BACKLOG_BYTES_MAX = 32 << 20
 # How often a transaction is put off for keys that have to be read whole.
 _POSTPONED_MAX: Final = 8
@@ -42,7 +41,7 @@ class Mirror:
 
     def __init__(self, source: Scanner, target: MirrorTarget, index: MirrorIndex, report: Report) -> None:
         self._source, self._target, self._index, self._report = source, target, index, report
-        self._copy = Scanner(target.connection, report)
+        self._copy = target.scanner(report)
         self._translator = Translator(target, index, report)
         self._position, self._feed = MirrorPosition(), MirrorFeed(source.connection)
         self._sweep: Iterator[tuple[int, list[bytes]]] | None = None
@@ -66,7 +65,8 @@ class Mirror:
             self._report.begin("flushing")
             # An interrupted flush must leave nothing to resume from.
             self._target.commit({}, None)
-            self._copy.delete_keys()
+            for each in self._copy.servers():
+                each.delete_keys()
         self._load()
         self._report.resumed = bool(self._position.cursor)
         if self._report.resumed:
@@ -102,11 +102,13 @@ class Mirror:
     def advance(self, wait_ms: int = 0) -> bool:
         """Apply one transaction, and return whether the target has caught up with it."""
         for attempt in self._target.connection.attempts():
-            with suppress(ConnectionLostError):
+            try:
                 if attempt:
                     self._load()
                 self._commit(self._collect(wait_ms))
                 break
+            except ConnectionLostError as error:
+                self._target.connection.failure = str(error)
         return self._position.consistent and not self._feed.stale
 
     def stop(self, differing: Iterable[bytes] = ()) -> None:
@@ -146,7 +148,9 @@ class Mirror:
             was_copying = feed.in_snapshot
             if feed.fetch(wait_ms if feed.is_consistent and not self._sweep else 0):
                 self._begin_snapshot()
-            is_due = was_copying or feed.in_snapshot or feed.size > BACKLOG_BYTES_MAX or postponed == _POSTPONED_MAX
+            is_due = (
+                was_copying or feed.in_snapshot or feed.backlog_bytes > BACKLOG_BYTES_MAX or postponed == _POSTPONED_MAX
+            )
             if not (feed.is_consistent or is_due):
                 continue
             self._read_at_ms = int(time.time() * 1000)
@@ -164,7 +168,8 @@ class Mirror:
         self.await_source()
         if self._position.cursor:
             self._report.notify("the change feed cannot continue where it was; copying all keys again")
-        self._position.sweeps, self._report.keys = bool(self._position.cursor), 0
+        self._position.sweeps |= bool(self._position.cursor)
+        self._report.keys = 0
         self._forget_target()
 
     def _find_leftovers(self, batches: Iterator[tuple[int, list[bytes]]]) -> None:
@@ -206,7 +211,7 @@ class Mirror:
 
     def _save(self, commands: dict[bytes, list[Command]], as_of_ms: int = 0) -> None:
         feed, position = self._feed, self._position
-        position.cursor, position.stale = feed.cursor, sorted(feed.stale)
+        position.cursor, position.stale, position.copying = feed.cursor, sorted(feed.stale), feed.in_snapshot
         position.skipped = max(position.skipped, self._report.skipped)
         # The cursor commits before the replies are read, so after a crash these keys have to be copied again.
         unconfirmed = {key for key, its in commands.items() if _is_edit(feed.events[key]) and any(map(may_fail, its))}

@@ -8,18 +8,21 @@ from typing import Final
 
 import msgspec
 
+from everwrite.crdt.database_keys import client_key, database_number, database_of
 from everwrite.errors import ConfigError, ServerError
-from everwrite.feed.cursor import REMAINDERS_MAX, decode_cursor
+from everwrite.feed.cursor import REMAINDERS_MAX, Shard, decode_cursor
 from everwrite.feed.events import CONTROL, Change, unpack
 from everwrite.feed.progress import in_snapshot
 from everwrite.server.commands.rdb.values import Entry
 from everwrite.server.tools.transfer.checkpoint import OWN_KEYS
 from everwrite.server.tools.transfer.connection import Connection
 
-__all__ = ["MirrorFeed", "entry_of", "feed_key"]
+__all__ = ["MirrorFeed", "entry_of", "feed_key", "unfinished_keys"]
 
 _REQUEST: Final = b"EW.CHANGES STATE MIRROR FORMAT MSGPACK".split()
 _RESTATED_MAX: Final = 1000
+# A node logs at most 144 MiB in one transaction. This leaves room for the events' overhead.
+_TRANSACTION_BYTES_MAX: Final = 256 << 20
 _OWN_KEYS: Final = tuple(b"\0" + prefix for prefix in OWN_KEYS)
 
 
@@ -33,11 +36,17 @@ def entry_of(key: bytes) -> Entry:
     return Entry(key[0], key[1:], None)
 
 
+def unfinished_keys(cursor: str) -> list[bytes]:
+    """The keys of which elements are still to come after a cursor."""
+    stored = (each.key for shard in (decode_cursor(cursor) if cursor else ()) for each in shard.remainders)
+    return [feed_key(database_number(database_of(key)), client_key(key)) for key in stored]
+
+
 class MirrorFeed:
     """The feed of `source` after `cursor`; without one it begins with a snapshot.
 
     Attributes:
-        events: By key, what has been read since `clear`, in `size` bytes of pages.
+        events: By key, what has been read since `clear`.
         stale: The keys that have to be read whole. Their updates are dropped until then.
         caught_up: Whether the last page has reached the end of the log.
     """
@@ -48,7 +57,8 @@ class MirrorFeed:
         self.cursor = cursor
         self.stale = set(stale)
         self.events: dict[bytes, Change] = {}
-        self.size = 0
+        self._size = self._transaction_bytes = self._largest_bytes = 0
+        self._restating = True
         self.caught_up = False
 
     @property
@@ -61,9 +71,14 @@ class MirrorFeed:
         """Whether the events lead to a state that the source has had, and so contain only whole transactions."""
         return self.caught_up and not self.stale
 
+    @property
+    def backlog_bytes(self) -> int:
+        """The size of the pages that `events` came in, without those of their largest transaction."""
+        return self._size - min(self._largest_bytes, _TRANSACTION_BYTES_MAX)
+
     def clear(self) -> None:
         """Forget the events, which have been applied."""
-        self.events, self.size = {}, 0
+        self.events, self._size, self._transaction_bytes, self._largest_bytes = {}, 0, 0, 0
 
     def restate(self, keys: Iterable[bytes]) -> None:
         """Have later pages bring these keys whole."""
@@ -90,7 +105,13 @@ class MirrorFeed:
         if begins := bool(events) and events[0].op == "snapshot_begin":
             self.clear()
             self.stale.clear()
-        self.size += len(packed)
+        self._size += len(packed)
+        self._transaction_bytes += len(packed)
+        self._largest_bytes = max(self._largest_bytes, self._transaction_bytes)
+        # A key that is copied again may have any size.
+        self._restating = (self._restating or bool(asked)) and any(shard.remainders for shard in self._shards)
+        if self._restating or not any(map(_is_within_transaction, self._shards)):
+            self._transaction_bytes = 0
         for event in events:
             if event.op not in CONTROL and not event.key.startswith(_OWN_KEYS):
                 self._add(event)
@@ -106,6 +127,11 @@ class MirrorFeed:
             _combine(earlier, event)
         else:
             self.restate([event.key])
+
+
+def _is_within_transaction(shard: Shard) -> bool:
+    """Whether the next page continues a log frame, or a collection that one has replaced."""
+    return bool(shard.bookmark and shard.bookmark.skip) or bool(shard.remainders)
 
 
 def _combine(event: Change, update: Change) -> None:

@@ -17,6 +17,9 @@ from everwrite.server.commands.rdb.commands import Command
 from everwrite.server.common.util.versioned_json import decode_versioned
 from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
 from everwrite.server.tools.transfer.connection import Connection, Words, is_transient, is_unknown_command, pack
+from everwrite.server.tools.transfer.redis_cluster import is_redirection
+from everwrite.server.tools.transfer.report import Report
+from everwrite.server.tools.transfer.scanner import Scanner
 
 __all__ = ["NO_FIELD_TTLS", "MirrorPosition", "MirrorTarget", "decode_position"]
 
@@ -42,6 +45,11 @@ class MirrorPosition(msgspec.Struct, kw_only=True):
     skipped: int = 0
     evicted: int = 0
     libraries: list[bytes] = []
+    copying: bool = False
+    history: str = ""
+    step: int = 0
+    layout: int = 0
+    checkpoints: list[bytes] = []
 
 
 def decode_position(stored: bytes, side: str) -> MirrorPosition:
@@ -57,23 +65,29 @@ class MirrorTarget:
     """Raises ConfigError for a server that cannot be a target."""
 
     def __init__(self, connection: Connection) -> None:
-        if connection.in_cluster_mode:
-            raise ConfigError(
-                f"{connection.endpoint} is in cluster mode, where a transaction cannot span slots: use a server "
-                "without cluster mode"
-            )
         if connection.is_at_least((7, 0)) is False:
             raise ConfigError(f"{connection.endpoint} is older than Redis 7: export to a file with --for redis-6")
-        if connection.info(b"replication").get("role") == "slave":
+        if connection.info(b"replication").get("role") == "slave" and not connection.in_cluster_mode:
             raise ConfigError(f"{connection.endpoint} is a replica: name its primary")
         self.connection = connection
         self.databases = frozenset(connection.databases)
         self._run, self._epoch = secrets.token_hex(8), 0
         self._stored: bytes | None = None
 
+    def close(self) -> None:
+        """Close the connections that it has opened."""
+
+    def scanner(self, report: Report) -> Scanner:
+        """A reader of the target's keys."""
+        return Scanner(self.connection, report)
+
+    def servers(self) -> Sequence[Connection]:
+        """The servers that hold the keys."""
+        return [self.connection]
+
     @cached_property
     def _has_json(self) -> bool:
-        return not is_unknown_command(self.connection.pipeline([(b"JSON.TYPE", self._run.encode())])[0])
+        return not is_unknown_command(self.ask(0, [(b"JSON.TYPE", self._run.encode())])[0])
 
     def refusal(self, database: int, kind: str) -> str:
         """Why the target cannot hold a key of a type, as the feed names it; empty if it can."""
@@ -88,18 +102,21 @@ class MirrorTarget:
         return self.connection.pipeline(commands, database) if commands else []
 
     def count_evictions(self) -> int:
-        """The keys that the server has evicted since it started or reset its statistics."""
-        return int(self.connection.info(b"stats").get("evicted_keys", 0))
+        """The keys that the servers have evicted since they started or reset their statistics."""
+        return sum(int(each.info(b"stats").get("evicted_keys", 0)) for each in self.servers())
 
     def load(self) -> MirrorPosition | None:
         """Read the checkpoint. Raises ServerError if a later export has written it."""
         self._stored = self.connection.call(b"GET", EXPORT_CHECKPOINT, database=0)
         found = None if self._stored is None else decode_position(self._stored, "target")
-        # After a failover, the target may be back at the checkpoint of an earlier run.
-        if found and found.run != self._run and found.epoch >= self._epoch > 0:
-            raise ServerError(f"another export has taken over {self.connection.endpoint}")
-        self._epoch = self._epoch or (found.epoch if found else 0) + 1
+        self._claim([found] if found else [])
         return found
+
+    def _claim(self, found: Sequence[MirrorPosition]) -> None:
+        # After a failover, the target may be back at the checkpoint of an earlier run.
+        if any(each.run != self._run and each.epoch >= self._epoch > 0 for each in found):
+            raise ServerError(f"another export has taken over {self.connection.endpoint}")
+        self._epoch = self._epoch or max((each.epoch for each in found), default=0) + 1
 
     def commit(
         self, commands: Mapping[bytes, list[Command]], position: MirrorPosition | None
@@ -136,12 +153,19 @@ class MirrorTarget:
     def _exchange(self, commands: Sequence[Command]) -> list[Any]:
         self.connection.send(b"".join(map(pack, cast("Sequence[Words]", commands))))
         replies = self.connection.receive(len(commands))
-        if error := next((each for each in replies if type(each) is ErrorReply), None):
-            cause = ErrorReply(str(error).removeprefix("EXECABORT Transaction discarded because of: "))
-            if is_transient(cause) or str(cause).startswith(_FAILING_OVER):
-                raise self._interrupted(str(cause))
-            self.connection.checked(cause)
+        self._check(self.connection, replies)
         return replies
+
+    def _check(self, server: Connection, replies: Sequence[Any], *, may_refuse: bool = False) -> None:
+        """Raise for the first error; with `may_refuse`, unless it concerns only the key of its command."""
+        for error in (each for each in replies if type(each) is ErrorReply):
+            cause = ErrorReply(str(error).removeprefix("EXECABORT Transaction discarded because of: "))
+            if is_transient(cause) or is_redirection(cause) or str(cause).startswith(_FAILING_OVER):
+                raise self._interrupted(str(cause))
+            if may_refuse:
+                server.check_permission(cause)
+            else:
+                server.checked(cause)
 
     def _interrupted(self, cause: str) -> ConnectionLostError:
         # That ends the transaction, and the next connection may reach a new primary.

@@ -5,20 +5,21 @@ from __future__ import annotations
 import math
 import sqlite3
 import time
-from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from everwrite.crdt.database_keys import DATABASES
-from everwrite.errors import StorageError
+from everwrite.errors import ConnectionLostError, StorageError
 from everwrite.server.commands.rdb import hyperloglog
 from everwrite.server.commands.rdb.values import Document, Entry, Hash
 from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
-from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, differences, verify_libraries
+from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, server_differences, verify_libraries
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.importing import Options
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.mirror import Mirror
+from everwrite.server.tools.transfer.mirror_cluster import ClusterTarget
 from everwrite.server.tools.transfer.mirror_feed import feed_key
 from everwrite.server.tools.transfer.mirror_index import MirrorIndex
 from everwrite.server.tools.transfer.mirror_target import NO_FIELD_TTLS, MirrorPosition, MirrorTarget
@@ -47,35 +48,41 @@ def export_server(source: Endpoint, to: Endpoint, options: Options, report: Repo
     """Make the Redis at `to` equal to the source's region, or resume from the checkpoint that it has.
 
     Without `options.follow`, the checkpoint is removed unless keys differ or the source lags behind a region.
+    Both are failures.
     """
     report.method = "feed"
     with Connection(source, report.notify) as ours, Connection(to, report.notify) as theirs:
         check_distinct(ours, theirs, writes=not options.verify_only)
-        export = _ServerExport(Scanner(ours, report), MirrorTarget(theirs), options, report)
-        if options.verify_only:
-            export.verify(Scope(coverage=await_coverage(ours, report)))
-            return
-        try:
-            with closing(MirrorIndex()) as index:
-                export.run(index)
-        except sqlite3.Error as error:
-            raise StorageError(f"the temporary index: {error}; set TMPDIR to a directory with space") from None
+        with closing(ClusterTarget(theirs) if theirs.in_cluster_mode else MirrorTarget(theirs)) as target:
+            export = _ServerExport(Scanner(ours, report), target, options, report)
+            if options.verify_only:
+                export.verify(Scope(coverage=await_coverage(ours, report)))
+                return
+            try:
+                with closing(MirrorIndex()) as index:
+                    export.run(index)
+            except sqlite3.Error as error:
+                raise StorageError(f"the temporary index: {error}; set TMPDIR to a directory with space") from None
 
 
 class _ServerExport:
     def __init__(self, source: Scanner, target: MirrorTarget, options: Options, report: Report) -> None:
         self._source, self._target, self._options, self._report = source, target, options, report
-        self._copy = Scanner(target.connection, report)
-        self._libraries: dict[bytes, bytes] = {}
-        self._process = 0
-        check_readable(source)
-        check_readable(self._copy)
+        self._copy = target.scanner(report)
+        # The libraries that each server of the target has got, and its process at the time.
+        self._copied = WeakKeyDictionary[Connection, tuple[dict[bytes, bytes], int]]()
+        for each in source, *self._copy.servers():
+            check_readable(each)
 
     def run(self, index: MirrorIndex) -> None:
-        options, report, target = self._options, self._report, self._target.connection
-        check_mirror_target(target)
+        options, report, checkpoints = self._options, self._report, f"the key {EXPORT_CHECKPOINT.decode()}"
+        for server in self._target.servers():
+            check_mirror_target(server)
+        if self._target.connection.in_cluster_mode:
+            checkpoints = f"the keys {EXPORT_CHECKPOINT.decode()}*"
+            report.warn("the target is in cluster mode, so a transaction stays atomic only within each hash slot")
         # Once the target has the checkpoint, it is the import that refuses to form a loop.
-        if options.flush or not target.call(b"EXISTS", EXPORT_CHECKPOINT, database=0):
+        if options.flush or self._target.ask(0, [(b"EXISTS", EXPORT_CHECKPOINT)]) != [1]:
             check_no_import(self._source)
         mirror = Mirror(self._source, self._target, index, report)
         mirror.start(flush=options.flush)
@@ -87,17 +94,15 @@ class _ServerExport:
         differing = self.verify(mirror.scope) if options.verify else []
         if earlier_skipped and not options.verify:
             report.skip(None, f"an earlier run has skipped {plural(earlier_skipped, 'key')}; --verify names them")
-        coverage = mirror.scope.coverage
-        is_behind = coverage is not None and bool(coverage.lagging or coverage.unfilled)
-        if is_behind and not options.follow:
-            report.warn(
+        if mirror.scope.is_behind and not options.follow:
+            report.fail(
                 "the cut-over is unfinished: repeat it when the source has the writes of all regions. To do without "
-                f"them, delete the target's key {EXPORT_CHECKPOINT.decode()}"
+                f"them, delete {checkpoints} in the target"
             )
-        if options.follow or report.different or is_behind:
+        if options.follow or report.different or mirror.scope.is_behind:
             mirror.stop(differing)
             report.notify(
-                f"the target keeps the checkpoint {EXPORT_CHECKPOINT.decode()}. Run the same command"
+                f"the target keeps its checkpoint in {checkpoints}. Run the same command"
                 f"{' without --flush' * options.flush} to resume. To cut over, stop the writers and run it "
                 "without --follow"
             )
@@ -116,25 +121,35 @@ class _ServerExport:
             while time.monotonic() < upkeep_at and not stop.is_set():
                 if mirror.advance(_WAIT_MS):
                     stop.wait(_LINGER_SECONDS)
-            self._upkeep(mirror.position)
+            # The next transaction finds the new primary.
+            with suppress(ConnectionLostError):
+                self._upkeep(mirror.position)
         source.patience_seconds = target.patience_seconds = patience_seconds
 
     def _catch_up(self, mirror: Mirror) -> None:
-        while not mirror.advance():
-            pass
-        self._upkeep(mirror.position)
+        for _ in self._target.connection.attempts():
+            while not mirror.advance():
+                pass
+            try:
+                self._upkeep(mirror.position)
+                return
+            except ConnectionLostError as error:
+                self._target.connection.failure = str(error)
 
     def _upkeep(self, position: MirrorPosition) -> None:
         """Copy the functions, which are not in the feed, and notice evictions."""
-        target, wanted = self._target.connection, self._source.libraries()
-        if (wanted, process := target.process()) != (self._libraries, self._process):
-            extra = self._copy.libraries().keys() - wanted.keys()
+        wanted = self._source.libraries()
+        for copy in self._copy.servers():
+            target = copy.connection
+            if self._copied.get(target) == (state := (wanted, target.process())):
+                continue
+            extra = copy.libraries().keys() - wanted.keys()
             for name in sorted(extra.difference(position.libraries)):
                 self._report.warn(f"the target keeps the function library {name.decode()}, which the source lacks")
             for name in extra.intersection(position.libraries):
                 target.check_permission(target.pipeline([(b"FUNCTION", b"DELETE", name)])[0])
             Loader(target, self._report).load_code(wanted.values())
-            self._libraries, self._process = wanted, process
+            self._copied[target] = state
         position.libraries = sorted(wanted)
         before, position.evicted = position.evicted, self._target.count_evictions()
         # A lower count has started again from zero.
@@ -145,7 +160,7 @@ class _ServerExport:
         """Compare both sides, and return keys that differ."""
         report, total, differing = self._report, self._source.size(), list[bytes]()
         report.begin("verifying", lambda: min(report.verified / total, 1) if total else None)
-        for entry, reason in differences(self._expected(), self._copy, report, scope):
+        for entry, reason in server_differences(self._source, self._copy, report, scope, self._holds):
             if reason == ONLY_IN_TARGET and report.has_skipped(entry):
                 continue
             report.only_in_target += reason == ONLY_IN_TARGET
@@ -155,18 +170,14 @@ class _ServerExport:
         verify_libraries(self._source.libraries().values(), self._copy, report)
         return differing
 
-    def _expected(self) -> Iterator[Entry]:
-        """The source's keys, as far as the target can hold them."""
-        for entry in self._source.entries():
-            value = entry.value
-            if refusal := self._target.refusal(entry.database, "json" * isinstance(value, Document)):
-                self._report.skip(entry, refusal)
-                continue
-            if isinstance(value, Hash) and value.expiries and not self._target.connection.has_field_ttls:
-                self._report.skip(entry, NO_FIELD_TTLS)
-                value.expiries.clear()
-            elif isinstance(value, bytes) and not hyperloglog.has_redis_hash(value):
-                self._report.warn(
-                    "some HyperLogLogs have the hash function of release 0.4: Redis counts their items again"
-                )
-            yield entry
+    def _holds(self, entry: Entry) -> bool:
+        """Whether the target can hold a key of the source. Removes the field TTLs that it cannot."""
+        value = entry.value
+        if refusal := self._target.refusal(entry.database, "json" * isinstance(value, Document)):
+            self._report.skip(entry, refusal)
+        elif isinstance(value, Hash) and value.expiries and not self._target.connection.has_field_ttls:
+            self._report.skip(entry, NO_FIELD_TTLS)
+            value.expiries.clear()
+        elif isinstance(value, bytes) and not hyperloglog.has_redis_hash(value):
+            self._report.warn("some HyperLogLogs have the hash function of release 0.4: Redis counts their items again")
+        return not refusal

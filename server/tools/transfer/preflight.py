@@ -7,12 +7,11 @@ from typing import Final
 
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import AuthenticationError, ConfigError
-from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
 from everwrite.server.tools.transfer.connection import Connection, Words, is_unknown_command, pack
 from everwrite.server.tools.transfer.mirror_target import decode_position
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
-from everwrite.server.tools.transfer.scope import unused_key
+from everwrite.server.tools.transfer.scope import export_checkpoint, own_slots, unused_key
 
 __all__ = [
     "check_distinct",
@@ -85,14 +84,16 @@ def check_no_import(source: Scanner) -> None:
 
 def check_no_export(source: Connection, target: Connection) -> None:
     """Raise ConfigError if an import's target is being exported to its source, which has database 0 selected."""
-    stored = None if source.in_cluster_mode else source.pipeline([(b"GET", EXPORT_CHECKPOINT)])[0]
+    if (slots := own_slots(source)) == frozenset():
+        return
+    [stored] = source.pipeline([(b"GET", name := export_checkpoint(slots))])
     if not isinstance(stored, bytes):
         return
     stores = known_stores(target)
     if not stores or stores.intersection(decode_position(stored, "source").stores):
         raise ConfigError(
             f"an export to {source.endpoint} is unfinished, and would send this import's writes back: finish it, or "
-            f"stop it and delete the source's key {EXPORT_CHECKPOINT.decode()}"
+            f"stop it and delete the source's key {name.decode()}"
         )
 
 

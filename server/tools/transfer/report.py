@@ -37,6 +37,7 @@ class Report:
         self.warnings: list[str] = []
         # The `Gap`s of an Everwrite source, as JSON objects.
         self.gaps: list[dict[str, Any]] = []
+        self._unfinished = False
         self._seen: set[int] = set()
         self._started = time.monotonic()
 
@@ -63,6 +64,11 @@ class Report:
         self.different += 1
         self._list("different", entry, reason)
 
+    def fail(self, text: str) -> None:
+        """Report that the transfer is unfinished, for a reason that a later run may not have."""
+        self._unfinished = True
+        self._list("unfinished", None, text)
+
     def warn(self, text: str) -> None:
         """Report, once, something that is no failure."""
         if text not in self.warnings and len(self.warnings) < _LISTED_MAX:
@@ -80,8 +86,8 @@ class Report:
 
     @property
     def ok(self) -> bool:
-        """Whether nothing was skipped and nothing differs."""
-        return not self.skipped and not self.different
+        """Whether nothing was skipped, differs, or is left to do."""
+        return not (self.skipped or self.different or self._unfinished)
 
     def counters(self) -> dict[str, Any]:
         """The current state as a JSON object."""

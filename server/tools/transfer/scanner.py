@@ -65,13 +65,22 @@ class Scanner:
     def groups(self, database: int, key: bytes) -> list[Group]:
         """The consumer groups of a stream; none if it or one of them is gone."""
         try:
-            return self._reader(database, key).read_groups()
+            return self.reader(database, key).read_groups()
         except ServerError as error:
             if error.code not in ("ERR", "NOGROUP", "WRONGTYPE"):
                 raise
             return []
 
-    def _reader(self, database: int, key: bytes) -> KeyReader:
+    def at(self, key: bytes) -> Scanner:
+        """The scanner of the server that has a key."""
+        return self
+
+    def servers(self) -> list[Scanner]:
+        """A scanner for each server that has a part of the keys."""
+        return [self]
+
+    def reader(self, database: int, key: bytes) -> KeyReader:
+        """Reads one key in pages."""
         call = partial(self.connection.call, database=database)
         return KeyReader(call, key, PAGE_ITEMS, field_ttls=self.connection.has_field_ttls)
 
@@ -118,8 +127,17 @@ class Scanner:
         fields = self.connection.info(b"keyspace").values()
         return sum(int(each[5:].partition(",")[0]) for each in fields if each.startswith("keys="))
 
-    def read(self, database: int, keys: Sequence[bytes]) -> list[Entry]:
-        """An entry for each key. It has no value if the key does not exist or cannot be read."""
+    def size_bytes(self) -> int | None:
+        """The size of the server's data in its own format, roughly; None if it does not tell."""
+        if "everwrite_version" in self.connection.server_info:
+            return None  # a node's figures leave out the other shards
+        return int(self.connection.info(b"memory").get("used_memory", 0)) or None
+
+    def read(self, database: int, keys: Sequence[bytes], large: dict[bytes, bytes] | None = None) -> list[Entry]:
+        """An entry for each key. It has no value if the key does not exist or cannot be read.
+
+        With `large`, collections of more than one page are not read: it gets their types, and their values are b"".
+        """
         if not keys:
             return []
         kinds = self._types(database, keys)
@@ -130,6 +148,10 @@ class Scanner:
         for key in sizes:
             if kinds[key] == b"string":
                 self.connection.check_permission(sizes[key])
+        if large is not None:
+            large |= {key: kinds[key] for key, size in sizes.items() if isinstance(size, int) and size > PAGE_ITEMS}
+            values |= {key: b"" for key in sizes if key in large}
+            sizes = {key: size for key, size in sizes.items() if key not in large}
         values |= self._collections(database, sizes, kinds)
         return [self.entry(database, key, values[key], expiry) for key, expiry in zip(keys, replies[1::2], strict=True)]
 
@@ -162,7 +184,7 @@ class Scanner:
 
     def read_without_dump(self, database: int, key: bytes, kind: bytes, reply: Any = None) -> Value | None:
         """The value in a `reply` to `whole_command`, or without one from pages. None if it is gone or was reported."""
-        reader, value_type = self._reader(database, key), BY_NAME[kind]
+        reader, value_type = self.reader(database, key), BY_NAME[kind]
         try:
             if reply is None and value_type.read_pages is not None:
                 for _ in self._until_one_process():

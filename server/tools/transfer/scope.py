@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import secrets
+from itertools import chain, count
 from typing import Final, NamedTuple
 
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.crdt.placement import key_slot
 from everwrite.errors import ServerError
 from everwrite.server.common.settings.coverage import Coverage
+from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
 from everwrite.server.tools.transfer.connection import Connection
 
-__all__ = ["EVERYTHING", "Scope", "own_slots", "unused_key"]
+__all__ = ["EVERYTHING", "SLOTS", "Scope", "export_checkpoint", "own_slots", "unused_key"]
 
-_SLOTS: Final = 16384
+SLOTS: Final = 16384
 
 
 class Scope(NamedTuple):
@@ -21,6 +23,11 @@ class Scope(NamedTuple):
 
     slots: frozenset[int] | None = None
     coverage: Coverage | None = None
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the source may lack writes that its cluster has acknowledged."""
+        return self.coverage is not None and bool(self.coverage.lagging or self.coverage.unfilled)
 
     def has(self, database: int, key: bytes) -> bool:
         """Whether the source would list the key if it existed."""
@@ -56,10 +63,16 @@ def own_slots(server: Connection) -> frozenset[int] | None:
                 if first.startswith(b"["):
                     slots.discard(int(first[1:]))
                 else:
-                    slots.update(range(int(first), min(int(last or first) + 1, _SLOTS)))
+                    slots.update(range(int(first), min(int(last or first) + 1, SLOTS)))
         except (ValueError, IndexError):
             raise ServerError(f"{server.endpoint}: the reply to CLUSTER NODES is malformed") from None
-    return None if len(slots) == _SLOTS else frozenset(slots)
+    return None if len(slots) == SLOTS else frozenset(slots)
+
+
+def export_checkpoint(slots: frozenset[int] | None) -> bytes:
+    """The key of a live export's checkpoint on a server with these `own_slots`, which must not be empty."""
+    names = chain([EXPORT_CHECKPOINT], (b"%b:%d" % (EXPORT_CHECKPOINT, number) for number in count()))
+    return next(name for name in names if slots is None or key_slot(name) in slots)
 
 
 def unused_key(server: Connection) -> bytes:

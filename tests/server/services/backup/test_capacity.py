@@ -1,9 +1,13 @@
-"""Restores under `maxmemory`."""
+"""Restores under `maxmemory`, and imports and restores onto a small disk."""
+
+import random
 
 import pytest
 
 from everwrite.server.services.backup.capacity import Capacity
+from tests.server.services.backup.conftest import serving
 from tests.server.services.backup.test_backup import fill
+from tests.support.volumes import volume
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +33,7 @@ def test_a_restore_that_does_not_fit_fails_unless_eviction_is_allowed(ew, server
     assert ew.restore(server, "--allow-eviction")["evicted"] == 100 - server.redis.dbsize() > 0
 
     # As when clients fill the cache during the restore.
-    monkeypatch.setattr(Capacity, "check", lambda *_, **__: None)
+    monkeypatch.setattr(Capacity, "shortage", lambda *_, **__: "")
     assert "has evicted or deleted" in ew.refusal(1, *restore, "--existing=overwrite")
 
 
@@ -44,3 +48,25 @@ def test_the_keys_that_a_restore_replaces_make_room(ew, server, limit):
     assert "nothing was restored" in ew.refusal(1, "restore", "repo", "--node", server.address, "--existing=overwrite")
     assert ew.restore(server, "--existing=replace")["deleted"] == 1
     assert server.redis.mget(values) == [*values.values()]
+
+
+@pytest.mark.parametrize("tool", ["restore", "import"])
+def test_data_that_exceeds_a_disk_is_refused_unless_it_compresses(ew, server, tool):
+    def copy(value):
+        server.redis.flushall()
+        server.redis.rpush("list", *(value() for _ in range(2000)))
+        if tool == "restore":
+            ew.backup(server)
+            return ew.run("restore", "repo", "--node", small.address)
+        ew.json("export", "dump.rdb", "--force", f"--from=127.0.0.1:{server.node.ports['redis']}")
+        return ew.run("import", "dump.rdb", f"--to=127.0.0.1:{small.node.ports['redis']}")
+
+    with volume(16 << 20) as root, serving(root) as small:
+        status, _, err = copy(lambda: random.randbytes(8000))
+        assert (status != 0, "on local/local-0, whose disk has room for" in err, small.redis.dbsize()) == (
+            True,
+            True,
+            0,
+        )
+        status, _, err = copy(lambda: random.randbytes(8) * 1000)
+        assert (status, "disk" in err, small.redis.llen("list")) == (0, False, 2000)

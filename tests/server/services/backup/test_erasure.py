@@ -7,6 +7,7 @@ from contextlib import nullcontext
 import pytest
 import redis
 
+import everwrite
 from everwrite.bindings.discarded import LOST, Discarded
 from everwrite.server.control.erasure import agent
 from everwrite.server.services.backup.key_writer import KeyWriter
@@ -138,3 +139,34 @@ def test_a_restore_into_another_cluster_skips_erased_keys(ew, own, server, recor
     ew.backup(server)
     server.redis.delete("erased")
     assert (ew.restore(server, "--existing=keep")["erased"], server.redis.get("erased")) == (0, b"new")
+
+
+@pytest.mark.slow
+def test_an_offline_restore_applies_the_erasures_of_any_later_source(ew, tmp_path, monkeypatch):
+    monkeypatch.setattr(agent, "READERS_SECONDS", 0)
+    with serving(tmp_path / "node") as node:
+        node.redis.mset({"MARKER:text": MARKER, "MARKER:deleted": 1, "other": 1})
+        node.redis.sadd("MARKER:large", *(MARKER + b"%d" % number for number in range(1500)))
+        node.redis.delete("MARKER:deleted")
+        lost = Discarded(MARKER, LOST, "string", 1, (1, 9), (2, 1), None, MARKER, None)
+        node.node.conflicts.journal.keep_void(LOST, [lost])
+    ew.json("backup", "node/data", "old")
+
+    def restored(backup, source, name):
+        erased = ew.json("restore", backup, name, "--erasures-from", source)["erased"]
+        found = files_with(tmp_path / name, MARKER)
+        with everwrite.open(tmp_path / name) as store:
+            return erased, [*store], bool(found), store.verify().ok
+
+    with serving(tmp_path / "node") as node:
+        ew.json("erase", f"--node={node.address}", "--prefix=MARKER")
+        node.redis.set("MARKER:text", "new")
+        ew.backup(node)
+        assert restored("old", node.address, "by-node") == (2, [b"other"], False, True)
+    ew.json("backup", "node/data", "new")
+    for number, source in enumerate(("repo", "node/data", "new")):
+        assert restored("old", source, f"copy{number}") == (2, [b"other"], False, True)
+    assert restored("new", "repo", "later") == (0, [b"MARKER:text", b"other"], True, True)
+    assert "--erasures-from" in ew.run("restore", "old", "plain")[2]
+    assert "is no HOST:PORT" in ew.refusal(2, "restore", "old", "never", "--erasures-from=typo")
+    assert not (tmp_path / "never").exists()

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 import redis
 
+import everwrite
 from everwrite import Client
 from everwrite.bindings import access, contents, ordered_access
 from everwrite.crdt.kinds import TYPE_NAMES
@@ -319,7 +320,7 @@ def test_keys_that_have_expired_since_are_counted(ew, server, monkeypatch):
     server.redis.set("volatile", "", pxat=FAR_MS)
     ew.backup(server)
     server.redis.flushall()
-    monkeypatch.setattr(key_writer, "time", type("Later", (), {"time": lambda: FAR_MS / 1000}))
+    monkeypatch.setattr(key_writer, "time", type("Later", (), {"time": lambda: FAR_MS / 1000, "monotonic": float}))
     assert (ew.restore(server)["expired"], server.redis.dbsize()) == (1, 0)
 
 
@@ -341,6 +342,45 @@ def test_an_interrupted_restore_leaves_no_partial_key(ew, server, monkeypatch):
     assert (status, server.redis.dbsize()) == (130, 0)
     ew.restore(server, *err.partition("repeat it with ")[2].split())
     assert server.redis.scard("set") == 5
+
+
+@pytest.mark.slow
+def test_a_sketch_with_another_hash_function_than_the_new_clusters_is_named(ew, server, tmp_path):
+    with everwrite.open(tmp_path / "old" / "data") as store:
+        store.hyperloglog(b"visitors").add(b"one")
+    with serving(tmp_path / "old") as old:
+        ew.backup(old)
+    status, _, err = ew.run("restore", "repo", "--node", server.address, "--no-config")
+    assert (status, "some restored HyperLogLogs keep the hash function" in err) == (0, True)
+
+
+def test_large_collections_are_read_in_pages(ew, server, monkeypatch):
+    client, later_ms = server.redis, 4_000_000_000_000
+    client.rpush("list", *range(300))
+    client.sadd("set", *range(300))
+    client.zadd("zset", {at: -at for at in range(300)})
+    client.hset("hash", mapping={at: at for at in range(300)})
+    client.hpexpireat("hash", later_ms, "7", "250")
+    for at in range(1, 60):
+        client.xadd("log", {"f": at}, f"1-{at}")
+    client.xgroup_create("log", "g", "0")
+    client.xreadgroup("g", "c", {"log": ">"}, count=40)
+    client.pexpireat("list", later_ms)
+
+    def contents():
+        return (
+            client.lrange("list", 0, -1), client.pexpiretime("list"), client.smembers("set"), client.hgetall("hash"),
+            client.zrange("zset", 0, -1, withscores=True), client.hpexpiretime("hash", "7", "8", "250"),
+            client.xrange("log"), client.xpending("log", "g"),
+        )  # fmt: skip
+
+    before = contents()
+    ew.backup(server)
+    client.flushall()
+    monkeypatch.setattr(loading, "PAYLOAD_BYTES", 500)
+    payloads_of, pages = loading.payloads_of, []
+    monkeypatch.setattr(loading, "payloads_of", lambda page: pages.append(len(page.elements)) or payloads_of(page))
+    assert (ew.restore(server)["restored"], contents(), max(pages) < 50) == (5, before, True)
 
 
 def test_a_refused_piece_of_a_large_key_is_reported_with_its_cause(ew, server, monkeypatch):

@@ -73,6 +73,7 @@ class Transfer(Both):
 @pytest.fixture(scope="package")
 def shared_host(tmp_path_factory):
     with served(tmp_path_factory.mktemp("target")) as host:
+        host.control.add({"ew.disks": lambda *_: b"[]"})
         yield host
 
 

@@ -8,7 +8,8 @@ import pytest
 
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.commands.rdb.footprint import footprint
-from everwrite.server.tools.transfer import capacity, scanner
+from everwrite.server.services.backup import capacity
+from everwrite.server.tools.transfer import import_limits, scanner
 from everwrite.server.tools.transfer.connection import Connection
 from everwrite.server.tools.transfer.report import Report
 from tests.server.tools.transfer.conftest import Transfer, local
@@ -120,7 +121,7 @@ def test_evicted_keys_are_a_failure(transfer, monkeypatch):
         run(transfer.theirs, [["set", at, "x" * 1000, "ex", 1000] for at in range(50)])
     assert "has evicted keys" in report.problems[0]["reason"]
     assert transfer.from_server(flush=True, allow_eviction=True).ok
-    monkeypatch.setattr(capacity, "footprint", lambda entry: 1)
+    monkeypatch.setattr(import_limits, "footprint", lambda entry: 1)
     named = {each["key"].encode() for each in transfer.from_server(flush=True).problems}
     ours, theirs = map(set, transfer.ask("keys", "*"))
     assert named == theirs - ours != set()
@@ -139,8 +140,8 @@ def test_evictions_between_runs_are_a_failure(transfer):
 
 
 def test_a_target_that_stays_above_its_limit_is_a_failure(transfer, monkeypatch):
-    monkeypatch.setattr(capacity, "footprint", lambda entry: 1)
-    monkeypatch.setattr(capacity, "_SETTLE_SECONDS", 0)
+    monkeypatch.setattr(import_limits, "footprint", lambda entry: 1)
+    monkeypatch.setattr(capacity, "SETTLE_SECONDS", 0)
     run(transfer.ours, [["config", "set", "maxmemory", 5000, "maxmemory-policy", "volatile-lru"]])
     run(transfer.theirs, [["set", "key", "x" * 10_000]])
     assert "still above its maxmemory" in transfer.from_server().problems[0]["reason"]

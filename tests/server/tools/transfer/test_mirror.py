@@ -16,7 +16,7 @@ from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.protocol.messages import Basis, Version
 from everwrite.server.replication.protocol.version_file import save_version
-from everwrite.server.tools.transfer import mirror
+from everwrite.server.tools.transfer import importing, mirror, scanner
 from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
 from everwrite.server.tools.transfer.connection import Connection
 from everwrite.server.tools.transfer.exporting import export_file
@@ -166,6 +166,40 @@ def test_transactions_across_databases_and_types_stay_whole_under_load(pair, mon
     assert logged == sized(500, 20)
 
 
+def test_a_transaction_larger_than_the_backlog_limit_stays_whole(pair, monkeypatch):
+    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", 100)
+    monkeypatch.setattr(mirror, "BACKLOG_BYTES_MAX", 1000)
+    run(pair.ours, [["rpush", "list", *range(1000)]])
+    with pair.stepping():
+        writes = [["set", "first", "x" * 5000], ["copy", "list", "one"], ["copy", "list", "two"], ["set", "last", 1]]
+        run(pair.ours, [["multi"], *writes, ["exec"], ["set", "later", 1]])
+        pair.mirror.advance()
+        pair.run("exists first last later / llen one / llen two")
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ("lset list 25 x", "values"), ("rpush list x", "values"), ("srem set 7 / sadd set x", "values"),
+        ("sadd set x", "values"), ("zincrby zset 1 7", "values"), ("hset hash 2 x", "values"),
+        ("hdel hash 2", "fields"), ("hset hash x 1", "fields"), ("hexpire hash 999 fields 1 2", "TTLs of a field"),
+        ("xdel log 1-25", "values"), ("xgroup create log g 0", "values"), ("expire set 999", "TTLs"),
+        ("set list x", "a list in the source"), ("del zset", "missing"), ("ltrim list 0 1", "values"),
+        ("copy set extra", "only in"),
+    ],
+)  # fmt: skip
+def test_large_keys_are_verified_in_pages(pair, monkeypatch, change, reason):
+    monkeypatch.setattr(scanner, "PAGE_ITEMS", 10)
+    monkeypatch.delattr(Scanner, "read_without_dump")
+    keys = {"rpush": "list", "sadd": "set", "hset": "hash", "zadd": "zset"}
+    pair.run([[name, key, *range(60)] for name, key in keys.items()])
+    pair.run([["xadd", "log", f"1-{at}", "f", at] for at in range(30)])
+    assert pair.export(verify_only=True).problems == []
+    run(pair.theirs, commands_of(change))
+    [problem] = pair.export(verify_only=True).problems
+    assert reason in problem["reason"]
+
+
 def test_a_transaction_whose_reply_was_lost_is_not_repeated(pair, monkeypatch):
     commit = MirrorTarget.commit
 
@@ -274,14 +308,28 @@ def test_a_crash_after_a_failed_edit_leaves_no_partial_key(pair, monkeypatch):
 
 
 @pytest.mark.parametrize("state", [{"lagging": ("west",)}, {"unfilled": True}])
-def test_a_cut_over_from_a_lagging_source_keeps_the_checkpoint(pair, monkeypatch, state):
+def test_a_cut_over_from_a_lagging_source_fails_and_keeps_the_checkpoint(pair, monkeypatch, state):
     real = mirror.await_coverage
     run(pair.ours, [["set", "early", 1]])
     with monkeypatch.context() as patch:
         patch.setattr(mirror, "await_coverage", lambda *arguments: replace(real(*arguments), **state))
-        assert "cut-over is unfinished" in pair.export().warnings[0]
+        report = pair.export()
+        assert (report.ok, "cut-over is unfinished" in report.problems[0]["reason"]) == (False, True)
     run(pair.ours, [["set", "late", 1]])
     pair.finish()
+
+
+def test_an_import_is_not_finished_from_a_lagging_cluster(pair, shared_host, monkeypatch):
+    real, pair.source, pair.target = importing.await_coverage, pair.node, local(shared_host.port)
+    monkeypatch.setattr(importing, "check_distinct", lambda *_, **__: None)  # both have this process's run ID
+    run(pair.ours, [["set", "early", 1]])
+    with pair.following(scan=True, flush=True):
+        pass
+    with monkeypatch.context() as patch:
+        patch.setattr(importing, "await_coverage", lambda *arguments: replace(real(*arguments), lagging=("west",)))
+        assert not pair.from_server(scan=True).ok
+    report = pair.from_server(scan=True)
+    assert (report.ok, report.resumed) == (True, True)
 
 
 @pytest.mark.parametrize("flush", [False, True])

@@ -1,0 +1,20 @@
+"""Warns of copied HyperLogLogs whose hash function differs from that of a cluster's new ones."""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = ["mixing_warning"]
+
+_WARNINGS: Final = {
+    ("everwrite", True): "{} HyperLogLogs will count their items again: run `everwrite upgrade finalize` first",
+    ("everwrite,redis", True): "this cluster's own HyperLogLogs keep the hash function of release 0.4, so a union of "
+    "one of them with one of the {} ones counts their common items twice",
+    ("redis,everwrite", False): "some {} HyperLogLogs keep the hash function of release 0.4, so a union of one "
+    "of them with one of this cluster's own counts their common items twice",
+}
+
+
+def mixing_warning(hashes: str, copied: str, *, has_redis_hash: bool) -> str:
+    """Empty if all is well. `hashes`: the cluster's functions, as in INFO. `copied`: "imported" or "restored"."""
+    return _WARNINGS.get((hashes, has_redis_hash), "").format(copied)
