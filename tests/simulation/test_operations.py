@@ -10,6 +10,7 @@ from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.common.settings.memory_settings import normalize_limit
 from everwrite.server.control.config_sync.config_agent import Wish
+from everwrite.server.control.database_moves import home_moves, scope_changes
 from everwrite.server.control.database_moves.messages import Transfer
 from everwrite.server.control.operations.registry import merged
 from everwrite.server.control.planning.redis_limits import set_limits
@@ -168,6 +169,33 @@ def test_a_home_move_does_not_resume_after_its_cancellation_or_a_later_move(monk
     check_home(cluster, "r0")
 
 
+@pytest.mark.soak
+def test_an_old_forced_home_move_resumes_only_with_every_node(monkeypatch):
+    monkeypatch.setattr(home_moves, "INTENT_MS_MAX", 1000)
+    cluster = interrupted_move(monkeypatch, 1, 1, 3, force=True, fenced=True)
+    cluster.wait(10.0)
+    assert "all nodes must acknowledge" in listed(cluster)["home:h"].waiting_for["a retry"]
+    cluster.nodes[-1].start()
+    cluster.wait(10.0)
+    check_home(cluster, "r1")
+
+
+def test_a_cancellation_fails_if_the_new_home_is_lost_after_the_check(monkeypatch):
+    cluster = interrupted_move(monkeypatch, 1, 1, 1)
+    cluster.nodes[1].stop()
+    with pytest.raises(Unavailable, match="all nodes must acknowledge"):
+        cluster.do(lambda regions: regions.mover.revert(regions.homes.table.newest(b"h"), force=True))
+    assert cluster.nodes[0].path.regions.homes.table.newest(b"h").cut is None
+
+
+def test_a_home_move_to_an_unknown_or_drained_region_can_be_retried(monkeypatch):
+    cluster = started(monkeypatch, 1, 1)
+    cluster.do(lambda regions: regions.drain_switch.drain("r1", "r0"))
+    for region, cause in ("mars", "no region mars"), ("r1", "drained"):
+        with pytest.raises(Unavailable, match=cause):
+            cluster.do(lambda regions, region=region: regions.mover.move(b"h", region))
+
+
 SCOPE = Wish({"buckets.q:.scope": "regional"})
 
 
@@ -175,19 +203,25 @@ def scopes(cluster):
     return {node.path.regions.configuration.document.settings.get("buckets.q:.scope") for node in cluster.nodes}
 
 
-@pytest.mark.parametrize("cancels", [True, False])
-def test_an_interrupted_scope_change_resumes_unless_it_is_cancelled(monkeypatch, cancels):
+@pytest.mark.parametrize("ending", ["resumed", "cancelled", "cancelled while planned", "expired"])
+def test_an_interrupted_scope_change_resumes_unless_it_is_cancelled_or_old(monkeypatch, ending):
     cluster = started(monkeypatch, 1, 1)
     cluster.do(lambda regions: regions.configuration.change(Wish(leader="r1")))
     crash_during(
         cluster, 1, lambda regions: regions.configuration.change(SCOPE), lambda at: at.homes.table.layout.paused
     )
     assert listed(cluster)["scope"].waiting_for == {"r1/2": "coordinating"}
-    if cancels:
+    if ending == "cancelled":
         cancel(cluster, "scope")
+    elif ending == "expired":
+        monkeypatch.setattr(scope_changes, "INTENT_MS_MAX", 1000)
     cluster.nodes[1].start()
-    cluster.wait(9.0)
-    assert (scopes(cluster), listed(cluster)) == ({None if cancels else "regional"}, {})
+    cluster.wait(1.0)
+    if ending == "cancelled while planned":
+        regions = cluster.nodes[1].path.regions
+        regions.configuration.before_change.insert(0, lambda _: regions.operations.cancel("scope"))
+    cluster.wait(8.0)
+    assert (scopes(cluster), listed(cluster)) == ({"regional" if ending == "resumed" else None}, {})
     assert cluster.ask(cluster.nodes[0], b"INCR", cluster.nodes[0].path.frontend.key_map.stored(0, b"q:n")) == 1
 
 
@@ -200,7 +234,7 @@ def test_a_scope_change_that_was_cancelled_or_refused_leaves_nothing_behind(monk
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel_soon)
-            with pytest.raises(ConfigError, match="an operator has cancelled that"):
+            with pytest.raises(ConfigError, match="an operator cancelled the change"):
                 await regions.configuration.change(SCOPE)
 
     cluster = started(monkeypatch, 1, 1)

@@ -106,7 +106,7 @@ def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
         raise ValueError(f"the change is for ring {change.epoch}, and the region is at ring {ring.epoch} by now")
     if change.revert_to:
         if ring.target is None or not ring.nodes.keys() >= {node.name for node in change.revert_to}:
-            raise ValueError("the change has ended meanwhile")
+            raise ValueError("the change has already ended")
         return tuple(replace(node, address=ring.nodes[node.name].address) for node in change.revert_to)
     nodes = {name: ring.nodes[name] for name in (ring.nodes if ring.target is None else ring.target)}
     if _is_retry(ring, change):

@@ -40,7 +40,7 @@ def violations(before: ClusterState, change: Change, now: Conditions) -> Iterato
     after = change.applied_to(before)
     if change.expel:
         # Homes and instances of a lost region can be moved afterwards.
-        yield from _expulsion_conflicts(change, after.regions, now)
+        yield from _expulsion_conflicts(change, before, after.regions, now)
         return
     if unmet := [*unmet_preconditions(before, after, change, now)]:
         yield from unmet
@@ -51,7 +51,7 @@ def violations(before: ClusterState, change: Change, now: Conditions) -> Iterato
     if change.settings is not None and not added and any(path.endswith(".home") for path in change.settings):
         # After a move the setting names another home than the table, and a restore would return to it.
         for text in _added(before._replace(homes=None), after._replace(homes=None)):
-            yield f"{text}. The home in the settings counts too"
+            yield f"{text}. This also applies to the home that the settings name"
     if change.settings is not None and before.homes != after.homes:
         # Homes move before the settings change, and would move back before these are rolled back.
         for between in (before._replace(homes=after.homes), after._replace(homes=before.homes)):
@@ -153,16 +153,18 @@ def _residency_conflicts(before: ClusterState, after: ClusterState, now: Conditi
         yield f"{blocked}: choose hubs that store these keys, or set replication.topology=mesh"
 
 
-def _expulsion_conflicts(change: Change, others: Collection[str], now: Conditions) -> Iterator[str]:
+def _expulsion_conflicts(
+    change: Change, before: ClusterState, others: Collection[str], now: Conditions
+) -> Iterator[str]:
     region = change.expel
     if region == now.region:
-        yield f"this node is of region {region} itself: ask one of another region"
+        yield f"this node is in region {region}: run the command at a node of another region"
         return
     # First, because the remedy needs the region's nodes.
     yield from _last_copies(change, others, now)
     if change.force:
         return
-    if region not in now.unreachable:
+    if region in before.regions and region not in now.unreachable:
         yield f"region {region} is connected: stop its nodes first, or use force"
     if away := sorted({*others} & {*now.unreachable}):
         yield (

@@ -397,7 +397,7 @@ class ConfigAgent:
                     return True
 
     async def _attempt(self, wish: Wish, deadline: float) -> bool:
-        """Have the settings changed as wished. False: another document came first."""
+        """Propose the requested settings once. Returns False if a concurrent change won."""
         before = self.document
         if (settings := self._wished(wish, before)) == before.settings:
             return True

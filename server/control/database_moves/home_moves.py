@@ -9,7 +9,7 @@ import trio
 
 from everwrite.errors import ConfigError
 from everwrite.server.control.config_sync.config_agent import refused
-from everwrite.server.control.operations.resumption import Place, Resumption
+from everwrite.server.control.operations.resumption import INTENT_MS_MAX, Place, Resumption
 from everwrite.server.control.operations.runner import LongOperation, Runner
 from everwrite.server.requests.homes.moves import Move, name_of
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 __all__ = ["HomeMoves"]
 
 STEP_SECONDS: Final = 1.0
-# Short, because nobody writes the keys meanwhile.
+# Short, because writes are blocked meanwhile.
 RETRY_SECONDS_MAX: Final = 5.0
 
 
@@ -38,7 +38,7 @@ class HomeMoves(Runner):
         self._resumption = Resumption(place, living, self._resume, RETRY_SECONDS_MAX)
 
     async def step(self, _nursery: trio.Nursery) -> float | None:
-        """Resume the moves that nobody is making."""
+        """Resume interrupted moves."""
         idle = [move for move in self._unfinished() if not self._mover.is_moving(move.prefix)]
         await self._resumption.step({move.prefix: move.intent.coordinator for move in idle if move.intent})
         return STEP_SECONDS if idle else None
@@ -52,7 +52,7 @@ class HomeMoves(Runner):
                 waiting_for = {"the other regions": "voting"} if move.voters else waiting_for
             else:
                 waiting_for = self._resumption.waiting_for(move.prefix, move.intent.coordinator)
-                waiting_for |= dict.fromkeys(away.intersection(move.intent.forced_with or away), "unreachable")
+                waiting_for |= dict.fromkeys(away.intersection(self._forced_with(move) or away), "unreachable")
             subject = f"{name} to {move.region or 'all regions'}"
             yield LongOperation(
                 f"{self.kind}:{name}", subject, "stop writes", 0, 1, waiting_for, self._final(move, away)
@@ -63,16 +63,20 @@ class HomeMoves(Runner):
         answers = await self._fetch()
         move = next((each for each in self._unfinished() if name_of(each.prefix) == name), None)
         if move is None:
-            raise ConfigError("the move has ended meanwhile: see `everwrite home list`")
+            raise ConfigError("the move has already ended: see `everwrite home list`")
         if final := self._final(move, [region for region, each in answers.items() if each is None]):
             raise ConfigError(f"the move cannot be cancelled: {final}")
-        # A node that does not answer may have got the cut.
+        # A node that does not answer may have received the cut.
         if silent := _silent(answers, [move.region] if move.region else answers):
             raise refused(f"{silent} is unreachable, and may write the keys already: wait, or use `home move --force`")
         await self._mover.revert(move, force=bool(_silent(answers, answers)))
 
     def _unfinished(self) -> list[Move]:
         return [move for move, _ in self._homes.table.moves() if move.cut is None]
+
+    def _forced_with(self, move: Move) -> tuple[str, ...]:
+        """The regions of a forced move. Force expires, since a skipped region may have been writing for long."""
+        return move.intent.forced_with if move.intent and self._mover.age_ms(move) <= INTENT_MS_MAX else ()
 
     def _final(self, move: Move, away: Collection[str]) -> str | None:
         if move.intent is None or (former := move.intent.former) is None:
@@ -84,15 +88,15 @@ class HomeMoves(Runner):
     async def _resume(self, prefix: bytes) -> None:
         # First, because this node may have missed the end of the move, its undo or a later one.
         interrupted, answers = self._homes.table.newest(prefix), await self._fetch()
-        if (intent := interrupted.intent) is None or self._homes.table.newest(prefix) != interrupted:
+        if interrupted.intent is None or self._homes.table.newest(prefix) != interrupted:
             return
-        if not intent.forced_with and (silent := _silent(answers, answers)):
+        if not (forced_with := self._forced_with(interrupted)) and (silent := _silent(answers, answers)):
             raise refused(f"all nodes must acknowledge the move, but {silent} is unreachable")
         # Force does not extend to the regions that were reachable when the operator chose it.
-        for region in answers.keys() & intent.forced_with:
+        for region in answers.keys() & forced_with:
             if (each := answers[region]) is None or len(each.by_node) <= len(each.silent):
                 raise refused(f"{region} took part in the forced move, and most of its nodes are unreachable")
-        await self._mover.resume(interrupted)
+        await self._mover.resume(interrupted, force=bool(forced_with))
 
     async def _fetch(self) -> dict[str, Answers | None]:
         """Learn the moves that all nodes know. Returns the answers by region."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from everwrite.errors import ConfigError, EverwriteError, ReadOnlyError, VersionError
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Proposal, Wish, refused
-from everwrite.server.control.operations.resumption import Place, Resumption
+from everwrite.server.control.operations.resumption import INTENT_MS_MAX, Place, Resumption
 from everwrite.server.control.operations.runner import LongOperation, Runner
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases, scope_paths
 
@@ -41,7 +41,7 @@ class _Intent(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ScopeChanges(Runner):
-    """`place` and `living` are those of `Resumption`. `written()` has the entry replicated."""
+    """`place` and `living` are those of `Resumption`. `written()` starts replication of the entry."""
 
     kind = "scope"
 
@@ -65,18 +65,22 @@ class ScopeChanges(Runner):
         """Fence the keys that a change of scope abandons. Raises `ConfigError` or `Unavailable` to refuse it."""
         if not (paths := scope_paths(proposal.before, proposal.after)):
             return
+        cancelled = ConfigError(f"{paths} was not changed: an operator cancelled the change")
+        # A cancellation may have arrived while the resumed request was being planned.
+        if proposal.wish is self._resumed and self._pending() is None:
+            raise cancelled
         intent = _Intent(proposal.wish, self._configuration.document.version, paths, self._place)
         proposal.attempt.enter_context(self._recorded(intent))
         await self._databases.check(proposal.before, proposal.after)
         if self._is_cancelled:
             await self._databases.release(proposal.before, proposal.after)
-            raise ConfigError(f"{paths} was not changed: an operator has cancelled that")
+            raise cancelled
         self._running = replace(intent, is_fenced=True)
         self._record(self._running)
 
     @contextmanager
     def _recorded(self, intent: _Intent) -> Iterator[None]:
-        """The entry outlasts only an attempt whose outcome no operator gets."""
+        """Store the request during an attempt. It stays stored only if no operator learns the outcome."""
         self._record(intent)
         self._running, self._is_cancelled = intent, False
         try:
@@ -91,7 +95,7 @@ class ScopeChanges(Runner):
             self._running = None
 
     async def step(self, _nursery: trio.Nursery) -> float | None:
-        """Resume the change that nobody is making."""
+        """Resume an interrupted change."""
         intent = None if self._running else self._pending()
         await self._resumption.step({intent.version: intent.coordinator} if intent else {})
         return STEP_SECONDS if intent else None
@@ -110,7 +114,7 @@ class ScopeChanges(Runner):
     async def cancel(self, _name: str) -> None:
         """Drop the request. The fences of an interrupted change lapse by themselves."""
         if (intent := self._running or self._pending()) is None or intent.is_fenced:
-            raise ConfigError("the change has gone to the vote meanwhile: see `everwrite config history`")
+            raise ConfigError("the vote on the change has already begun: see `everwrite config history`")
         self._is_cancelled = True
         self._record(None)
 
@@ -132,10 +136,12 @@ class ScopeChanges(Runner):
                 self._record(None)
 
     def _pending(self) -> _Intent | None:
-        """The recorded request, unless the version that it was planned for has passed."""
-        stored = self._store.system_get(_ENTRY)
-        intent = msgspec.msgpack.decode(stored, type=_Intent) if stored else None
-        return intent if intent and intent.version == self._configuration.document.version else None
+        """The stored request, unless it has expired or the configuration has changed since."""
+        _, timestamp, stored = self._store.system_write(_ENTRY) or (0, 0, b"")
+        if not stored or self._store.now_ms() - (timestamp >> 16) > INTENT_MS_MAX:
+            return None
+        intent = msgspec.msgpack.decode(stored, type=_Intent)
+        return intent if intent.version == self._configuration.document.version else None
 
     def _record(self, intent: _Intent | None) -> None:
         # A full disk must not keep the settings from changing.

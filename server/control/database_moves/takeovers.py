@@ -48,7 +48,7 @@ class Takeovers(Runner):
         configuration.followers.append(self.wake)
 
     async def step(self, _nursery: trio.Nursery) -> float:
-        """Resume the moves that nobody is making."""
+        """Resume interrupted moves."""
         paused = self._paused()
         intents = filter(None, map(self._intents.of, paused.values()))
         await self._resumption.step(
@@ -74,7 +74,7 @@ class Takeovers(Runner):
     async def cancel(self, name: str) -> None:
         """Move the instance to its former writer, which voids the running move."""
         if (each := self._paused().get(name)) is None:
-            raise ConfigError("the move has ended meanwhile: see `everwrite database list`")
+            raise ConfigError("the move has already ended: see `everwrite database list`")
         while await self._standby.order(Transfer(each.number, each.region, each.writer, each.alias)) is None:
             pass  # each call waits
 

@@ -37,7 +37,7 @@ class Operations:
     async def cancel(self, name: str) -> None:
         """Return to the state before the operation with this id. Raises `EverwriteError`."""
         if (operation := next((each for each in self.listed() if each.id == name), None)) is None:
-            raise ConfigError(f"{name} has ended meanwhile")
+            raise ConfigError(f"{name} has already ended")
         operation.check_cancellable()
         kind, _, subject = name.partition(":")
         await next(each for each in self.runners if each.kind == kind).cancel(subject)

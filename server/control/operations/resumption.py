@@ -9,12 +9,14 @@ import trio
 
 from everwrite.errors import EverwriteError
 
-__all__ = ["COORDINATING", "Place", "Resumption"]
+__all__ = ["COORDINATING", "INTENT_MS_MAX", "Place", "Resumption"]
 
 # What the coordinator of an operation is doing. A cancellation goes to that node.
 COORDINATING: Final = "coordinating"
 # For the links of a restarted node to come up. The pause doubles after each failure.
 RESUME_SECONDS: Final = 5.0
+# An older request may come from a long outage, a rollback or a restored backup, when no operator expects it.
+INTENT_MS_MAX: Final = 3_600_000
 
 K = TypeVar("K", bound=Hashable)
 Place = tuple[str, str]
@@ -48,7 +50,8 @@ class Resumption(Generic[K]):
     async def step(self, unfinished: Mapping[K, Place]) -> None:
         """Resume those operations that are due here. `unfinished` has the coordinator of each that is not running."""
         first = _Attempt(trio.current_time() + RESUME_SECONDS)
-        self._attempts = {key: self._attempts.get(key, first) for key, at in unfinished.items() if self._falls_here(at)}
+        own = [key for key, coordinator in unfinished.items() if self._is_responsible(coordinator)]
+        self._attempts = {key: self._attempts.get(key, first) for key in own}
         for key, attempt in [*self._attempts.items()]:
             if trio.current_time() >= attempt.due_at:
                 try:
@@ -63,6 +66,6 @@ class Resumption(Generic[K]):
         error = self._attempts[key].error if key in self._attempts else ""
         return {"/".join(coordinator): COORDINATING} | ({"a retry": error} if error else {})
 
-    def _falls_here(self, coordinator: Place) -> bool:
+    def _is_responsible(self, coordinator: Place) -> bool:
         (region, node), living = coordinator, self._living()
         return (region, node if node in living else min(living, default="")) == self._place

@@ -31,7 +31,7 @@ RETRY_SECONDS: Final = 10.0
 
 
 class RingKeeper(Runner):
-    """The part of `node`. `living` gives the reachable data nodes of its region."""
+    """Runs at `node`. `living` gives the reachable data nodes of its region."""
 
     kind = "ring"
     start_seconds = 1.0
@@ -42,9 +42,9 @@ class RingKeeper(Runner):
         self._store, self._agent, self._host, self._node, self._living = store, agent, host, node, living
 
     async def step(self, _nursery: trio.Nursery) -> None:
-        """Carry out what the region is ordered to, and while it leads record all rings."""
+        """Start the ring change that the settings request. In the leader's region, record all rings in them."""
         ring, document = self._host.ring, self._agent.document
-        # Several that try at once do no harm, but get in each other's way.
+        # Concurrent attempts are safe, but delay each other.
         if ring is None or self._node != min(self._living(), default=""):
             return
         if (change := due(document.settings, ring)) is not None:
@@ -76,9 +76,9 @@ class RingKeeper(Runner):
         )  # fmt: skip
 
     async def cancel(self, _region: str) -> None:
-        """Turn the change round. The partitions that have moved then move back, which is listed as a change too."""
+        """Reverse the change. The partitions that have moved then move back, which is listed as a change too."""
         if (ring := self._host.ring) is None or ring.target is None:
-            raise ConfigError("the change has ended meanwhile: see `everwrite ring show`")
+            raise ConfigError("the change has already ended: see `everwrite ring show`")
         if final := self._final(ring):
             raise ConfigError(f"the change cannot be cancelled: {final}")
         request = await carry_out(self._host, Change(revert_to=former_nodes(self._store, ring)))
@@ -95,7 +95,7 @@ class RingKeeper(Runner):
         if not (former := former_nodes(self._store, ring)):
             return "its former nodes were not recorded: `everwrite ring apply` the opposite change, at any time"
         if former == nodes_after(ring):
-            return "it already returns to the former nodes"
+            return "it is already returning to the former nodes"
         try:
             retarget(ring, nodes := changed_nodes(ring, Change(revert_to=former)))
         except ValueError as error:

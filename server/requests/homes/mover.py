@@ -59,7 +59,13 @@ class Mover:
         self._homes.refresh()
         if not planned:
             home = self._homes.current().get(prefix, Home("")).moved(region, automatic)
-            await self._check_change(Change(homes={prefix: home}, force=force, seal=fenced))
+            try:
+                await self._check_change(Change(homes={prefix: home}, force=force, seal=fenced))
+            except ConfigError as error:
+                # Clients retry this refusal, since the region may still join or be restored.
+                if region and region not in {self._region, *self._homes.regions()} - self._table.drained().keys():
+                    raise refused(str(error)) from None
+                raise
         # Undoing a move renews the old home, so a node that may have missed a forced move must not begin one.
         if not force and (away := sorted(name for name, nodes in self._homes.regions().items() if not nodes)):
             raise refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
@@ -84,11 +90,20 @@ class Mover:
         """Whether this node is making a move of a prefix."""
         return self._running[prefix] > 0
 
-    async def resume(self, interrupted: Move) -> None:
-        """Finish the newest move of a prefix, which has an intent. Raises `Unavailable`."""
+    def age_ms(self, move: Move) -> int:
+        """The time since an operator began a move. Resuming it does not reset that."""
+        return self._store.now_ms() - (move.epoch >> 16)
+
+    async def resume(self, interrupted: Move, *, force: bool) -> None:
+        """Finish the newest move of a prefix, which has an intent. Raises `Unavailable`.
+
+        Without `force`, every node must acknowledge it, even if the operator forced it.
+        """
         assert interrupted.intent is not None
         # The lowest epoch that is possible, so that any later move of an operator wins.
-        intent = replace(interrupted.intent, coordinator=self._place)
+        intent = replace(
+            interrupted.intent, coordinator=self._place, forced_with=interrupted.intent.forced_with * force
+        )
         await self._carry_out(interrupted.prefix, interrupted.region, intent, 0)
 
     async def revert(self, interrupted: Move, *, force: bool) -> None:
@@ -99,20 +114,32 @@ class Mover:
         home = Home(former.region or "", bool(former.voters))
         await self._check_change(Change(homes={interrupted.prefix: home}, force=True))
         if self._table.newest(interrupted.prefix) != interrupted:
-            raise ConfigError("the move has gone on meanwhile: see `everwrite home list`")
+            raise ConfigError("the move has progressed since it was listed: see `everwrite home list`")
+        # The cut may still reach the new home, which would then write beside the former one.
+        required = interrupted.region if force else None
         intent = Intent(self._place, former.voters, self._reached() * force, None)
-        await self._carry_out(interrupted.prefix, former.region, intent, take_timestamp(self._store))
+        await self._carry_out(interrupted.prefix, former.region, intent, take_timestamp(self._store), required)
 
     def _reached(self) -> tuple[str, ...]:
         return tuple(sorted({self._region, *(name for name, nodes in self._homes.regions().items() if nodes)}))
 
     async def _carry_out(
-        self, prefix: bytes, owner: str | None, intent: Intent, timestamp: int, *, fenced: bool = False
+        self,
+        prefix: bytes,
+        owner: str | None,
+        intent: Intent,
+        timestamp: int,
+        required: str | None = None,
+        *,
+        fenced: bool = False,
     ) -> None:
+        """Begin and complete a move. All nodes of the region `required` must acknowledge it, even if it is forced."""
         before, force = self._table.newest(prefix), bool(intent.forced_with)
         move = replace(self._table.begin(prefix, owner, timestamp, fenced=fenced), intent=intent)
         self._running[prefix] += 1
         try:
+            if required:
+                await self._homes.tell_all(move, [required], force=False)
             cut = await self._stop_writes(before, move, force=force)
             # Only this step has voters: no election may begin while a node can still write under a manual move.
             await self._homes.announce(replace(complete(move, cut), voters=intent.voters, acknowledged=not force))
@@ -124,8 +151,8 @@ class Mover:
         try:
             return await self._homes.tell_all(move, known, force=force)
         except EverwriteError:
-            # Who can't be reached has heard of nothing, and goes on as it was. So may the others: no region but the
-            # old home has written these keys. That isn't known when somebody else's move wasn't finished.
+            # Undoing is safe, because only the old home has written these keys. That is not known if the move
+            # before this one was unfinished.
             if before.cut is not None:
                 undone = replace(before, epoch=move.epoch, by=move.by, acknowledged=False)
                 with trio.move_on_after(UNDO_SECONDS, shield=True):

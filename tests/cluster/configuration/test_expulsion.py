@@ -47,7 +47,7 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
             client.set(f"of:{number}", "1")
         eventually(lambda: all(client.wait(2, 1000) == 2 for client in clients), what="all regions are connected")
         assert "is connected: stop its nodes first" in region(lab, "expel", THIRD, check=False)
-        assert "ask one of another region" in region(lab, "expel", FIRST, check=False)
+        assert "at a node of another region" in region(lab, "expel", FIRST, check=False)
 
         everwrite("home", "move", "cart:", THIRD, f"--node={HOST}:{lab.port(FIRST, 'http')}", cwd=lab.folder)
 

@@ -62,7 +62,7 @@ def test_a_cancelled_ring_change_ends_as_the_ring_was(fields):
                 {*each.current} for each in before.assignments
             ]
             ring = step(ring)
-        with pytest.raises(ValueError, match="has ended"):
+        with pytest.raises(ValueError, match="already ended"):
             changed_nodes(ring, back)
 
 
@@ -74,7 +74,7 @@ def test_a_ring_change_says_why_it_cannot_be_cancelled():
         assert "return to c, which is unreachable" in listed(store, step(step(ring)), "abd")[0].final
         ring = change(store, ring, add=NODES[4:])
         assert [each.name for each in former_nodes(store, ring)] == [*"abc"]
-        assert "already returns" in listed(store, change(store, ring, revert_to=former_nodes(store, ring)))[0].final
+        assert "already returning" in listed(store, change(store, ring, revert_to=former_nodes(store, ring)))[0].final
         ring = step(change(store, initial_ring("eu", NODES[:1], 16, 3), add=NODES[1:3]))
         assert listed(store, ring)[0].final == "1 data node would be left for the 3 replicas of each partition"
 

@@ -147,7 +147,7 @@ def test_an_invariant_holds_whichever_change_comes_last():
         (Change(drains={"a": "c"}), "region c is drained"),
         (Change(drains={"b": "a"}), "it takes the writes of another region"),
         (Change(instance=Instance(1, "c")), "c is drained: run `everwrite region restore c`"),
-        (Change(expel="a", force=True), "this node is of region a"),
+        (Change(expel="a", force=True), "this node is in region a"),
         (Change(expel="c"), "c is connected"),
     ],
 )
@@ -173,5 +173,5 @@ def test_a_plan_knows_which_regions_can_take_part():
 def test_the_home_in_the_settings_counts_after_a_move():
     model = Model("databases.2.home=a")
     model.apply(Change(homes={database_prefix(2): Home("b")}))
-    assert "The home in the settings counts too" in model.refusal(model.setting("databases.2.regions=b"))
+    assert "the home that the settings name" in model.refusal(model.setting("databases.2.regions=b"))
     assert not model.refusal(model.setting("databases.2.regions=b databases.2.home=b"))
