@@ -51,11 +51,12 @@ from everwrite.crdt.clock import compare, covers
 from everwrite.crdt.horizons import Horizon, as_horizon
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.crdt.partitions import PartitionSet
-from everwrite.crdt.parts import as_body, split_state
+from everwrite.crdt.parts import as_body
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
 from everwrite.replica import exchange
 from everwrite.replica.leaf_scan import ITEM, finished, scan_portions, sum_portions
+from everwrite.replica.state_parts import StateParts, parts_of
 from everwrite.replica.store import Store
 from everwrite.replica.withholding import unheld_keys
 
@@ -70,6 +71,7 @@ _T = TypeVar("_T")
 Portions: TypeAlias = Generator[None, None, _T]
 # A conversation stops where it asks something, and in the middle of what takes long.
 _Talk: TypeAlias = Generator[Message | None, Message, _T]
+_Collected: TypeAlias = tuple[list[bytes | StateParts], int]
 
 LEAF_BITS: Final = 14
 NODES_MAX: Final = 1024
@@ -259,6 +261,7 @@ class Initiator:
     It ignores contexts behind `stable` too: the horizons of other stores whose states this one has joined.
     The `withheld` keys are neither compared, named nor sent.
     With `entries_since` it compares no keys, and fetches the system entries of that `Entries` request instead.
+    `received` is the other store's `unfinished_transfers`; parts that it has are skipped, once.
 
     Not thread-safe; the store may be used by others meanwhile. After an exception it is of no further use.
     """
@@ -275,6 +278,7 @@ class Initiator:
         stable: Horizon | Mapping[int, int] | None = None,
         withheld: KeyFilter = NO_KEYS,
         entries_since: Mapping[int, int] | None = None,
+        received: dict[int, int] | None = None,
     ) -> None:
         self._store = store
         self._on_horizon, self._withheld = on_horizon, withheld
@@ -284,7 +288,7 @@ class Initiator:
         self._partitions = partitions or b""
         self._bits = bits
         self._contents = Contents(store, store.placement if partitions else WHOLE_KEY, withheld)
-        self._outbox = _Outbox(store)
+        self._outbox, self._scope = _Outbox(store, received), object()
         self._conversation = self._converse() if entries_since is None else self._fetch_entries(entries_since)
         self._counts = Counter[str]()
         self._examples: list[bytes] = []
@@ -326,6 +330,11 @@ class Initiator:
             self.done = True
             return None
         return self._encode(message)
+
+    def close(self) -> None:
+        """Release the snapshot of a state that is partly sent, without waiting for the garbage collector."""
+        self._conversation.close()
+        self._outbox.release()
 
     @property
     def result(self) -> Reconciled:
@@ -452,7 +461,7 @@ class Initiator:
             raise ProtocolError("malformed answer: it wants keys that weren't offered")
         wanted, left = ([key for key in each if key not in self._withheld] for each in (answer.wanted, answer.left))
         while wanted or left:
-            batch, taken = self._outbox.collect(wanted)
+            batch, taken = yield from self._outbox.collect(wanted)
             self._counts["sent"] += taken
             fetched, left = left[:OFFERED_MAX], left[OFFERED_MAX:]
             wanted = wanted[taken:]
@@ -476,7 +485,7 @@ class Initiator:
             self._others += [key for key in dict.fromkeys([*states, *answer.left]) if key not in known][:room]
 
     def _join(self, answer: States) -> None:
-        count, refusals = _join(self._store, answer.batch, self)
+        count, refusals = _join(self._store, answer.batch, self._scope)
         self._counts["joined"] += count
         for key, refusal in refusals.items():
             self._refused.add(partition := self._store.placement.partition_of(key, self._bits))
@@ -486,15 +495,17 @@ class Initiator:
 
 class Responder:
     """The side that answers. Any message may be the last one; nothing is kept that matters but for speed, and what
-    the first message says: whether the conversation is thorough, and its placement rule. `withheld`: see `Initiator`.
+    the first message says: whether the conversation is thorough, and its placement rule. See `Initiator` for the
+    arguments.
 
     Not thread-safe; the store may be used by others meanwhile.
     """
 
-    def __init__(self, store: Store, withheld: KeyFilter = NO_KEYS) -> None:
+    def __init__(self, store: Store, withheld: KeyFilter = NO_KEYS, received: dict[int, int] | None = None) -> None:
         self._store, self._withheld = store, withheld
         self._contents = Contents(store, WHOLE_KEY, withheld)
-        self._outbox, self._entries_outbox = _Outbox(store), _Outbox(store, _collect_entries)
+        self._outbox, self._entries_outbox = _Outbox(store, received), _Outbox(store, None, _collect_entries)
+        self._scope = object()  # of the parts that it receives
 
     def receive(self, data: bytes) -> bytes:
         """Take a message; the answer.
@@ -523,8 +534,8 @@ class Responder:
             case Offer():
                 answer = yield from self._offered(message)
             case Push():
-                _join(self._store, message.batch, self)
-                answer = self._states([key for key in message.fetch if key not in self._withheld], [])
+                _join(self._store, message.batch, self._scope)
+                answer = yield from self._states([key for key in message.fetch if key not in self._withheld], [])
             case Entries():
                 answer = yield from self._entries(message)
             case _:
@@ -539,7 +550,7 @@ class Responder:
                 names.append(name)
             if at % OFFERED_MAX == 0:
                 yield
-        batch, taken = self._entries_outbox.collect(names[:OFFERED_MAX])
+        batch, taken = yield from self._entries_outbox.collect(names[:OFFERED_MAX])
         return States(batch, [], names[taken : taken + 1])
 
     def _digests(self, ask: Ask) -> Portions[Digests]:
@@ -583,16 +594,16 @@ class Responder:
                 wanted.append(key)
             if collects or order in ("after", "concurrent"):
                 give.append(key)
-        return self._states(give, wanted)
+        return (yield from self._states(give, wanted))
 
-    def _states(self, keys: list[bytes], wanted: list[bytes]) -> States:
-        batch, taken = self._outbox.collect(keys)
+    def _states(self, keys: list[bytes], wanted: list[bytes]) -> Portions[States]:
+        batch, taken = yield from self._outbox.collect(keys)
         return States(batch, wanted, keys[taken:])
 
 
-def _collect_entries(store: Store, names: list[bytes], limit: int) -> tuple[list[bytes], int]:
+def _collect_entries(store: Store, names: list[bytes], limit: int) -> _Collected:
     """`exchange.collect_states` for system entries."""
-    states: list[bytes] = []
+    states: list[bytes | StateParts] = []
     for name in names:
         state = store.key_state(_SYSTEM_SPACE + name)
         if (limit := limit - len(state)) < 0 and states:
@@ -605,38 +616,53 @@ class _Outbox:
     """States on their way out, a message at a time; one that is large in parts, as it was when it began."""
 
     def __init__(
-        self, store: Store, read: Callable[[Store, list[bytes], int], tuple[list[bytes], int]] = exchange.collect_states
+        self,
+        store: Store,
+        received: dict[int, int] | None,
+        read: Callable[[Store, list[bytes], int], _Collected] = exchange.collect_states,
     ) -> None:
-        self._store, self._read = store, read
+        self._store, self._received, self._read = store, {} if received is None else received, read
         self._key: bytes | None = None
-        self._parts: list[bytes] = []
+        self._parts: StateParts | None = None
+        self._sent = 0
 
-    def collect(self, keys: list[bytes]) -> tuple[bytes, int]:
-        """A batch with states of the first of these keys, or with some parts of one, and how many keys it finishes."""
+    def collect(self, keys: list[bytes]) -> Generator[None, Any, tuple[bytes, int]]:
+        """A batch with states of the first of these keys, or with a part of one, and how many keys it finishes."""
         if not keys:
             return b"", 0
-        if keys[0] != self._key:
+        if self._parts is None or keys[0] != self._key:
             states, taken = self._read(self._store, keys, STATES_BYTES)
-            if len(states) != 1 or len(states[0]) <= STATES_BYTES:
-                return self._pack(states), taken
-            self._key, self._parts = keys[0], split_state(states[0])
-        parts = [self._parts.pop(0)]
-        if self._parts:
-            return self._pack(parts), 0
-        self._key = None
-        return self._pack(parts), 1
+            small = [each for each in states if isinstance(each, bytes)]
+            if len(small) == len(states) and (len(small) != 1 or len(small[0]) <= STATES_BYTES):
+                return self._pack(small), taken
+            parts = parts_of(states[0])
+            while not parts.prepare():
+                yield
+            self._key, self._parts = keys[0], parts
+            self._sent = min(self._received.pop(parts.name, 0), len(parts) - 1)
+        batch = self._pack([self._parts[self._sent]])
+        self._sent += 1
+        if self._sent < len(self._parts):
+            return batch, 0
+        self.release()
+        return batch, 1
+
+    def release(self) -> None:
+        """Forget the state that is under way."""
+        self._key = self._parts = None
 
     def _pack(self, states: list[bytes]) -> bytes:
         return encode_batch(STATES, [], len(states), as_body(states)) if states else b""
 
 
-def _join(store: Store, packed: bytes, scope: Initiator | Responder) -> tuple[int, dict[bytes, int]]:
+def _join(store: Store, packed: bytes, scope: object) -> tuple[int, dict[bytes, int]]:
     """Join and commit the states or parts of a message. Returns their number, and the refusals of fences by key."""
     if not packed:
         return 0, {}
     batch = decode_batch(packed)
     if batch.kind != STATES:
         raise ProtocolError("malformed message: its batch is not one of states; nothing of it was joined")
+    exchange.check_resumed(store, batch.body)
     _, _, refusals = exchange.join_state_batch(store, batch.body, batch.count, scope)
     store.commit_log()
     return batch.count, refusals

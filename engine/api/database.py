@@ -503,14 +503,15 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
     # What native code calls by these names is not visible to Python; these are the same for Python callers.
 
     def answer_piece(
-        self, question: bytes, limit: int, positions: dict[int, int] | None = None
+        self, question: bytes, limit: int, positions: dict[int, int] | None = None, large: list[Any] | None = None
     ) -> tuple[list[bytes], bytes]:
         """As `answer`, but at most about `limit` bytes, and the rest of the question, empty at the end.
 
         With `positions`, large states are left out, and it gets how far who asks has to have applied each origin's log.
         For a store that `collect` goes by: it is known to hold all that lies behind the horizon.
+        `large` gets the `StateParts` of a state that is too large for memory, which then ends the piece.
         """
-        return read_repair.answer(self, question, limit, positions, of_members=True)
+        return read_repair.answer(self, question, limit, positions, of_members=True, large=large)
 
     def join_piece(self, states: Sequence[bytes], conversation: read_repair.Conversation) -> int:
         """As `join_states`, but of one piece of an answer, and durable only with the next `commit`."""

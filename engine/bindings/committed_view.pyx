@@ -51,13 +51,19 @@ cdef class CommittedView:
     def __dealloc__(self):
         pieces_free(&self.pieces)
 
-    def state_before(self, bytes key not None, uint64_t origin, uint64_t timestamp):
-        """A committed state of `key` that has all that an update builds on; None until the view has got there."""
+    def state_before(self, bytes key not None, uint64_t origin, uint64_t timestamp, bint in_parts=False):
+        """A committed state of `key` that has all that an update builds on; None until the view has got there.
+
+        `in_parts`: as `Store.outgoing_state` gives it.
+        """
         if self.checkpoint is not self.store.keyspace.lsm.checkpoint:
             self.close()    # starting from the newer tables bounds the memory
         self._advance()
         if (origin, timestamp) in self.blocked_at or vector_covers(&self.snapshot.keyspace.applied, origin, timestamp):
-            return self.snapshot.key_state(key)
+            state = self.snapshot.outgoing_state(key) if in_parts else self.snapshot.key_state(key)
+            if type(state) is not bytes:
+                self.close()    # the parts share the memtable, which must not change
+            return state
         return None
 
     def resync_batches(self, *arguments, **options):

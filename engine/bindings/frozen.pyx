@@ -13,26 +13,10 @@ from everwrite.replica.store cimport Store
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport merge_to_table
 from everwrite.storage.lsm cimport Lsm
+from everwrite.storage.lsm_view cimport view_of_version
 from everwrite.storage.merge_iterator cimport Merge, merge_add_memtable, merge_free, merge_init
 from everwrite.storage.versions cimport PinnedVersions, Version, pin_current
 from everwrite.util.status cimport Status, check
-
-
-cdef Lsm _view(Lsm lsm, PinnedVersions pinned):
-    """An Lsm that shows the pinned version and nothing else."""
-    cdef Lsm view = Lsm.__new__(Lsm)
-    view.seed = lsm.seed
-    view.memtable_bytes = lsm.memtable_bytes
-    view.files = lsm.files
-    view.cache = lsm.cache
-    view.folder = lsm.folder
-    view.checkpoint = lsm.checkpoint
-    view.manifest = lsm.manifest
-    view.versions = pinned
-    view.compactions = lsm.compactions
-    view.dead_ranges.filter = lsm.dead_ranges.filter
-    view.dead_ranges.inherit(lsm.dead_ranges)
-    return view
 
 
 cdef class _NoCommits(Committer):
@@ -128,7 +112,7 @@ cdef class FrozenStore(StoreMapping):
             leaf_set_load(&self.keyspace.unfilled, leaf_set_bytes(&parent.keyspace.unfilled))
             self.keyspace.unheld = parent.keyspace.unheld
             self.pinned = pinned
-            self.keyspace.lsm = _view(parent.keyspace.lsm, pinned)
+            self.keyspace.lsm = view_of_version(parent.keyspace.lsm, pinned)
             self.parent = parent
             self.keyspace.mutex_owner = parent.keyspace
             self.keyspace.mutex = parent.keyspace.mutex

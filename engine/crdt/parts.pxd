@@ -3,13 +3,14 @@
 Invariant: the bytes that wait are those received, never in proportion to a number that was only announced.
 """
 
-from libc.stdint cimport uint8_t
+from libc.stdint cimport int64_t, uint8_t
 
+from everwrite.storage.lsm cimport Lsm
 from everwrite.util.coding cimport Slice
 
 
 cdef class PartStore:
-    cdef dict waiting                   # (scope, key, name, count) -> index -> bytes
+    cdef dict waiting                   # (scope, key, name, count) -> PartialState
     cdef list forgotten                 # scopes of states that were given up; the owner clears it
     cdef size_t bytes
 
@@ -19,3 +20,5 @@ cdef class PartStore:
 
 
 cdef list part_slices(const uint8_t* data, size_t size, bint groups)
+# Make the store ready to take a valid part, with a spool in the folder of `lsm`. Returns the state's bytes so far.
+cdef int64_t expect_part(PartStore store, object scope, Slice body, Lsm lsm, int64_t now_ms) except -1

@@ -5,18 +5,23 @@ itself: with the whole context it would remove what other parts bring, without i
 writes the key doesn't know. docs/internals/formats/change.md has the bytes.
 """
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+
+from collections import namedtuple
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, CHANGE_PART, Change, Part, change_parse, is_part, part_next, put_change,
 )
 from everwrite.crdt.clock cimport Dot
+from everwrite.storage.lsm cimport Lsm
+from everwrite.storage.spool cimport Spool, spooled_slice
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, get_slice, put_bytes, put_slice, reader_left, reader_of,
-    slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_bytes, put_slice, reader_left,
+    reader_of, slice_of,
 )
 from everwrite.util.hashing cimport hash64
-from everwrite.util.status cimport Status
+from everwrite.util.status cimport Status, check
 
 from everwrite.errors import ProtocolError, TooLargeError, shown_key
 
@@ -24,7 +29,21 @@ PART_BYTES = 1 << 20
 """A state larger than this goes in parts of about this size; a single larger element makes a larger part."""
 
 WAITING_BYTES = 1 << 30
-"""Parts of states that aren't whole yet, in a store; beyond, the oldest state's are forgotten."""
+"""Parts that have come before their turn, in a store; beyond, the oldest state's are forgotten."""
+
+WAITING_STATES = 64
+"""States that lack parts, in a store; beyond, the oldest is forgotten."""
+
+PartPosition = namedtuple("PartPosition", ("name", "number", "total"), module=__name__)
+"""A part is the `number`th, from 0, of the `total` parts of the state with this `name`."""
+
+
+def position_of(bytes state not None):
+    """The `PartPosition` of a part; None for anything else."""
+    cdef Change change
+    if change_parse(bytes_slice(state), &change) != Status.OK or not is_part(&change):
+        return None
+    return PartPosition(change.dot.origin, change.previous & <uint64_t>0xFFFFFFFF, change.previous >> 32)
 
 
 def split_state(bytes state not None, size_t limit=0):
@@ -95,6 +114,53 @@ def as_body(list states not None):
         buffer_free(&into)
 
 
+cdef class PartialState:
+    """The first `count` parts of a state, joined in a spool, and by index those that have come before their turn."""
+
+    cdef Spool spool
+    cdef dict early
+    cdef readonly uint64_t count
+    cdef readonly int64_t touched_ms
+
+
+cdef tuple _name_of(object scope, const Change* part):
+    return scope, slice_bytes(part.key), part.dot.origin, part.previous >> 32
+
+
+def is_shared(scope):
+    """Whether another scope may continue a state of this one. A claim, or a change, relies on the other scopes."""
+    return scope is not None and not isinstance(scope, int)
+
+
+cdef int64_t expect_part(PartStore store, object scope, Slice body, Lsm lsm, int64_t now_ms) except -1:
+    cdef PartialState state, other
+    cdef Change change
+    cdef Buffer header
+    change_parse(body, &change)
+    named, index = _name_of(scope, &change), change.previous & <uint64_t>0xFFFFFFFF
+    state = store.waiting.get(named)
+    if is_shared(scope) and index > (0 if state is None else state.count):
+        # The sender has resumed a transfer that began on an earlier connection.
+        for former, other in list(store.waiting.items()):
+            if former[1:] == named[1:] and is_shared(former[0]) and other.count >= index:
+                store.forget(named)
+                state = store.waiting.pop(former)
+                break
+    if state is None:
+        state = PartialState()
+        state.spool, state.early = Spool(lsm), {}
+        buffer_init(&header)
+        try:
+            check(put_change(&header, CHANGE_FULL_STATE, Dot(0, 0), 0, change.key))
+            check(state.spool.append(buffer_slice(&header)))
+        finally:
+            buffer_free(&header)
+    # The newest last: what has waited longest is forgotten first.
+    store.waiting.pop(named, None)
+    store.waiting[named], state.touched_ms = state, now_ms
+    return state.spool.size
+
+
 cdef class PartStore:
     """Parts that wait for the others of their state.
 
@@ -107,50 +173,39 @@ cdef class PartStore:
         self.bytes = 0
 
     cdef object take(self, object scope, Slice body):
-        """The whole state when this part, a valid one, was the last that it lacked; else None."""
+        """The whole state when this part, a valid one, was the last that it lacked; else None.
+
+        The state is bytes, or a `Spool` if it is large. `expect_part` must come first.
+        """
         cdef Change change
-        cdef Buffer head
-        cdef Dot none
         change_parse(body, &change)
-        named = (scope, change.key.data[: change.key.size], change.dot.origin, change.previous >> 32)
-        held = self.waiting.pop(named, {})
-        # The newest last: what has waited longest is forgotten first.
-        self.waiting[named] = held
-        if change.previous & <uint64_t>0xFFFFFFFF not in held:
-            held[change.previous & <uint64_t>0xFFFFFFFF] = body.data[: body.size]
-            self.bytes += body.size
-        if len(held) < change.previous >> 32:
-            while self.bytes > WAITING_BYTES:
-                oldest = next(iter(self.waiting))
-                self.forgotten.append(oldest[0])
-                self.forget(oldest)
-                if oldest == named:
-                    raise TooLargeError(
-                        f"the state of key {shown_key(named[1][1:])} has over {WAITING_BYTES} bytes, which is the "
-                        "limit: split the key"
-                    )
-            return None
-        self.forget(named)
-        none.origin = none.timestamp = 0
-        buffer_init(&head)
-        try:
-            if put_change(&head, CHANGE_FULL_STATE, none, 0, change.key):
-                raise MemoryError("out of memory for a key's state")
-            pieces = [head.data[: head.size]]
-        finally:
-            buffer_free(&head)
-        for index in range(len(held)):
-            if index not in held:
-                raise ProtocolError(f"malformed state of key {shown_key(named[1][1:])}: its parts don't make a whole")
-            data = held[index]
-            change_parse(slice_of(<const uint8_t*><bytes>data, len(data)), &change)
-            pieces.append(memoryview(data)[change.parts.data - <const uint8_t*><bytes>data :])
-        return b"".join(pieces)
+        named, index = _name_of(scope, &change), change.previous & <uint64_t>0xFFFFFFFF
+        cdef PartialState state = self.waiting[named]
+        if index >= state.count and index not in state.early:
+            state.early[index] = slice_bytes(change.parts)
+            self.bytes += change.parts.size
+        while (content := state.early.get(state.count)) is not None:
+            check(state.spool.append(bytes_slice(content)))
+            self.bytes -= len(state.early.pop(state.count))
+            state.count += 1
+        if state.count == change.previous >> 32:
+            self.forget(named)
+            return state.spool if state.spool.handle >= 0 else slice_bytes(spooled_slice(state.spool))
+        while self.bytes > WAITING_BYTES or len(self.waiting) > WAITING_STATES:
+            oldest = next(iter(self.waiting))
+            self.forgotten.append(oldest[0])
+            self.forget(oldest)
+            if oldest == named:
+                raise TooLargeError(
+                    f"the state of key {shown_key(named[1][1:])} has over {WAITING_BYTES} bytes of parts that are out "
+                    "of order: apply them in order"
+                )
+        return None
 
     cdef object forget(self, object named):
-        held = self.waiting.pop(named, None)
-        if held is not None:
-            self.bytes -= sum(map(len, held.values()))
+        cdef PartialState state = self.waiting.pop(named, None)
+        if state is not None:
+            self.bytes -= sum(map(len, state.early.values()))
 
     cdef bint waits(self, object scope) except -1:
         """Whether a state of this scope lacks parts."""

@@ -178,7 +178,7 @@ cdef class Replay:
         cdef Slice body
         cdef bint within = True
         cdef int found
-        check(assemble_frame(&frame, &self.pieces))
+        check(assemble_frame(&frame, &self.pieces, self.keys.lsm))
         ahead = frame
         while (found := next_change(&ahead, &change)) == 1:
             within &= change.dot.timestamp <= self.cut

@@ -199,7 +199,7 @@ cdef class SalvageStore(StoreMapping):
         """
         cdef LogFrame frame = open_frame(_slice(payload))
         cdef Slice body
-        cdef int status = assemble_frame(&frame, &self.pieces)
+        cdef int status = assemble_frame(&frame, &self.pieces, self.keyspace.lsm)
         cdef bint whole = status == Status.OK
         incomplete = []
         if status == Status.ERR_MEMORY:

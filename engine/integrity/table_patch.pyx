@@ -97,7 +97,7 @@ cdef class _LostFrames:
         cdef Dot dot
         cdef bint has_changes = False
         self.frame.size = 0
-        cdef int status = assemble_frame(&frame, &self.pieces) or put_u8(&self.frame, FRAME_CHANGES)
+        cdef int status = assemble_frame(&frame, &self.pieces, self.keys.lsm) or put_u8(&self.frame, FRAME_CHANGES)
         while status == Status.OK and frame.kind == FRAME_CLAIM and (status := next_dot(&frame, &dot)) == 1:
             status = min(vector_raise(&self.seen, dot.origin, dot.timestamp), 0)
         while status == Status.OK and (status := next_body(&frame, &body)) == 1:

@@ -28,7 +28,8 @@ from everwrite.keys.sizes cimport awaits_measuring
 from everwrite.storage.lsm cimport UNFILTERED, Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_reserve, buffer_slice, put_slice, put_u8, put_u64, reader_of, slice_compare, slice_of,
+    Buffer, Reader, Slice, buffer_reserve, buffer_slice, put_bytes, put_slice, put_u8, put_u64, reader_of,
+    slice_compare, slice_of,
 )
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -150,40 +151,49 @@ cdef int _note_exported(Keyspace keys) noexcept nogil:
 
 cdef int encode_state(Keyspace keys, Buffer* into, Dot dot) noexcept nogil:
     """The loaded key as a full-state change named by `dot` (0, 0: none). Lasts: appended to `into`."""
-    cdef Walk walk
-    cdef Slice name
-    cdef int failed
-    cdef int status
-    cdef int kind
-    cdef int i
+    cdef int status = encode_head(keys, into, dot)
+    if status >= 0:
+        status = encode_elements(keys, into, NULL, MAX_STATE)
+    return fault_key(Status.ERR_STATE_TOO_LARGE, keys.loaded_key()) if status == 1 else status
+
+
+cdef int encode_head(Keyspace keys, Buffer* into, Dot dot) noexcept nogil:
     # Whoever joins it knows another horizon, or none.
-    status = spell_out_context(keys)
+    cdef int failed, status = spell_out_context(keys)
     if status < 0:
         return status
     failed = put_change(into, CHANGE_FULL_STATE, dot, 0, buffer_slice(&keys.key))
     failed |= _note_exported(keys) | _encode_shared_head(keys)
     failed |= put_u8(into, PART_HEAD) | put_slice(into, buffer_slice(&keys.encoded))
-    if failed:
-        return Status.ERR_MEMORY
+    return Status.ERR_MEMORY if failed else Status.OK
+
+
+cdef int encode_elements(Keyspace keys, Buffer* into, Buffer* place, size_t size_max) noexcept nogil:
+    cdef int first = place.data[0] if place != NULL and place.size else 0
+    cdef int failed, kind, i, status = Status.OK
+    cdef Walk walk
+    cdef Slice name
     for i in range(keys.head.collection_count):
         kind = keys.head.collections[i].kind
+        if kind < first:
+            continue
         status = _walk_states(keys, kind, &walk)
-        while status >= 0:
-            status = _next_state(keys, kind, &walk, &name)
-            if status <= 0:
-                break
+        if status >= 0 and kind == first:
+            status = put_bytes(&walk.edge, place.data + 1, place.size - 1)
+        while status >= 0 and (status := _next_state(keys, kind, &walk, &name)) > 0 and into.size < size_max:
             keys.encoded.size = 0
             failed = element_encode(&keys.their_element, &keys.encoded)
             failed |= put_u8(into, PART_ELEMENT_STATE) | put_u8(into, <uint8_t>kind)
             failed |= put_slice(into, name) | put_slice(into, buffer_slice(&keys.encoded))
             if failed:
                 status = Status.ERR_MEMORY
-            elif into.size > MAX_STATE:
-                status = fault_key(Status.ERR_STATE_TOO_LARGE, keys.loaded_key())
+        if status > 0 and place != NULL:
+            place.size = 0
+            status = put_u8(place, <uint8_t>kind) or put_bytes(place, name.data, name.size) or 1
         walk_free(&walk, keys.lsm)
-        if status < 0:
-            return status
-    return Status.OK
+        if status != 0:
+            break
+    return status
 
 
 cdef int _encode_shared_head(Keyspace keys) noexcept nogil:

@@ -8,11 +8,12 @@ is another question, and only changes and claims answer it.
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_HEAD, Change, Part, change_parse, is_part, part_next
-from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport SPACE_USER, Head, head_context_dict, head_decode, head_free, head_init
-from everwrite.keys.elements cimport encode_state, spell_out_context
+from everwrite.keys.elements cimport spell_out_context
 from everwrite.replica.inbound cimport validate_batch
+from everwrite.replica.state_parts cimport encode_small_state, snapshot_parts
 from everwrite.replica.store cimport Store
+from everwrite.storage.spool cimport spooled_slice
 from everwrite.util.coding cimport (
     Buffer,
     Reader,
@@ -26,6 +27,7 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, check
 
+from everwrite.crdt.parts import position_of
 from everwrite.errors import ClockDriftError, ProtocolError
 from everwrite.replica.frames import log_basis_floor
 
@@ -52,16 +54,15 @@ def contexts(Store store not None, list keys):
 def collect_states(Store store not None, list keys, size_t limit):
     """The states of as many of these users' keys, from the first on, as `limit` bytes hold; at least of one.
 
-    Returns (states, keys looked at), the states as bytes; one over the limit comes alone. What isn't there has
-    none, unless it may have been collected: then the horizon is its state. Everything in them is durable.
+    Returns (states, keys looked at), each as `Store.outgoing_state` gives it; a large one comes alone. What isn't
+    there has none, unless it may have been collected: then the horizon is its state. Everything in them is durable.
     """
     cdef Buffer state
-    cdef Dot none
+    cdef bint large = False
     cdef Slice name
     cdef size_t size = 0
     cdef size_t looked = 0
     cdef int status = 0
-    none.origin = none.timestamp = 0
     states = []
     buffer_init(&state)
     try:
@@ -72,16 +73,21 @@ def collect_states(Store store not None, list keys, size_t limit):
                 store.lock()
                 status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
                 if status == 1 or (status == 0 and store.keyspace.background().size):
-                    status = encode_state(store.keyspace, &state, none)
+                    status = encode_small_state(store.keyspace, &state)
+                    large = status == 1
                     status = status if status < 0 else 1
                 store.unlock()
             store._check(status)
             if status == 1:
-                if states and size + state.size > limit:
+                if states and (large or size + state.size > limit):
                     break
                 size += state.size
-                states.append(state.data[: state.size])
+                states.append(
+                    snapshot_parts(store.keyspace, bytes([SPACE_USER]) + key) if large else state.data[: state.size]
+                )
             looked += 1
+            if large:
+                break
         with nogil:
             status = store.keyspace.write_log(True)
         store._check(status)
@@ -116,6 +122,21 @@ def keys_of(bytes body not None, size_t limit):
             raise ProtocolError("malformed states: one of them can't be decoded")
         keys[change.key.data[1 : change.key.size]] = None  # a large state comes in parts
     return list(keys)
+
+
+def check_resumed(Store store not None, bytes body not None):
+    """Raise ProtocolError if a batch of states begins with a part whose predecessors are not here."""
+    cdef Reader r = reader_of(slice_of(<const uint8_t*>body, len(body)))
+    cdef Slice first = get_slice(&r)
+    if not r.failed:
+        check_part_follows(store, first.data[: first.size])
+
+
+def check_part_follows(store not None, bytes state not None):
+    """The same for one state or part. For senders that send parts in order, and may resume where a hello has said."""
+    at = position_of(state)
+    if at is not None and at.number > 0 and at.number > store.unfinished_transfers().get(at.name, 0):
+        raise ProtocolError(f"part {at.number} of a key state has arrived without the parts before it")
 
 
 cdef uint64_t _newest_of(const uint8_t* data, size_t size, uint64_t origin) noexcept nogil:
@@ -208,7 +229,8 @@ def join_state_batch(Store store not None, bytes body not None, size_t count, sc
                     refusals[change.key.data[1 : change.key.size]] = refusal
                 joined += 1
         for key, each in whole:
-            if _brings_news(store, <const uint8_t*><bytes>each, len(each)):
+            state = spooled_slice(each)
+            if _brings_news(store, state.data, state.size):
                 if refusal := store.receiver.join_states(NULL, 0, [(key, each)]):
                     refusals[key[1:]] = refusal
                 joined += 1

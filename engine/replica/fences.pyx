@@ -19,6 +19,7 @@ from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER, Head, Row, head_deco
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.staging cimport context_of
 from everwrite.replica.store cimport Store
+from everwrite.storage.spool cimport spooled_slice
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of
 
@@ -174,10 +175,10 @@ cdef class Fences:
             max([refusal for refusal, _ in judged + pairs], default=0),
         )
 
-    def refusal(self, bytes state not None, needed_by=0):
+    def refusal(self, state not None, needed_by=0):
         """0 if a valid state may be joined. Else 1, or 2 if it also has earlier writes that this store lacks."""
         cdef Change change
-        change_parse(bytes_slice(state), &change)
+        change_parse(spooled_slice(state), &change)
         guards = self._enforced_on(&change)
         if not self._late_dots(&change, guards):
             return 0

@@ -4,7 +4,8 @@ from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
-from everwrite.util.coding cimport Buffer, Reader, Slice
+from everwrite.storage.lsm cimport Lsm
+from everwrite.util.coding cimport Reader, Slice
 
 
 cdef struct LogFrame:
@@ -16,7 +17,7 @@ cdef struct LogFrame:
 
 cdef struct Pieces:
     # The consecutive pieces that were read last; see frames.pxd.
-    Buffer bytes
+    void* spool         # a reference to the `Spool` with their bytes, or NULL
     uint64_t count
 
 
@@ -31,5 +32,5 @@ cdef Slice changes_in(Slice payload) noexcept nogil
 cdef void pieces_init(Pieces* pieces) noexcept nogil
 cdef void pieces_free(Pieces* pieces) noexcept nogil
 # For a reader that needs states which were logged in pieces: call it with each frame, before iterating.
-# OK, ERR_MEMORY, or ERR_DECODE if a piece is missing.
-cdef int assemble_frame(LogFrame* frame, Pieces* pieces) noexcept nogil
+# OK, ERR_DECODE if a piece is missing, or an error of the spool, which is in the folder of `lsm`.
+cdef int assemble_frame(LogFrame* frame, Pieces* pieces, Lsm lsm) noexcept nogil

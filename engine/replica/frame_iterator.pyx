@@ -1,13 +1,16 @@
 """Parsing log frames; see frame_iterator.pxd. docs/internals/formats/change.md has the bytes."""
 
+from cpython.ref cimport Py_DECREF, Py_INCREF
+
 from everwrite.crdt.change cimport Change, change_parse
 from everwrite.crdt.clock cimport Dot
 from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_STATE,
 )
+from everwrite.storage.lsm cimport Lsm
+from everwrite.storage.spool cimport Spool
 from everwrite.util.coding cimport (
-    Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, get_varint, put_bytes,
-    reader_left, reader_of, slice_of,
+    Reader, Slice, get_slice, get_u8, get_u64, get_varint, reader_left, reader_of, slice_of,
 )
 from everwrite.util.status cimport Status
 
@@ -70,18 +73,32 @@ cdef Slice changes_in(Slice payload) noexcept nogil:
 
 
 cdef void pieces_init(Pieces* pieces) noexcept nogil:
-    buffer_init(&pieces.bytes)
+    pieces.spool = NULL
     pieces.count = 0
 
 
 cdef void pieces_free(Pieces* pieces) noexcept nogil:
-    buffer_free(&pieces.bytes)
+    if pieces.spool != NULL:
+        with gil:
+            Py_DECREF(<object>pieces.spool)
     pieces_init(pieces)
 
 
-cdef int assemble_frame(LogFrame* frame, Pieces* pieces) noexcept nogil:
+cdef int _begin_pieces(Pieces* pieces, Lsm lsm) noexcept with gil:
+    try:
+        spool = Spool(lsm)
+    except MemoryError:
+        return Status.ERR_MEMORY
+    Py_INCREF(spool)
+    pieces.spool = <void*>spool
+    return Status.OK
+
+
+cdef int assemble_frame(LogFrame* frame, Pieces* pieces, Lsm lsm) noexcept nogil:
     cdef bint uses_pieces = frame.kind == FRAME_JOIN or frame.kind == FRAME_PIECE
-    if pieces.bytes.size and not (uses_pieces and frame.number):
+    cdef Slice joined
+    cdef int status
+    if pieces.spool != NULL and not (uses_pieces and frame.number):
         pieces_free(pieces)     # they were joined, or a crash came first
     if not uses_pieces:
         return Status.OK
@@ -89,8 +106,16 @@ cdef int assemble_frame(LogFrame* frame, Pieces* pieces) noexcept nogil:
         pieces_free(pieces)
         return Status.ERR_DECODE
     if frame.kind == FRAME_JOIN:
-        frame.joined = reader_of(buffer_slice(&pieces.bytes))
+        status = (<Spool>pieces.spool).view(&joined)
+        frame.joined = reader_of(joined)
         pieces.count = 0
-        return Status.OK
+        return status
+    if pieces.spool == NULL and _begin_pieces(pieces, lsm) < 0:
+        return Status.ERR_MEMORY
     pieces.count += 1
-    return Status.ERR_MEMORY if put_bytes(&pieces.bytes, frame.rest.at, reader_left(&frame.rest)) else Status.OK
+    joined = slice_of(frame.rest.at, reader_left(&frame.rest))
+    status = (<Spool>pieces.spool).append(joined)
+    # A store must open on a full disk too.
+    if status == Status.ERR_IO:
+        status = (<Spool>pieces.spool).stay_in_memory() or (<Spool>pieces.spool).append(joined)
+    return status

@@ -5,6 +5,7 @@ from libc.stdio cimport snprintf
 
 import os
 import struct
+from contextlib import nullcontext
 
 from everwrite.crdt.change cimport (
     Change, ChangeFlag, ElementFlag, Part, PartTag, RegisterFlag, change_check, change_parse, part_next,
@@ -21,6 +22,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport apply_change, lacks_base, merge_change
 from everwrite.replica.frame_iterator cimport LogFrame, Pieces, assemble_frame, next_body, next_dot, open_frame
 from everwrite.replica.holdings cimport LEFT, forget_keys, mark_partitions
+from everwrite.storage.spool cimport Spool, spooled_slice
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_u8, get_u64, put_u8, put_u64, put_varint,
@@ -31,9 +33,13 @@ from everwrite.wal.format cimport WAL_PATH_BYTES, wal_path
 from everwrite.wal.reader cimport WalReader
 
 from everwrite.crdt.horizons import decode_horizon
+from everwrite.storage.overflow import overflow_of
 
 PIECE_BYTES = 16 << 20
 """Of states that are logged in pieces, so much goes into a frame."""
+
+# Disk space for the join of a state, in multiples of its size: for the memtable with its indexes, and for the flush.
+OVERFLOW_FACTOR = 4
 
 cdef enum:
     # The kind of a piece's frame, its number, and of a state's first piece the state's length.
@@ -119,15 +125,17 @@ cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nog
     cdef Reader r = frame.rest
     cdef int kind = frame.kind, bits
     cdef Dot dot
-    cdef int status = assemble_frame(&frame, pieces)
+    cdef int status = assemble_frame(&frame, pieces, keys.lsm)
     if status == Status.ERR_DECODE and kind == FRAME_PIECE:
         return fault_corrupt(b"log", 0, b"a piece of states in the log doesn't follow the one before it")
     if status == Status.ERR_DECODE:
         return fault_corrupt(b"log", 0, b"pieces of states that are joined in the log are missing")
-    if kind == FRAME_PIECE:
+    if kind == FRAME_PIECE or status < 0:
         return status
-    if kind == FRAME_CHANGES or kind == FRAME_JOIN:
+    if kind == FRAME_CHANGES:
         status = _replay_changes(keys, &frame)
+    elif kind == FRAME_JOIN:
+        status = _replay_join(keys, &frame, <Spool>pieces.spool)
     elif kind == FRAME_STATE:
         status = apply_change(keys, slice_of(r.at, reader_left(&r)))
     elif kind == FRAME_GAP:
@@ -184,6 +192,16 @@ cdef int _replay_unheld(Keyspace keys, Slice encoded) noexcept with gil:
     return Status.OK
 
 
+cdef int _replay_join(Keyspace keys, LogFrame* frame, Spool states) noexcept with gil:
+    cdef int status = Status.OK
+    try:
+        with room_for(keys, states), nogil:
+            status = _replay_changes(keys, frame)
+    except (MemoryError, OSError):
+        return Status.ERR_MEMORY
+    return status
+
+
 cdef int _replay_changes(Keyspace keys, LogFrame* frame) noexcept nogil:
     cdef Change change
     cdef Slice body
@@ -211,6 +229,16 @@ cdef int _replay_changes(Keyspace keys, LogFrame* frame) noexcept nogil:
 # ---- states too large for a frame ----
 
 
+def room_for(Keyspace keys not None, state not None):
+    """A context manager for joining a state. If that is in a file, the memtable grows into files too.
+
+    Unless the disk could then lack the space for its flush.
+    """
+    if type(state) is Spool and (<Spool>state).handle >= 0 and not keys.log.guard.lacks(OVERFLOW_FACTOR * len(state)):
+        return overflow_of(keys.lsm)
+    return nullcontext()
+
+
 cdef uint64_t log_pieces(Keyspace keys, list states) except 0:
     cdef Slice frame[2]
     cdef uint8_t head[PIECE_HEAD_BYTES]
@@ -220,7 +248,7 @@ cdef uint64_t log_pieces(Keyspace keys, list states) except 0:
     cdef uint64_t count = 0
     cdef int status
     for each in states:
-        state = slice_of(<const uint8_t*><bytes>each, len(each))
+        state = spooled_slice(each)
         at = 0
         while at < state.size:
             head[0] = FRAME_PIECE
@@ -232,6 +260,8 @@ cdef uint64_t log_pieces(Keyspace keys, list states) except 0:
                 status = keys.log.reserve(frame[0].size + frame[1].size)
                 if status >= 0:
                     status = keys.log.logged(keys.log.wal.append_parts(frame, 2))
+                if status >= 0:
+                    status = keys.write_log(False)  # or the log would buffer all of them
             keys.errors.check(status)
             at += frame[1].size
             count += 1

@@ -30,6 +30,7 @@ from everwrite.replica.stable_guards cimport StableGuards
 from everwrite.replica.staging cimport Staging, context_of
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
 from everwrite.storage.memtable cimport Entry
+from everwrite.storage.spool cimport Spool, spooled_slice
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, reader_left, reader_of,
@@ -43,10 +44,9 @@ from everwrite.crdt.batch import decode_scope, is_claim
 from everwrite.crdt.clock import merge
 from everwrite.crdt.horizons import decode_horizon
 from everwrite.crdt.need import Need
-from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, StorageError, TooLargeError
+from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, StorageError
 from everwrite.replica.fences import FENCED
-from everwrite.replica.frames import log_basis_floor
-from everwrite.replica.staging import STATE_BYTES_MAX
+from everwrite.replica.frames import log_basis_floor, room_for
 from everwrite.replica.whole_writes import edits_as_writes
 
 FRAME_STATES_BYTES = 240 << 20
@@ -154,7 +154,6 @@ cdef class Receiver:
                 except StorageError:
                     # The batch is repeated after a table repair, and its last part must then complete the state again.
                     self.staging.parts.waiting = waiting
-                    self.staging.parts.bytes = sum([len(part) for held in waiting.values() for part in held.values()])
                     raise
                 self.staging.resync.setdefault(envelope.resync, set()).add(envelope.index)
                 if status:
@@ -433,12 +432,8 @@ cdef class Receiver:
                     self.staging.drop_kept(key, list(self.staging.kept[key]))
                     raise GapError(origin, vector_get(&self.keys.applied, origin), states[key][2])
             kept = [states[key][0] for key in states if key in used]
-            size = sum(map(len, kept)) + body.size
-            if size > STATE_BYTES_MAX:
-                raise TooLargeError(
-                    f"a group of changes and the states that it needs have {size} bytes; the limit is {STATE_BYTES_MAX}"
-                )
-            self.keys.errors.check(self._apply_with_states(body, kept, len(kept) > 0 and size > FRAME_STATES_BYTES))
+            in_pieces = len(kept) > 0 and _needs_pieces(kept, body.size)
+            self.keys.errors.check(self._apply_with_states(body, kept, in_pieces))
             for key in states:
                 self.staging.drop_kept(key, (0, origins[key]))
 
@@ -502,8 +497,8 @@ cdef class Receiver:
         self.keys.log.batch_begin()
         self.keys.log.values_stay = True
         for each in states:
-            state = slice_of(<const uint8_t*><bytes>each, len(each))
-            with nogil:
+            state = spooled_slice(each)
+            with room_for(self.keys, each), nogil:
                 status = self.settler.apply(state)
                 if status >= 0 and not in_pieces:
                     status = self.keys.log.add_change(state, False)
@@ -561,7 +556,7 @@ cdef class Receiver:
             status = self._apply_states(data, size)
         self.keys.errors.check(status)
         for _, each in whole:
-            if len(each) > FRAME_STATES_BYTES:
+            if _needs_pieces([each], 0):
                 self.keys.errors.check(self._apply_with_states(slice_of(NULL, 0), [each], True))
                 continue
             state = slice_of(<const uint8_t*><bytes>each, len(each))
@@ -581,6 +576,11 @@ cdef class Receiver:
             if not is_part(&change):
                 status = self.settler.join_state(body)
         return status
+
+
+cdef bint _needs_pieces(list states, size_t more_bytes) except -1:
+    """Whether these states are logged in pieces. A frame is built in memory."""
+    return sum(map(len, states)) + more_bytes > FRAME_STATES_BYTES or Spool in map(type, states)
 
 
 cdef int validate_batch(int states, const uint8_t* data, size_t size, uint64_t count, uint64_t* newest) noexcept nogil:

@@ -1,5 +1,6 @@
 from collections.abc import Mapping, Sequence
 
+from everwrite.replica.state_parts import StateParts
 from everwrite.replica.store import Store
 
 class Conversation:
@@ -18,6 +19,7 @@ def answer(
     positions: dict[int, int] | None = None,
     *,
     of_members: bool = False,
+    large: list[StateParts] | None = None,
 ) -> tuple[list[bytes], bytes]: ...
 def join_states(store: Store, states: Sequence[bytes], conversation: Conversation | None = None) -> int: ...
 def forget_parts(store: Store, conversation: Conversation) -> None: ...

@@ -14,6 +14,7 @@ from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_free, vecto
 from everwrite.crdt.state cimport MAX_KEY, SPACE_USER, ContextWalk, Row, context_next, context_walk, rows_find
 from everwrite.keys.deltas cimport delta_begin, delta_end
 from everwrite.keys.elements cimport encode_state
+from everwrite.replica.state_parts cimport encode_small_state, snapshot_parts
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_reserve, get_bytes, get_slice, get_varint, load_u64,
@@ -238,20 +239,21 @@ cdef bint _answer_by_positions(Store store, const Item* item, dict positions) ex
     return large
 
 
-cdef int _put_state(Store store, Slice key, Buffer* into) noexcept nogil:
+cdef int _put_state(Store store, Slice key, Buffer* into, bint small) noexcept nogil:
     cdef Dot none
     cdef int status
     none.origin = none.timestamp = 0
     store.lock()
     status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, key)
     if status >= 0:
-        status = encode_state(store.keyspace, into, none)
+        status = encode_small_state(store.keyspace, into) if small else encode_state(store.keyspace, into, none)
     store.unlock()
     return status
 
 
 def answer(
-    Store store not None, bytes question not None, size_t limit=0, dict positions=None, *, bint of_members=False
+    Store store not None, bytes question not None, size_t limit=0, dict positions=None, *, bint of_members=False,
+    list large=None,
 ):
     """The states of the keys of a question that this store knows more of than who asks, for `join_states`.
 
@@ -260,6 +262,7 @@ def answer(
     all; `rest` is empty at the end. `positions`: gets, by origin, how far an asking store has to have applied the logs
     that it lacks of keys whose states are large, which are left out then. `of_members`: who asks is one of those of
     whom this store's horizon tells what they hold; nothing is answered that only tells of what lies behind it.
+    `large`: gets the `StateParts` of a large state, which follows the others and ends this piece.
     As safe from a crash as what `open_stream` gives. Raises ProtocolError when the question is malformed.
     """
     cdef Slice asked = slice_of(<const uint8_t*>question, len(question))
@@ -294,11 +297,14 @@ def answer(
                 continue
             state.size = 0
             with nogil:
-                status = _put_state(store, item.key, &state)
+                status = _put_state(store, item.key, &state, large is not None)
             store._check(status)
+            if status == 1:
+                large.append(snapshot_parts(store.keyspace, bytes([SPACE_USER]) + key))
+                break
             size += state.size
             states += split_state(state.data[: state.size])
-        if states:
+        if states or large:
             with nogil:
                 # What a crash of this store could take back must not leave it.
                 status = store.keyspace.write_log(store.committer.sync_always)

@@ -204,7 +204,7 @@ cdef inline bint _is_unseen(Keyspace keys, Dot dot) noexcept:
 
 cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repair):
     """Fill in the repair. If its result may fit no serial order, returns an origin that has caused that."""
-    cdef Reader r = reader_of(change.parts)
+    cdef Reader ahead, r = reader_of(change.parts)
     cdef const Head* head = &keys.theirs
     cdef Part part
     part_next(&r, &part)
@@ -212,6 +212,13 @@ cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repa
     context = merge(head_context_dict(&keys.head), vector_dict(keys.background()))
     if not context or merge(context, head_context_dict(head)) == context:
         return None     # nothing is concurrent
+    # Without such a name nothing is copied, however large the state is.
+    ahead = r
+    while part_next(&ahead, &part) == 1:
+        if _may_be_moved(&part) and RENUMBERED_MARK in copied(part.name):
+            break
+    else:
+        return None
     entries = []
     while part_next(&r, &part) == 1:
         if _may_be_moved(&part) and part.kind == (repair.kind or part.kind):

@@ -3,5 +3,4 @@
 from everwrite.keys.keyspace cimport Keyspace
 
 
-cdef object key_state(Keyspace keys, bytes key)                                 # as `Store.key_state`
 cdef object wanted_partitions(Keyspace keys, store_ids, partitions, int bits)

@@ -13,6 +13,7 @@ from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER
 from everwrite.keys.elements cimport encode_state
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.holdings cimport unfilled_partitions
+from everwrite.replica.state_parts cimport encode_small_state, snapshot_parts
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, slice_compare, slice_of,
@@ -21,9 +22,10 @@ from everwrite.util.status cimport Status
 
 from everwrite.crdt.batch import CLAIM, SELECTED_CLAIM, STATES, encode_batch
 from everwrite.crdt.clock import covers
-from everwrite.crdt.parts import as_body, split_state
-from everwrite.errors import ProtocolError, shown_key
+from everwrite.crdt.parts import as_body
+from everwrite.errors import EverwriteError, ProtocolError, shown_key
 from everwrite.replica.resync_cursor import ResyncCursor, ResyncPosition
+from everwrite.replica.state_parts import parts_of
 
 RESYNC_BATCH_BYTES = 1 << 20
 
@@ -96,17 +98,26 @@ cdef class _ResyncPlan:
 
 def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progress, withheld, cursor):
     """The generator behind `Store.resync_batches`."""
-    cdef _ResyncPlan plan
-    cdef bint rewinds = cursor is not None
     request = None if store_ids is None else frozenset(store_ids), partitions, bits, withheld
-    cursor = cursor or ResyncCursor()
+    try:
+        yield from _resync_from(keys, since, request, progress, cursor or ResyncCursor(), cursor is not None)
+    except EverwriteError:
+        if cursor is not None:
+            cursor.plan = None  # its snapshot may have a damaged table
+        raise
+
+
+def _resync_from(Keyspace keys, since, tuple request, progress, cursor, bint rewinds):
+    cdef _ResyncPlan plan
     if (plan := cursor.plan) is None or not plan.can_resume(keys, request):
         plan = _begin_resync(keys, since, request, cursor)
     while True:
         at = cursor.position
         if not rewinds:
             cursor.release(cursor.id, at.batch)
-        if at.part < len(at.parts):
+        if at.parts is not None and not at.parts.prepare():
+            count, body, following = 0, b"", at._replace(batch=at.batch + 1)
+        elif at.parts is not None and at.part < len(at.parts):
             count, body = 1, as_body([at.parts[at.part]])
             following = at._replace(batch=at.batch + 1, part=at.part + 1)
         elif at.start is not None:
@@ -114,9 +125,9 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
             if plan.is_outdated(keys):
                 plan = _begin_resync(keys, since, request, cursor)
                 continue
-            if count or parts:
+            if count or parts is not None:
                 _make_durable(keys)
-            is_sent = count > 0 or (start is not None and not parts)
+            is_sent = count > 0 or (start is not None and parts is None)
             following = ResyncPosition(at.batch + is_sent, start, at.looked_at + looked, parts)
         else:
             yield plan.encode_claim(cursor.id, at.batch)
@@ -151,7 +162,9 @@ def range_batches(Keyspace keys, bytes start, bytes stop, bytes leaves):
     while start is not None:
         start, count, body, parts, _ = _collect_states(keys, start, stop, &keys.nothing, False, NULL, scope)
         yield encode_batch(STATES, [], count, body, resync=resync, index=next(index))
-        for part in parts:
+        while parts is not None and not parts.prepare():
+            yield encode_batch(STATES, [], 0, b"", resync=resync, index=next(index))
+        for part in () if parts is None else parts:
             yield encode_batch(STATES, [], 1, as_body([part]), resync=resync, index=next(index))
 
 
@@ -196,7 +209,7 @@ cdef tuple _collect_states(
 ):
     """States of the next RESYNC_KEYS keys with entry keys in [start, stop), or RESYNC_BATCH_BYTES of them.
 
-    Returns (next start or None, count, their body, the parts of a large state behind them, keys looked at).
+    Returns (next start or None, count, their body, `StateParts` of a large one behind them or None, keys looked at).
 
     Of those in `scope` (None: all) that have updates, by origins in
     `only` (NULL: any), which `held` doesn't cover. It covers the horizon if `settled`: else that speaks for some
@@ -207,15 +220,12 @@ cdef tuple _collect_states(
     cdef Buffer state, body
     cdef uint64_t count = 0
     cdef size_t looked = 0, batch_bytes = RESYNC_BATCH_BYTES
-    cdef bint large = False
+    cdef bint large = False, is_whole = True
     cdef bint lacks
-    cdef Dot none
     cdef Slice first = slice_of(<const uint8_t*>start, len(start)), end = slice_of(<const uint8_t*>stop, len(stop))
     cdef int status
     cdef size_t i
-    none.origin = 0
-    none.timestamp = 0
-    following, parts = None, ()
+    following = parts = None
     buffer_init(&state)
     buffer_init(&body)
     with nogil:
@@ -242,11 +252,11 @@ cdef tuple _collect_states(
                     break
             if lacks:
                 state.size = 0
-                status = encode_state(keys, &state, none)
+                status = encode_small_state(keys, &state)
                 if status < 0:
                     break
-                if state.size > batch_bytes:
-                    large = True
+                if status == 1 or state.size > batch_bytes:
+                    large, is_whole = True, status == 0
                 else:
                     status = put_slice(&body, buffer_slice(&state))
                     count += 1
@@ -256,12 +266,14 @@ cdef tuple _collect_states(
                 break
     try:
         keys.errors.check(status)
-        if large:
-            parts = split_state(state.data[: state.size])
         if status == 1:
             stored = keys.lsm.key(it)
             if slice_compare(stored, end) < 0:
                 following = stored.data[: stored.size]
+        if large and is_whole:
+            parts = parts_of(state.data[: state.size])
+        elif large:
+            parts = snapshot_parts(keys, keys.key.data[: keys.key.size])
         return following, count, body.data[: body.size] if body.size else b"", parts, looked
     finally:
         if it != NULL:
@@ -271,15 +283,13 @@ cdef tuple _collect_states(
         buffer_free(&body)
 
 
-cdef object key_state(Keyspace keys, bytes key):
+def read_state(Keyspace keys not None, bytes key not None, bint in_parts):
+    """The durable state of the key with this entry key, as bytes. With `in_parts`, a large one as `StateParts`."""
     cdef Buffer state
-    cdef Dot none
     cdef int status
     cdef Slice name = slice_of(<const uint8_t*>key, len(key))
     if len(key) < 1 or key[0] not in (SPACE_SYSTEM, SPACE_USER):
         raise ProtocolError(f"malformed key {shown_key(key)}: it must begin with the byte 1 or 2")
-    none.origin = 0
-    none.timestamp = 0
     buffer_init(&state)
     try:
         with nogil:
@@ -288,11 +298,11 @@ cdef object key_state(Keyspace keys, bytes key):
                 name.data[0], slice_of(name.data + 1, name.size - 1)
             )
             if status >= 0:
-                status = encode_state(keys, &state, none)
+                status = encode_small_state(keys, &state) if in_parts else encode_state(keys, &state, Dot(0, 0))
             keys.unlock()
-            if status >= 0:
-                status = keys.write_log(True)
         keys.errors.check(status)
-        return state.data[: state.size]
+        found = snapshot_parts(keys, key) if status == 1 else state.data[: state.size]
+        _make_durable(keys)
+        return found
     finally:
         buffer_free(&state)

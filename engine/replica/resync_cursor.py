@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from everwrite.replica.state_parts import StateParts
 
 __all__ = ["ResyncCursor", "ResyncPosition"]
 
@@ -18,7 +20,7 @@ class ResyncPosition(NamedTuple):
     batch: int
     start: bytes | None
     looked_at: int = 0
-    parts: Sequence[bytes] = ()
+    parts: StateParts | None = None
     part: int = 0
 
 

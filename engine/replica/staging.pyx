@@ -1,26 +1,27 @@
 """What other stores have sent and can't be joined yet: pulled states that wait for their group, and parts of states.
 
-Bounded, in memory only, and forgotten when nobody adds to it for long: whoever still needs it asks again.
+Bounded in memory, not durable, and forgotten when nobody adds to it for long: whoever still needs it asks again.
 """
 
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Change, Part, change_parse, change_validate, full_state_covers, is_part, part_next
 from everwrite.crdt.clock cimport Dot, vector_covers
-from everwrite.crdt.parts cimport PartStore, part_slices
-from everwrite.crdt.state cimport MAX_STATE, Head, head_context_dict, head_decode, head_free, head_init
+from everwrite.crdt.parts cimport PartStore, expect_part, part_slices
+from everwrite.crdt.state cimport Head, head_context_dict, head_decode, head_free, head_init
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.spool cimport spooled_slice
 from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status, check
 
 from everwrite.crdt.need import Prerequisite
-from everwrite.errors import ClockDriftError, ProtocolError, TooLargeError, shown_key
-
-STATE_BYTES_MAX = MAX_STATE
-"""A state that other stores send, or all those that one group of changes needs."""
+from everwrite.crdt.parts import is_shared
+from everwrite.errors import ClockDriftError, ProtocolError, ReadOnlyError, StorageError, shown_key
+from everwrite.storage import spool as spools
+from everwrite.util.resources import is_disk_full
 
 KEPT_BYTES = 1 << 30
-"""States that were pulled, kept until the group that needs them can be applied; the oldest go first."""
+"""States in memory that were pulled, kept until the group that needs them can be applied; the oldest go first."""
 
 IDLE_MS = 600_000
 """After so long without another, states that were pulled and parts of states are forgotten."""
@@ -39,10 +40,14 @@ cdef class Staging:
         """As `Store.unfinished_transfers`. Needs the lock."""
         self.forget_idle()
         # Negative entries are refusals of a fence, after which the sender has to start again.
-        return {
+        found = {
             resync: len(received) for resync, received in self.resync.items()
             if resync and min(received) == 0 and max(received) == len(received) - 1
         }
+        for (scope, _, name, count), state in self.parts.waiting.items():
+            if is_shared(scope):
+                found[name] = max(found.get(name, 0), min(state.count, count - 1))
+        return found
 
     def kept_for(self, bytes key, origin):
         """The item of `kept` for a change of `origin`, or None. Without its own, that of another link may do."""
@@ -70,28 +75,25 @@ cdef class Staging:
         for offset, count in part_slices(data, size, groups):
             start = offset
             length = count
-            self.set_aside_ms = self.keys.clock.now_ms()
-            whole = self.parts.take(scope, slice_of(data + start, length))
-            while self.parts.forgotten:
-                # Its batches don't count as received any more: the claim would mark what was dropped as applied.
-                self.resync.pop(self.parts.forgotten.pop(), None)
-            if whole is None:
+            if (whole := _take_part(self, scope, slice_of(data + start, length))) is None:
                 continue
-            state = slice_of(<const uint8_t*><bytes>whole, len(whole))
+            state = spooled_slice(whole)
             if change_validate(state, True, &newest) < 0:
                 raise ProtocolError("malformed state: its parts don't make a whole; nothing of it was joined")
             if self.keys.clock.observe(newest) < 0:
                 raise ClockDriftError("a state has a timestamp too far ahead of this node's clock; it wasn't joined")
             change_parse(state, &change)
-            _check_size(change.key.data[: change.key.size], len(whole))
             done.append((change.key.data[: change.key.size], whole))
         return done
 
     cdef object supply_state(self, need, bytes state):
+        return self._supply(need, state)
+
+    def _supply(self, need, state):
         cdef Change change
         cdef Dot dot
         cdef uint64_t newest = 0
-        cdef Slice given = slice_of(<const uint8_t*>state, len(state))
+        cdef Slice given = spooled_slice(state)
         cdef bytes key = need.namespace_key
         cdef int status
         with nogil:
@@ -108,11 +110,10 @@ cdef class Staging:
             with nogil:
                 self.keys.lock()
             try:
-                self.set_aside_ms = self.keys.clock.now_ms()
-                state = self.parts.take(need, given)
+                whole = _take_part(self, need, given)
             finally:
                 self.keys.unlock()
-            return state is not None and self.supply_state(need, state)
+            return whole is not None and self._supply(need, whole)
         dot.origin = need.origin
         dot.timestamp = need.timestamp
         with nogil:
@@ -135,16 +136,15 @@ cdef class Staging:
         finally:
             self.keys.unlock()
 
-    def keep(self, bytes key, bytes state, origin=0, timestamp=0):
+    def keep(self, bytes key, state, origin=0, timestamp=0):
         """Keep a valid state for the group that needs it: that of the given update, if it was pulled."""
         cdef Change change
-        _check_size(key, len(state))
-        change_parse(slice_of(<const uint8_t*>state, len(state)), &change)
+        change_parse(spooled_slice(state), &change)
         self.drop_kept(key, (0, origin))
         self.set_aside_ms = self.keys.clock.now_ms()
         context = context_of(&change)
         self.kept.setdefault(key, {})[origin] = state, context, max(timestamp, context.get(origin, 0))
-        self.kept_bytes += len(state)
+        self.kept_bytes += _memory_of(state)
         while self.kept_bytes > KEPT_BYTES:
             # Asked for by a link that has gone, most likely. Whoever still needs it asks again.
             oldest = next(iter(self.kept))
@@ -152,19 +152,21 @@ cdef class Staging:
 
     cdef forget_idle(self):
         """Let go of states and parts that nobody has added to for long: the link that asked for them has gone."""
-        if (self.kept or self.parts.waiting) and abs(self.keys.clock.now_ms() - self.set_aside_ms) > IDLE_MS:
+        if self.kept and abs(self.keys.clock.now_ms() - self.set_aside_ms) > IDLE_MS:
             self.kept.clear()
             self.kept_bytes = 0
-            while self.parts.waiting:
-                named = next(iter(self.parts.waiting))
-                self.resync.pop(named[0], None)
-                self.parts.forget(named)
+        while self.parts.waiting:
+            named, state = next(iter(self.parts.waiting.items()))
+            if abs(self.keys.clock.now_ms() - state.touched_ms) <= IDLE_MS:
+                break
+            self.resync.pop(named[0], None)
+            self.parts.forget(named)
 
     def drop_kept(self, bytes key, origins):
         states = self.kept.get(key, {})
         for origin in origins:
             if (kept := states.pop(origin, None)) is not None:
-                self.kept_bytes -= len(kept[0])
+                self.kept_bytes -= _memory_of(kept[0])
         if not states:
             self.kept.pop(key, None)
 
@@ -188,10 +190,29 @@ cdef dict context_of(const Change* change):
         head_free(&head)
 
 
-cdef int _check_size(bytes key, size_t size) except -1:
-    # Before it is merged: what can't be logged must not be in memory either.
-    if size > STATE_BYTES_MAX:
-        raise TooLargeError(
-            f"the state of key {shown_key(key[1:])} has {size} bytes; the limit is {STATE_BYTES_MAX}: split the key"
-        )
-    return 0
+cdef object _take_part(Staging staging, object scope, Slice part):
+    """As `PartStore.take`. Raises ReadOnlyError if the disk has no room for the state. Needs the lock."""
+    cdef Keyspace keys = staging.keys
+    keys.errors.check_usable()
+    staging.set_aside_ms = keys.clock.now_ms()
+    size = expect_part(staging.parts, scope, part, keys.lsm, staging.set_aside_ms) + part.size
+    try:
+        if size > spools.SPOOL_MEMORY_BYTES:
+            keys.errors.check(keys.log.guard.admit_growth(size, True))
+        return staging.parts.take(scope, part)
+    except StorageError as error:
+        if not is_disk_full(error):
+            raise
+        # The spool must not keep the disk full.
+        for named in [named for named in staging.parts.waiting if named[0] == scope]:
+            staging.parts.forget(named)
+        staging.parts.forgotten.append(scope)
+        raise ReadOnlyError(error.errno, f"no space for a key state of over {size} bytes", keys.errors.path) from None
+    finally:
+        while staging.parts.forgotten:
+            # Its batches don't count as received any more: the claim would mark what was dropped as applied.
+            staging.resync.pop(staging.parts.forgotten.pop(), None)
+
+
+cdef size_t _memory_of(state):
+    return len(state) if type(state) is bytes else 0

@@ -46,7 +46,7 @@ from everwrite.replica.purge cimport Purger
 from everwrite.replica.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport recover, start_packing
 from everwrite.replica.relocation cimport relocate
-from everwrite.replica.resync cimport key_state, wanted_partitions
+from everwrite.replica.resync cimport wanted_partitions
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
 from everwrite.util.threads cimport ew_recursive_mutex_init, pthread_mutex_init
@@ -61,7 +61,7 @@ from everwrite.replica.pull_ahead import needs_ahead
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.options import choice_of, number_of, path_of
 from everwrite.storage import manifest as manifests
-from everwrite.replica.resync import resync_batches
+from everwrite.replica.resync import read_state, resync_batches
 from everwrite.replica.stream import Stream
 from everwrite.wal.recovery import SEGMENT_BYTES_MIN
 
@@ -716,7 +716,7 @@ cdef class Store:
         yield from resync_batches(self.keyspace, since, store_ids, partitions, bits, progress, withheld, cursor)
 
     def unfinished_transfers(self):
-        """By the id of each resync that this store is receiving, the number of its batches that have arrived."""
+        """How much has arrived of what this store is receiving: batches by a resync's id, parts by a state's name."""
         with nogil:
             self.lock()
         try:
@@ -732,8 +732,13 @@ cdef class Store:
         """The whole state of a key as bytes, for a peer that asked with a `Need`.
 
         `key`: space byte and key, as in `Need.namespace_key`. Durable before it is returned.
+        Raises TooLargeError above 1 GiB.
         """
-        return key_state(self.keyspace, key)
+        return read_state(self.keyspace, key, False)
+
+    def outgoing_state(self, bytes key not None):
+        """As `key_state`, but a large state comes as `StateParts`, and may have any size."""
+        return read_state(self.keyspace, key, True)
 
     # ---- receiving ----
 
@@ -783,7 +788,7 @@ cdef class Store:
         Or a part of it (`parts.split_state`); returns whether the state is whole now. It is joined with
         the group that needs it, once all that the group needs is there. Raises ProtocolError when it isn't
         that key's state or doesn't reach what was needed, ClockDriftError when it holds a timestamp too far
-        ahead, TooLargeError when it is larger than all that may be kept.
+        ahead, ReadOnlyError when the disk has no room for it.
         """
         return self.receiver.staging.supply_state(need, state)
 

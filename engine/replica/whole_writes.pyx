@@ -9,6 +9,7 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport Head, head_decode, head_free, head_init
+from everwrite.storage.spool cimport spooled_slice
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_bytes, put_slice, reader_left,
@@ -62,7 +63,7 @@ cdef bytearray _value_of(Dot write, tuple known, tuple state):
         return known[1]
     if state is None:
         return None
-    change_parse(bytes_slice(state[0]), &change)
+    change_parse(spooled_slice(state[0]), &change)
     parts = reader_of(change.parts)
     head_init(&head)
     try:

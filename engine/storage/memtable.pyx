@@ -1,11 +1,14 @@
 """The memory table: entries, their arena, and the hash index over them."""
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
-from libc.stdlib cimport calloc, free, malloc, realloc
+from libc.stdlib cimport free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
 from everwrite.storage.dead_ranges cimport DeadRanges
-from everwrite.storage.memtable_order cimport order_free
+from everwrite.storage.memtable_order cimport order_free, order_update
+from everwrite.storage.overflow cimport (
+    is_overflowing, memtable_blank, memtable_release, overflow_free, overflow_holds, overflow_take,
+)
 from everwrite.storage.undo cimport undo_missing, undo_patched, undo_present, undo_reserve
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.pins cimport counted_init
@@ -44,6 +47,7 @@ cdef enum:
     EXTERNAL_ROOM = 64 << 10
     MALLOC_OVERHEAD = 16
     PREFETCH_DISTANCE = 12
+    OVERFLOW_PENDING_MAX = 1 << 16
 
 
 cdef struct Segment:
@@ -96,7 +100,7 @@ cdef void _segment_free(Memtable* t, Segment* segment) noexcept nogil:
 
 
 cdef Memtable* memtable_new(uint64_t seed) noexcept nogil:
-    cdef Memtable* t = <Memtable*>calloc(1, sizeof(Memtable))
+    cdef Memtable* t = memtable_blank()
     cdef Segment* segment
     if t == NULL:
         return NULL
@@ -137,8 +141,9 @@ cdef void _memtable_drop(void* table) noexcept nogil:
     while t.chunks != NULL:
         chunk = t.chunks
         t.chunks = chunk.next
-        free(chunk)
+        memtable_release(t, chunk)
     order_free(t)
+    overflow_free(t)
     pthread_mutex_destroy(&t.order_lock)
     free(t)
 
@@ -155,14 +160,16 @@ cdef uint8_t* _allocate(Memtable* t, size_t size) noexcept nogil:
             t.chunk_size *= 2
         if chunk_size < size + sizeof(Chunk):
             chunk_size = size + sizeof(Chunk)
-        chunk = <Chunk*>ew_aligned(CHUNK_LARGEST if chunk_size == CHUNK_LARGEST else 64, chunk_size)
+        chunk = <Chunk*>overflow_take(t, chunk_size)
+        if chunk == NULL:
+            chunk = <Chunk*>ew_aligned(CHUNK_LARGEST if chunk_size == CHUNK_LARGEST else 64, chunk_size)
+            if chunk != NULL and chunk_size == CHUNK_LARGEST:
+                ew_large_pages(chunk, chunk_size)
         if chunk == NULL:
             return NULL
         if (<uint64_t>chunk + chunk_size) >> 48:
-            free(chunk)
+            memtable_release(t, chunk)
             return NULL
-        if chunk_size == CHUNK_LARGEST:
-            ew_large_pages(chunk, chunk_size)
         chunk.next = t.chunks
         t.chunks = chunk
         t.at = <uint8_t*>chunk + sizeof(Chunk)
@@ -180,17 +187,19 @@ cdef inline uint8_t* _value_place(Entry* e) noexcept nogil:
 cdef void _external_free(Memtable* t, Entry* e) noexcept nogil:
     cdef ExternalValue external
     memcpy(&external, _value_place(e), sizeof(ExternalValue))
-    free(external.data)
+    memtable_release(t, external.data)
     t.memory -= external.capacity + MALLOC_OVERHEAD
     e.key_flags &= ~<uint32_t>ENTRY_EXTERNAL
 
 
-cdef int _external_make(Slice value, Slice tail, ExternalValue* external) noexcept nogil:
+cdef int _external_make(Memtable* t, Slice value, Slice tail, ExternalValue* external) noexcept nogil:
     """A copy of the value, and its tail, in memory of its own, with room to grow."""
     cdef size_t size = value.size + tail.size
     cdef size_t room = size // 8
     external.capacity = (size + (room if room < EXTERNAL_ROOM else EXTERNAL_ROOM) + 15) & ~<uint64_t>15
-    external.data = <uint8_t*>malloc(external.capacity)
+    external.data = <uint8_t*>overflow_take(t, external.capacity)
+    if external.data == NULL:
+        external.data = <uint8_t*>malloc(external.capacity)
     if external.data == NULL:
         return Status.ERR_MEMORY
     memcpy(external.data, value.data, value.size)
@@ -210,7 +219,7 @@ cdef void _external_attach(Memtable* t, Entry* e, const ExternalValue* external,
 cdef int _store_external(Memtable* t, Entry* e, Slice value, Slice tail) noexcept nogil:
     """Copy the value before what it replaces is freed, for it may lie in that."""
     cdef ExternalValue external
-    if _external_make(value, tail, &external) < 0:
+    if _external_make(t, value, tail, &external) < 0:
         return Status.ERR_MEMORY
     if e.key_flags & ENTRY_EXTERNAL:
         _external_free(t, e)
@@ -248,7 +257,7 @@ cdef int _store_value(Memtable* t, Entry* e, Slice value) noexcept nogil:
         if value.size <= e.inline_capacity:
             if value.size:
                 memcpy(place, value.data, value.size)
-            free(external.data)
+            memtable_release(t, external.data)
             t.memory -= external.capacity + MALLOC_OVERHEAD
             e.key_flags &= ~<uint32_t>ENTRY_EXTERNAL
         elif value.size <= external.capacity and value.size >= external.capacity // 4:
@@ -403,6 +412,8 @@ cdef int _reserve_pending(Memtable* t) noexcept nogil:
     cdef Entry** grown
     if t.pending_count < t.pending_capacity:
         return Status.OK
+    if t.pending_count >= OVERFLOW_PENDING_MAX and is_overflowing(t):
+        return order_update(t)  # this list, and sorting it, take anonymous memory
     capacity = t.pending_capacity * 2 if t.pending_capacity else 16
     grown = <Entry**>realloc(t.pending, capacity * sizeof(void*))
     if grown == NULL:
@@ -464,11 +475,11 @@ cdef int _put_new(Memtable* t, uint64_t key_hash, Slice key, Slice value, Slice 
     # An entry in the index is there for good, so whatever can fail comes first.
     if t.undo != NULL and undo_reserve(t.undo) < 0:
         return Status.ERR_MEMORY
-    if size > INLINE_LIMIT and _external_make(value, tail, &external) < 0:
+    if size > INLINE_LIMIT and _external_make(t, value, tail, &external) < 0:
         return Status.ERR_MEMORY
     e = _insert(t, key_hash, key, _slack(size))
     if e == NULL:
-        free(external.data)
+        memtable_release(t, external.data)
         return Status.ERR_MEMORY
     if t.undo != NULL:
         undo_missing(t.undo, e)
@@ -541,6 +552,7 @@ cdef int memtable_put_parts(Memtable* t, uint64_t key_hash, Slice key, Slice hea
 cdef int _reserve_value(Memtable* t, Entry* e, size_t size) noexcept nogil:
     """Make room for the value to grow to `size` bytes, and by an eighth more, so that appending is amortized O(1)."""
     cdef ExternalValue external
+    cdef uint8_t* moved
     if not e.key_flags & ENTRY_EXTERNAL:
         if size <= e.inline_capacity:
             return Status.OK
@@ -550,7 +562,12 @@ cdef int _reserve_value(Memtable* t, Entry* e, size_t size) noexcept nogil:
     if size <= external.capacity:
         return Status.OK
     size += size // 8
-    external.data = <uint8_t*>realloc(external.data, size)
+    if not overflow_holds(t, external.data):
+        external.data = <uint8_t*>realloc(external.data, size)
+    elif (moved := <uint8_t*>malloc(size)) != NULL:
+        external.data = <uint8_t*>memcpy(moved, external.data, e.value_size)
+    else:
+        external.data = NULL
     if external.data == NULL:
         return Status.ERR_MEMORY
     t.memory += size - external.capacity

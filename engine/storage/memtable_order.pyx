@@ -6,6 +6,7 @@ from libc.string cimport memcpy, memmove
 
 from everwrite.storage.key_sort cimport Sortable, sort_entries
 from everwrite.storage.memtable cimport FANOUT, Entry, Inner, Leaf, Memtable, MemtableCursor, entry_key
+from everwrite.storage.overflow cimport memtable_release, overflow_take
 from everwrite.util.coding cimport Slice, slice_compare
 from everwrite.util.key_order cimport common_prefix, key_head
 from everwrite.util.pins cimport ew_load, ew_store
@@ -108,8 +109,13 @@ cdef void _insert_key(
 
 # ---- the tree ----
 
+cdef void* _node_new(Memtable* t, size_t size) noexcept nogil:
+    cdef void* node = overflow_take(t, size)
+    return calloc(1, size) if node == NULL else node
+
+
 cdef Leaf* _leaf_new(Memtable* t) noexcept nogil:
-    cdef Leaf* leaf = <Leaf*>calloc(1, sizeof(Leaf))
+    cdef Leaf* leaf = <Leaf*>_node_new(t, sizeof(Leaf))
     if leaf != NULL:
         t.memory += sizeof(Leaf)
     return leaf
@@ -173,17 +179,17 @@ cdef int _split(Memtable* t, Path* path, bint at_end) noexcept nogil:
     cdef Inner* inner
     cdef uint32_t keep
     while right != NULL and made < needed:
-        fresh[made] = <Inner*>calloc(1, sizeof(Inner))
+        fresh[made] = <Inner*>_node_new(t, sizeof(Inner))
         if fresh[made] == NULL:
             break
         made += 1
     if right == NULL or made < needed or t.height >= HEIGHT_LIMIT:
         while made > 0:
             made -= 1
-            free(fresh[made])
+            memtable_release(t, fresh[made])
         if right != NULL:
             t.memory -= sizeof(Leaf)
-            free(right)
+            memtable_release(t, right)
         return Status.ERR_MEMORY
     t.memory += needed * sizeof(Inner)
     # Keys that arrive in ascending order leave full leaves behind them.
@@ -248,19 +254,19 @@ cdef int _tree_insert(Memtable* t, Path* path, Entry* entry) noexcept nogil:
 
 # ---- making the tree ----
 
-cdef void _free_node(void* node, uint32_t height) noexcept nogil:
+cdef void _free_node(Memtable* t, void* node, uint32_t height) noexcept nogil:
     cdef Inner* inner = <Inner*>node
     cdef uint32_t i
     if height > 0:
         for i in range(inner.count + 1):
-            _free_node(inner.children[i], height - 1)
-    free(node)
+            _free_node(t, inner.children[i], height - 1)
+    memtable_release(t, node)
 
 
-cdef void _free_nodes(void** nodes, size_t count, uint32_t height) noexcept nogil:
+cdef void _free_nodes(Memtable* t, void** nodes, size_t count, uint32_t height) noexcept nogil:
     cdef size_t i
     for i in range(count):
-        _free_node(nodes[i], height)
+        _free_node(t, nodes[i], height)
 
 
 cdef Leaf* _leaf_of(Memtable* t, const Sortable* items, uint32_t count, uint32_t skip) noexcept nogil:
@@ -311,10 +317,10 @@ cdef size_t _build_level(Memtable* t, size_t count, void** nodes, Entry** firsts
     cdef size_t at = 0
     cdef size_t taken
     while at < count:
-        inner = <Inner*>calloc(1, sizeof(Inner))
+        inner = <Inner*>_node_new(t, sizeof(Inner))
         if inner == NULL:
-            _free_nodes(nodes, made, height + 1)
-            _free_nodes(nodes + at, count - at, height)
+            _free_nodes(t, nodes, made, height + 1)
+            _free_nodes(t, nodes + at, count - at, height)
             return 0
         t.memory += sizeof(Inner)
         taken = min(count - at, <size_t>FANOUT + 1)
@@ -346,7 +352,7 @@ cdef int _build(Memtable* t, const Sortable* items, size_t count, size_t skip) n
     if nodes != NULL and firsts != NULL:
         made = _build_leaves(t, items, count, skip, nodes, firsts)
         if made < leaves:
-            _free_nodes(nodes, made, 0)
+            _free_nodes(t, nodes, made, 0)
             made = 0
         while made > 1:
             made = _build_level(t, made, nodes, firsts, height)
@@ -412,7 +418,7 @@ cdef int order_update(Memtable* t) noexcept nogil:
 
 cdef void order_free(Memtable* t) noexcept nogil:
     if t.root != NULL:
-        _free_node(t.root, t.height)
+        _free_node(t, t.root, t.height)
         t.root = NULL
     free(t.pending)
     t.pending = NULL

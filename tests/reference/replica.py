@@ -153,8 +153,11 @@ class Replica(Observer):
         self.history.shipments[state] = [Pulled(None, key, self.seen_dots(key))]
         return state
 
+    def outgoing_state(self, namespace_key: bytes) -> bytes:
+        return self.key_state(namespace_key)
+
     def answer_piece(
-        self, question: bytes, limit: int, positions: dict[int, int] | None = None
+        self, question: bytes, limit: int, positions: dict[int, int] | None = None, large: object = None
     ) -> tuple[list[bytes], bytes]:
         """As the store's; of some questions as if all its keys were large."""
         states, rest = self.store.answer_piece(question, limit)

@@ -46,24 +46,31 @@ OPERATOR_SECONDS: Final = 15.0
 
 
 def converse(node: Node, peer: Node, exchange: Generator[Any, Any, str]) -> str:
-    """Run an exchange of refetch.py in no virtual time, on a connection that may break. Returns its result."""
-    connection, effects = peer.replicator.accepted(peer.enter(), node.identity)
-    request, decoder, result = next(exchange), FrameDecoder(FRAME_BYTES_MAX), "the connection broke"
-    try:
-        while node.world.random.random() > 0.05:
-            for effect in peer.replicator.received(peer.enter(), connection, encode_frame(request)):
-                if isinstance(effect, SendFrame) and effect.connection == connection:
-                    decoder.feed(effect.data)
-                else:
-                    effects.append(effect)
-            answer = decoder.next_message()
-            assert answer is not None
-            request = exchange.send(answer)
-    except StopIteration as end:
-        result = end.value
-    except ClockDriftError as error:
-        result = str(error)
-    peer.perform(effects + peer.replicator.disconnected(peer.enter(), connection, "closed"))
+    """Run an exchange of refetch.py in no virtual time, on connections that may break. Returns its result."""
+    request, random = next(exchange), node.world.random.random
+    result: str | None = None
+    while result is None:
+        connection, effects = peer.replicator.accepted(peer.enter(), node.identity)
+        first, decoder = request, FrameDecoder(FRAME_BYTES_MAX)
+        try:
+            while (luck := random()) > 0.025:
+                for effect in peer.replicator.received(peer.enter(), connection, encode_frame(request)):
+                    if isinstance(effect, SendFrame) and effect.connection == connection:
+                        decoder.feed(effect.data)
+                    else:
+                        effects.append(effect)
+                answer = decoder.next_message()
+                assert answer is not None
+                if luck <= 0.05:
+                    break  # the answer is lost
+                request = exchange.send(answer)
+            if request is first:
+                result = "the connection broke"
+        except StopIteration as end:
+            result = end.value
+        except ClockDriftError as error:
+            result = str(error)
+        peer.perform(effects + peer.replicator.disconnected(peer.enter(), connection, "closed"))
     node.world.tell(f"{node} has asked {peer}: {result}")
     return result
 

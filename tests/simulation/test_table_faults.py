@@ -9,6 +9,7 @@ from tests.simulation.runner import run_seeds
 from tests.simulation.storage_faults import FAULTS
 from tests.simulation.table_faults import TableScenario
 from tests.support.sampling import seed_range
+from tests.support.small_parts import use_small_parts
 
 MODES = pytest.mark.parametrize("mode", ["tables", "tables-transactions"])
 
@@ -18,6 +19,13 @@ MODES = pytest.mark.parametrize("mode", ["tables", "tables-transactions"])
 def test_histories_are_correct_with_damaged_tables(mode):
     counts = run_seeds(mode, "engine", [1])
     assert any(count for what, count in counts.items() if "repaired from" in what)
+
+
+@pytest.mark.slow
+def test_histories_are_correct_when_every_collection_travels_in_parts(monkeypatch):
+    use_small_parts(monkeypatch, 20)
+    counts = run_seeds("tables-transactions", "engine", [1])
+    assert any(count for what, count in counts.items() if "repaired from peers" in what)
 
 
 @pytest.mark.soak

@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
+from everwrite.api.database import Database
 from everwrite.crdt.digest import partition_of
+from everwrite.replica.state_parts import parts_of
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.replication.leadership.ledger import Ledger
 from everwrite.server.replication.leadership.outcomes import Verdict
@@ -24,6 +26,7 @@ from tests.simulation.runner import run_seeds
 from tests.simulation.sharded import BITS
 from tests.simulation.transactions import SHAPES, TAKEOVER_STEPS, TransactionScenario
 from tests.support.sampling import seed_range, seeds
+from tests.support.small_parts import use_small_parts
 from tests.support.workloads import WORKLOADS
 
 
@@ -172,7 +175,16 @@ def test_three_of_five_elect_a_leader_when_only_one_has_the_last_write(holder: i
     assert region.world.now < WARM_SECONDS + 2.5
 
 
+@pytest.fixture(params=["whole", "in parts"])
+def either_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "in parts":
+        use_small_parts(monkeypatch, 1)
+        # A packed collection would not count as large.
+        monkeypatch.setattr(Database, "outgoing_state", lambda db, key: parts_of(db.key_state(key)), raising=False)
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("either_size")
 def test_a_voter_that_pulls_a_key_gets_no_uncommitted_write_with_it() -> None:
     """In a sharded region, only the leader has the dead replica's write, which its own writes build on."""
     region = Region(5)
@@ -199,6 +211,7 @@ def test_a_voter_that_pulls_a_key_gets_no_uncommitted_write_with_it() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("either_size")
 def test_the_pull_of_a_later_write_does_not_hold_up_that_of_an_earlier_one() -> None:
     """The first key is pulled twice, since the base of its second write reached the leader after its first write."""
     region = Region(5)

@@ -313,6 +313,9 @@ class FakeStore:
         entry = self.entries.get(key, Entry())
         return msgspec.msgpack.encode((entry.timestamp, entry.origin, entry.value, entry.context))
 
+    def outgoing_state(self, key: bytes) -> bytes:
+        return self.key_state(key)
+
     def supply_state(self, need: Need, state: bytes) -> bool:
         whole = msgspec.msgpack.decode(state, type=tuple[int, int, bytes, dict[int, int]])
         self._supplied[need.origin, need.timestamp] = Entry(*whole)
@@ -327,7 +330,7 @@ class FakeStore:
         return self.question(list(_asked_in(question)))
 
     def answer_piece(
-        self, question: bytes, limit: int, positions: dict[int, int] | None = None
+        self, question: bytes, limit: int, positions: dict[int, int] | None = None, large: object = None
     ) -> tuple[list[bytes], bytes]:
         """The states of keys of which this store has seen more; after `limit` bytes the rest of the question.
 

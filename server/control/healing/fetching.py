@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import itertools
 import logging
-import math
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
@@ -126,33 +125,40 @@ class RepairRun:
 
 
 async def ask_peer(config: NodeConfig, peer: PeerAddress, exchange: Generator[Refetch, Message, str]) -> str:
-    """Run `exchange` on a new connection. Returns its result, or why it broke off. Raises a local `StorageError`."""
-    try:
-        return await _converse(config, peer, exchange)
-    except StorageError:
-        raise  # an OSError, but a local one
-    except (*CONNECTION_ERRORS, trio.TooSlowError):
-        return "it is unreachable"
-    except EverwriteError as error:
-        return str(error) or "it has closed the connection"
+    """Run `exchange`, on a new connection whenever one that has brought an answer is lost.
+
+    Returns its result, or why it broke off. Raises a local `StorageError`.
+    """
+    request: Refetch | str = next(exchange)
+    while isinstance(request, Refetch):
+        first = request
+        try:
+            with closing(await _connect(config, peer)) as tls:
+                decoder = FrameDecoder(FRAME_BYTES_MAX)
+                while isinstance(request, Refetch):
+                    tls.write(encode_frame(request))
+                    request = await trio.to_thread.run_sync(partial(_step, exchange, await _answer(tls, decoder)))
+        except StorageError:
+            raise  # an OSError, but a local one
+        except (*CONNECTION_ERRORS, trio.TooSlowError):
+            if request is first:
+                return "it is unreachable"
+        except EverwriteError as error:
+            return str(error) or "it has closed the connection"
+    return request
 
 
-async def _converse(config: NodeConfig, peer: PeerAddress, exchange: Generator[Refetch, Message, str]) -> str:
+async def _connect(config: NodeConfig, peer: PeerAddress) -> TlsSocket:
     assert config.certs is not None, "a node with peers has certificates"
     context = certs.client_context(config.certs)
-    with trio.fail_after(DIAL_SECONDS) as timeout:
-        with closing(TlsSocket(await trio.open_tcp_stream(*split_address(peer.address)), context)) as tls:
-            await tls.handshake()
-            cluster, region, node = certs.peer_identity(tls)
-            if (cluster, region, node) != (config.cluster, peer.region, peer.node or node):
-                raise PeerError(f"{peer.address} has another node's certificate", cause="identity")
-            timeout.deadline = math.inf
-            decoder = FrameDecoder(FRAME_BYTES_MAX)
-            request: Refetch | str = next(exchange)
-            while isinstance(request, Refetch):
-                tls.write(encode_frame(request))
-                request = await trio.to_thread.run_sync(partial(_step, exchange, await _answer(tls, decoder)))
-            return request
+    with ExitStack() as undo, trio.fail_after(DIAL_SECONDS):
+        tls = undo.enter_context(closing(TlsSocket(await trio.open_tcp_stream(*split_address(peer.address)), context)))
+        await tls.handshake()
+        cluster, region, node = certs.peer_identity(tls)
+        if (cluster, region, node) != (config.cluster, peer.region, peer.node or node):
+            raise PeerError(f"{peer.address} has another node's certificate", cause="identity")
+        undo.pop_all()
+    return tls
 
 
 async def _answer(tls: TlsSocket, decoder: FrameDecoder) -> Message:

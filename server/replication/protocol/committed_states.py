@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from everwrite.bindings.committed_view import CommittedView
+from everwrite.replica.state_parts import StateParts
 from everwrite.replica.store import Store
 from everwrite.server.replication.protocol.messages import Pull
 
@@ -59,14 +60,20 @@ class CommittedStates:
         """Seconds for which the answer to a pull should wait for a commit."""
         return PULL_WAIT if self._view is None else OPEN_WAIT
 
-    def answer(self, now: float, pull: Pull, number: int, partitions: bytes) -> bytes | None:
-        """The state that the pulled update builds on; None until that is committed. Raises StorageError."""
+    def answer(
+        self, now: float, pull: Pull, number: int, partitions: bytes, *, in_parts: bool = False
+    ) -> bytes | StateParts | None:
+        """The state that the pulled update builds on; None until that is committed. Raises StorageError.
+
+        `in_parts`: as `Store.outgoing_state` gives it.
+        """
         if self._view is None or self._view.partitions != partitions:
             self.close()
             self._view = self.new_view(partitions)
         self._used_at = now
         # Answers keep their order, so none may hold up the pull of an earlier update. The receiver asks again.
-        return self._view.state_before(pull.key, pull.origin, 0 if number < self._overtaken else pull.timestamp)
+        timestamp = 0 if number < self._overtaken else pull.timestamp
+        return self._view.state_before(pull.key, pull.origin, timestamp, in_parts)
 
     def new_view(self, partitions: bytes) -> CommittedView:
         """A view of these partitions (a bitmap; empty: all), which the caller closes."""

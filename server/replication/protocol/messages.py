@@ -40,6 +40,7 @@ __all__ = [
     "LeaseRequest",
     "Message",
     "Monitor",
+    "PartsTaken",
     "Probe",
     "Published",
     "PublishedAck",
@@ -207,6 +208,15 @@ class KeyState(msgspec.Struct, array_like=True, frozen=True, tag=6):
 
     key: bytes
     state: bytes
+
+
+class PartsTaken(msgspec.Struct, array_like=True, frozen=True, tag=62):
+    """The receiver has the first `count` parts of the state `name`, which answers the `Ask` `number` or, with 0, a
+    `Pull`. If it claims all parts of an answer, it wants no more. Only sent to a peer whose hello has `transfers`."""
+
+    number: Unsigned
+    name: Unsigned
+    count: Unsigned
 
 
 class Resync(msgspec.Struct, array_like=True, frozen=True, tag=7):
@@ -578,13 +588,14 @@ class Refetch(msgspec.Struct, array_like=True, frozen=True, tag=41):
     """In place of a `Hello`, from a node with damaged tables: asks for the next states of the heads in [first, stop).
 
     `leaves`: a bitmap of the wanted Merkle leaves, under the encoded rule `placement`. An empty `stop` asks instead
-    whether the region can rebuild the speaker's whole store.
+    whether the region can rebuild the speaker's whole store. `answered`: the answers that it has had for this range.
     """
 
     first: bytes
     stop: bytes
     leaves: Annotated[bytes, msgspec.Meta(max_length=2048)]
     placement: bytes
+    answered: Unsigned = 0
 
 
 class Refetched(msgspec.Struct, array_like=True, frozen=True, tag=42):
@@ -664,6 +675,7 @@ Message = (
     | Refetched
     | ResidencyNews
     | VersionNews
+    | PartsTaken
 )
 
 # What takes time or memory to handle, and what may change the ring: others are let run after one of them, and what
@@ -672,4 +684,5 @@ HEAVY: Final = (Batch, Relayed, Pull, Ask, Answer, RingNews, RingVote, Reconcile
 # What makes no link begin or end. Where one of the last two tells something new, `Gateways` notices that itself.
 CALM: Final = (
     Batch, Ack, Ask, Answer, Forward, Forwarded, Changed, Probe, Receipt, LeaseRequest, LeaseGrant, Heartbeat, RingNews,
+    PartsTaken,
 )  # fmt: skip

@@ -20,11 +20,12 @@ import msgspec
 from everwrite.api.database import Database
 from everwrite.api.expiry import repair_all
 from everwrite.crdt.batch import STATES, decode_batch, encode_batch
-from everwrite.crdt.parts import as_body, split_state
+from everwrite.crdt.parts import as_body
 from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica import exchange
 from everwrite.replica.identity import PlacementState
+from everwrite.replica.state_parts import StateParts, parts_of
 from everwrite.server.common.placement.exchange_file import ExchangeFile, Header
 from everwrite.server.common.placement.file import RingFile, decode_rings
 from everwrite.server.common.placement.ring import PARTITIONS, bitmap_of, partitions_in
@@ -242,8 +243,7 @@ class Migration:
                 while pending:
                     states, taken = exchange.collect_states(store, pending, _BATCH_BYTES)
                     del pending[:taken]
-                    large = len(states) == 1 and len(states[0]) > _BATCH_BYTES
-                    for group in [[part] for part in split_state(states[0])] if large else [states]:
+                    for group in _groups_of(states):
                         yield partition.to_bytes(2, "little") + encode_batch(STATES, [], len(group), as_body(group))
 
     def _exports(self, rule: PlacementRule) -> tuple[list[ExchangeFile], list[str]]:
@@ -303,3 +303,15 @@ class Migration:
             store.mark_filled(held, bits)
             while store.purge(bitmap_of(others, self._partitions), bits, _KEYS_AT_ONCE):
                 store.maintain()
+
+
+def _groups_of(states: list[bytes | StateParts]) -> Iterator[list[bytes]]:
+    """The contents of the batches for these states. A large state, which comes alone, has a batch for each part."""
+    if len(states) != 1:
+        yield [each for each in states if isinstance(each, bytes)]
+        return
+    parts = parts_of(states[0])
+    while not parts.prepare():
+        pass
+    for index in range(len(parts)):
+        yield [parts[index]]

@@ -35,6 +35,7 @@ from everwrite.server.replication.protocol.messages import (
     LeaseRequest,
     Message,
     Monitor,
+    PartsTaken,
     Probe,
     Published,
     PublishedAck,
@@ -137,6 +138,7 @@ def _from_sender(state: State) -> dict[Event, State]:
 def _from_receiver(state: State) -> dict[Event, State]:
     events = (
         Ask, Want, *_FROM_BOTH, Reconcile, Watch, Changed, Taken, Subscriptions, PublishedAck, RouteCounts, Backfill,
+        PartsTaken,
     )  # fmt: skip
     return dict.fromkeys(events, state)
 

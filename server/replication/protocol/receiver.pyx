@@ -16,13 +16,15 @@ from everwrite.server.replication.protocol.session cimport Session
 from collections import deque
 
 from everwrite.crdt.need import Damaged, Dependency, Prerequisite
+from everwrite.crdt.parts import position_of
 from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, StorageError, TooLargeError, shown_key
+from everwrite.replica.exchange import check_part_follows
 from everwrite.server.common.placement.ring import includes
 from everwrite.server.replication.protocol import messages
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
 from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX
 from everwrite.server.replication.protocol.messages import (
-    Heartbeat, KeyState, Pull, Relayed, Reroute, Resync, ResyncEnd, Route, Want,
+    Heartbeat, KeyState, PartsTaken, Pull, Relayed, Reroute, Resync, ResyncEnd, Route, Want,
 )
 from everwrite.server.replication.protocol.protocol import Local, State, check_clock
 
@@ -217,6 +219,12 @@ cdef class Receiver:
             self._held_bytes -= len(message.data)
         self.session.step(type(message))
         return self._take(message)
+
+    def confirm_part(self, number, bytes state, bint wanted=True):
+        """The frames that confirm `state` if it is a part; see `PartsTaken`. Unless `wanted`, they refuse more."""
+        if (at := position_of(state)) is None or self.session.hello.transfers is None:
+            return []
+        return [self.session.encode(PartsTaken(number, at.name, at.number + 1 if wanted else at.total))]
 
     def unblock(self):
         """Stop waiting for `dependency`: `next_held` tries its batch again."""
@@ -426,15 +434,18 @@ cdef class Receiver:
                 cause="illegal_message",
             )
         self._state_bytes += len(message.state)
+        check_part_follows(self._store, message.state)
+        taken = self.confirm_part(0, message.state)
         if not self._store.supply_state(Prerequisite(*asked) if self.takes_prerequisites else asked, message.state):
-            return self._wait([])  # a part of a large state: the others follow
+            return taken + self._wait([])  # a part of a large state: the others follow
         self._asked.popleft()
         self._states += 1
         if asked != self._need:
-            return self._wait([])  # not needed any more, or not yet: another link or an earlier state has brought it
+            # Not needed any more, or not yet: another link or an earlier state has brought it.
+            return taken + self._wait([])
         batch = self._paused
         assert batch is not None, "a need without its batch"
-        return self._apply(batch)
+        return taken + self._apply(batch)
 
     cdef _count(self, batch):
         cdef uint64_t changes = batch.changes, last_timestamp = batch.last_timestamp

@@ -15,14 +15,16 @@ from functools import partial
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import split_state
-from everwrite.errors import LogCutError, PeerError, StorageError
+from everwrite.errors import LogCutError, PeerError, StorageError, TooLargeError
+from everwrite.replica.state_parts import StateParts, parts_of
 from everwrite.server.common.placement.topology import Selection, Stalls
 from everwrite.server.replication.protocol import messages
 from everwrite.server.replication.protocol.backlog import Backlog
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
 from everwrite.server.replication.protocol.committed_states import RESYNC_WAIT, Substitute
+from everwrite.server.replication.protocol.large_answers import LargeAnswer, LargeAnswers
 from everwrite.server.replication.protocol.messages import (
-    Answer, Ask, Heartbeat, KeyState, Pull, Reroute, Resync, ResyncEnd, Route, Want,
+    Answer, Ask, Heartbeat, KeyState, PartsTaken, Pull, Reroute, Resync, ResyncEnd, Route, Want,
 )
 from everwrite.server.replication.protocol.protocol import Local, State, check_clock
 from everwrite.wal.damage import LogDamageError
@@ -35,6 +37,11 @@ COALESCE_FACTOR = 2
 WEIGH_INTERVAL = 1.0
 # Of a link's limit: a log that is far behind mustn't keep a repair waiting, nor the other way round.
 REPAIRS_SHARE = 0.5
+# Questions that wait behind a large state. Older and further ones stay unanswered, as by a slow replica.
+ASKS_WAITING_MAX = 256
+ASK_WAIT_SECONDS = 10.0
+COMMIT_SECONDS_MAX = 30.0
+UNPACED_BYTES_MAX = 1 << 30  # of a state; release 0.4 takes no more
 OVERWRITTEN = "most of what the peer lacks was overwritten since"
 
 cdef enum:
@@ -139,6 +146,7 @@ cdef class Sender:
         self._relaxed_until = -INFINITY
         # What is left to answer of questions whose answers are large.
         self._half_answered = []
+        self.parts_at = INFINITY
 
     # -- what the replicator drives ---------------------------------------------------------------
 
@@ -146,6 +154,7 @@ cdef class Sender:
         """The peer's hello was accepted. `transfers` are the `Transfers` to that peer."""
         self._transfers = transfers
         transfers.connected(hello.transfers)
+        self._pulls, self._asks = [LargeAnswers(paced=hello.transfers is not None) for _ in range(2)]
         self.acked = dict(hello.applied)
         self.wanted = hello.partitions
         self.route = hello.route
@@ -199,7 +208,13 @@ cdef class Sender:
             check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
         if isinstance(message, Pull):
             self.pulls_served += 1
-            return self._serve_pull(now, message)
+            number = 0 if self.committed_states is None else self.committed_states.number(message)
+            if not self._pulls:
+                return self._serve_pull(now, message, number)
+            self._pulls.waiting.append((now, message, number))
+        if isinstance(message, PartsTaken):
+            (self._asks if message.number else self._pulls).note_taken(message)
+            self._plan_parts(now)
         if isinstance(message, Ask):
             self.asks_served += 1
             # The answer may name a position of the log that the peer then waits for.
@@ -207,7 +222,7 @@ cdef class Sender:
             self.hurry()
             self.write_noticed(now)
             self._awaited = awaited or self._waiting_since != INFINITY
-            return self._answer(message)
+            return self._answer(now, message)
         if isinstance(message, Want):
             # `carry` follows, and answers.
             self.wanted = message.partitions
@@ -217,10 +232,26 @@ cdef class Sender:
             self.route, self._reroutes, self._rerouted = message.route, message.number, True
         return []
 
-    def next_held(self):
+    def next_held(self, double now):
         """Answer another piece of a question; return its number and the frames to send."""
         ask = self._half_answered.pop(0)
-        return ask.number, self._answer(ask)
+        return ask.number, self._answer(now, ask)
+
+    def next_parts(self, double now):
+        """Take a step of a large answer; return the number of its question, or None for a pull, and the frames."""
+        try:
+            if self._pulls.due_at(now) <= now:
+                return None, self._step_pulls(now)
+            return self._step_asks(now) if self._asks.due_at(now) <= now else (None, [])
+        finally:
+            self._plan_parts(now)
+
+    def suspend(self, double now):
+        """The connection is lost: leave what can resume to the `Transfers`."""
+        self._transfers.disconnected(now, self._pulls.unconfirmed)
+        self._pulls.clear()
+        self._asks.clear()
+        self.parts_at = INFINITY
 
     cdef void hurry(self) noexcept:
         """A quorum waits for this peer to acknowledge what the log has now."""
@@ -426,15 +457,70 @@ cdef class Sender:
         selection = self._selection
         return selection.store_ids, selection.relayed if self.route is Route.RELAYING else selection.partitions
 
-    def _serve_pull(self, double now, pull):
+    def _plan_parts(self, double now):
+        self.parts_at = min(self._pulls.due_at(now), self._asks.due_at(now))
+
+    def _serve_pull(self, double now, pull, number):
         substitute = None
         if self.committed_states is not None:
-            make = partial(self._committed_state, pull, self.committed_states.number(pull))
+            make = partial(self._committed_state, pull, number)
             substitute = Substitute(now + self.committed_states.pull_wait(), make)
-        if (frames := self._current_state(pull)) is None:
+        if (answer := self._transfers.resume_pull(pull)) is not None:
+            self._pulls.current = self._pulls.unconfirmed = answer
+            self._plan_parts(now)
+            return []
+        try:
+            state = self._store.outgoing_state(pull.key)
+        except StorageError as error:
+            if self.gate is None or not awaits_repair(error, self._store.failed_with):
+                raise
             self.gate.postpone(now, self, partial(self._current_state, pull), substitute)
             return []
-        return self._once_committed(now, frames, substitute)
+        if not isinstance(state, StateParts):
+            return self._once_committed(now, self._state_frames(pull, state), substitute)
+        awaited = None if substitute is None else self.gate.exported(now, now)
+        self._pulls.current = LargeAnswer(pull, state, now, number, awaited)
+        self._plan_parts(now)
+        return []
+
+    def _step_pulls(self, double now):
+        if (answer := self._pulls.current) is None:
+            return self._serve_pull(now, *self._pulls.waiting.popleft()[1:])
+        if answer.awaited is not None and not self._choose_committed(now, answer):
+            self._pulls.pause(now)
+            return []
+        if (part := self._next_part(self._pulls)) is None:
+            return []
+        return self._once_committed(now, [self.session.encode(KeyState(answer.request.key, part))])
+
+    def _choose_committed(self, double now, answer):
+        """Whether a large answer has only committed writes by now. If that takes long, it gets an older state."""
+        if not self.gate.pursue(now, answer.awaited):
+            if now < answer.began + self.committed_states.pull_wait():
+                return False
+            if (state := self._read_committed(answer.request, answer.number, now, True)) is None:
+                if now > answer.began + COMMIT_SECONDS_MAX:
+                    raise PeerError("the state that it has pulled was not committed in time", cause="uncommitted")
+                return False
+            answer.parts = parts_of(state)
+        answer.awaited = None
+        return True
+
+    def _step_asks(self, double now):
+        if (answer := self._asks.current) is None:
+            arrived_at, ask, _ = self._asks.waiting.popleft()
+            return ask.number, self._answer(now, ask) if now < arrived_at + ASK_WAIT_SECONDS else []
+        if (part := self._next_part(self._asks)) is None:
+            return None, []
+        if self._asks.current is None:
+            self._asks.waiting.appendleft((now, answer.request, answer.number))
+        piece = Answer(answer.number, [part], True, {}, self._store.transaction_positions([part]))
+        return answer.number, [self.session.encode(piece)]
+
+    def _next_part(self, answers):
+        if self.session.hello.transfers is None and answers.current.parts.size > UNPACED_BYTES_MAX:
+            raise TooLargeError(f"{self.session.who} needs a key state of over 1 GiB: upgrade it to release 0.5")
+        return answers.next_part()
 
     def _current_state(self, pull):
         """The frames that answer a pull; None while its key is damaged."""
@@ -445,28 +531,38 @@ cdef class Sender:
                 raise
 
     def _committed_state(self, pull, number, double now):
+        state = self._read_committed(pull, number, now, False)
+        return None if state is None else self._state_frames(pull, state)
+
+    def _read_committed(self, pull, number, double now, bint in_parts):
         if self.gate.log_damage.blocks_replay():
             return None
         try:
-            state = self.committed_states.answer(now, pull, number, self.wanted)
+            return self.committed_states.answer(now, pull, number, self.wanted, in_parts=in_parts)
         except LogDamageError as error:
             self.gate.log_damage.note(error)
             return None
-        return None if state is None else self._state_frames(pull, state)
 
     def _state_frames(self, pull, state):
         return [self.session.encode(KeyState(pull.key, part)) for part in split_state(state)]
 
-    def _answer(self, ask):
+    def _answer(self, double now, ask):
         limit = self.settings.batch_bytes_max
-        positions = {}
+        positions, large = {}, []
         try:
-            states, rest = self._store.answer_piece(ask.question, limit, None if ask.whole else positions)
+            states, rest = self._store.answer_piece(ask.question, limit, None if ask.whole else positions, large)
         except StorageError as error:
             if not awaits_repair(error, self._store.failed_with):
                 raise
             return []  # the peer asks another replica, as when this one is slow
-        if rest:
+        if large and self._asks.current is not None:
+            if len(self._asks.waiting) < ASKS_WAITING_MAX:
+                self._asks.waiting.append((now, ask, ask.number))
+            return []
+        if large:
+            self._asks.current = LargeAnswer(Ask(ask.number, rest, ask.whole), large[0], now, ask.number)
+            self._plan_parts(now)
+        elif rest:
             self._half_answered.append(Ask(ask.number, rest, ask.whole))
         pieces = [[]]
         size = 0
@@ -477,9 +573,10 @@ cdef class Sender:
             pieces[len(pieces) - 1].append(state)
             size += len(state)
         last, transactions = len(pieces) - 1, self._store.transaction_positions(states) if states else {}
+        more = bool(rest or large)
         return [
             self.session.encode(
-                Answer(ask.number, piece, bool(rest) or index < last, {} if index < last else positions, transactions)
+                Answer(ask.number, piece, more or index < last, {} if index < last else positions, transactions)
             )
             for index, piece in enumerate(pieces)
         ]

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from everwrite.replica.resync_cursor import ResyncCursor
+from everwrite.server.replication.protocol.large_answers import LargeAnswer
+from everwrite.server.replication.protocol.messages import Pull
 
 __all__ = ["SUSPENDED_SECONDS_MAX", "Transfers"]
 
@@ -18,28 +20,48 @@ SUSPENDED_SECONDS_MAX: Final = 300.0
 
 
 class Transfers:
-    """The transfers to one peer. `resync` is the cursor of a running or suspended resync."""
+    """The transfers to one peer.
+
+    Attributes:
+        resync: The cursor of a running or suspended resync.
+        received: The peer's `Hello.transfers`. A transfer removes the entry at which it resumes.
+    """
 
     def __init__(self) -> None:
         self.resync: ResyncCursor | None = None
-        self._received: dict[int, int] = {}
+        self.received: dict[int, int] = {}
         self._expires_at = math.inf
+        self._pulled: tuple[float, LargeAnswer] | None = None  # with the time at which it expires
 
     def connected(self, received: Mapping[int, int] | None) -> None:
         """Take `Hello.transfers` of a new connection."""
-        self._received, self._expires_at = dict(received or {}), math.inf
+        self.received, self._expires_at = dict(received or {}), math.inf
+        if self._pulled is not None and self._pulled[1].parts.name not in self.received:
+            self._pulled = None
 
-    def disconnected(self, now: float) -> None:
-        """Suspend the transfers."""
+    def disconnected(self, now: float, pulled: LargeAnswer | None) -> None:
+        """Suspend the transfers. `pulled` is the last large answer to a pull, if the peer may lack parts of it."""
         self._expires_at = now + SUSPENDED_SECONDS_MAX
+        if pulled is not None:
+            self._pulled = self._expires_at, pulled
 
     def expire(self, now: float) -> None:
         """Give up what has been suspended for too long."""
         if self._expires_at <= now:
             self.resync, self._expires_at = None, math.inf
+        if self._pulled is not None and self._pulled[0] <= now:
+            self._pulled = None
 
     def begin_resync(self) -> ResyncCursor:
         """The cursor of the suspended resync at the peer's position, or else a new one."""
-        if self.resync is None or not self.resync.rewind(self._received.pop(self.resync.id, -1)):
+        if self.resync is None or not self.resync.rewind(self.received.pop(self.resync.id, -1)):
             self.resync = ResyncCursor()
         return self.resync
+
+    def resume_pull(self, pull: Pull) -> LargeAnswer | None:
+        """The suspended answer to this pull, at the peer's position. The key may have changed since its snapshot."""
+        if self._pulled is None or (answer := self._pulled[1]).request != pull:
+            return None
+        self._pulled = None
+        answer.sent = answer.taken = self.received.pop(answer.parts.name, 0)
+        return answer if answer.parts.is_prepared and 0 < answer.sent < len(answer.parts) else None

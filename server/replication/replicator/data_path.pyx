@@ -141,6 +141,9 @@ cdef class DataPath:
         self._timer_at = INFINITY
         if self.failed:
             return []
+        for link in self._senders:
+            if link.parts_at <= now:
+                self._machine.driver.send_parts(now, link)
         if self.steady and now < self.housekeeping_at:
             for link in self._senders:
                 if link.flush_at <= now:
@@ -300,7 +303,7 @@ cdef class DataPath:
         cdef Receiver receiver
         cdef list taken
         for sender in self._senders:
-            at = min(at, sender.flush_at)
+            at = min(at, sender.flush_at, sender.parts_at)
         for receiver in self._receivers:
             at = min(at, receiver.settle_at)
         if over:

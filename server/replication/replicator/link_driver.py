@@ -135,12 +135,25 @@ class LinkDriver:
     def send_held(self, now: float, link: Receiver | Sender) -> None:
         """Go on with one message that a link has held back."""
         if isinstance(link, Sender):
-            self._send_answer(now, link, *link.next_held())
+            self._send_answer(now, link, *link.next_held(now))
         else:
             self.gateways.note_source(link)
             self.path.send(link, link.next_held())
             if self.gateways.passes_on and self.gateways.note_batch(link):
                 self.path.steady = False
+
+    def send_parts(self, now: float, link: Sender) -> None:
+        """Go on with the large states that a link is answering with. An error ends the link."""
+        self.guard(now, link, self._send_parts, now, link)
+
+    def _send_parts(self, now: float, link: Sender) -> None:
+        number, frames = link.next_parts(now)
+        if number is None:
+            self.path.send(link, frames)
+        else:
+            self._send_answer(now, link, number, frames)
+        if link.session.connection in self.path.links:
+            self.path.drain(now, link)
 
     def announce_complete(self, now: float) -> None:
         """Tell the peers at once that the completeness of this node has changed."""

@@ -133,8 +133,8 @@ class Links:
         self.forwards.link_lost(connection)
         if isinstance(link, Sender):
             if peer is not None and peer.sender is link:
+                link.suspend(now)
                 peer.retire_sender(self.local_changes())
-                peer.transfers.disconnected(now)
             else:
                 link.close()
         elif peer is not None and peer.receiver is link:

@@ -347,7 +347,8 @@ class Reconciliations:
             known = {} if first.horizon is None else self.known()  # it may sync, and only thorough askers use it
             prefixes = self.positions.prefixes() if self.positions is not None else None
             assert link.session.identity is not None
-            responder = reconcile.Responder(self._store, self.withheld(link.session.identity.region))
+            received = next((peer.transfers.received for peer in self._peers if peer.sender is link), None)
+            responder = reconcile.Responder(self._store, self.withheld(link.session.identity.region), received)
             answering = _Answering(question.number, first.partitions, responder)
             self._answering[connection] = answering
         # Whoever asks anew before it has its answer doesn't want that any more.
@@ -433,6 +434,7 @@ class Reconciliations:
 
     def _end(self, now: float, name: str, result: Reconciled | None) -> None:
         asking = self._asking.pop(name)
+        asking.initiator.close()
         if result is None:
             self.unfinished += 1
         else:

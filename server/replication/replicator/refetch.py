@@ -6,6 +6,8 @@ docs/internals/protocols/repair.md has the protocol.
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 
@@ -30,6 +32,7 @@ LOG_TOO_SHORT = "this node's log does not bridge the difference between the two 
 _TOO_LARGE = "the state of a key is too large"
 _MALFORMED = "it has sent a malformed state"
 _FIRST_USER_KEY = b"\x02"
+SUSPENDED_SECONDS_MAX = 30.0
 
 
 def held_leaves(ring: Ring | None, node: str) -> int:
@@ -59,12 +62,13 @@ def _expected(answer: Message) -> Refetched:
 def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
     """Ask one peer for all that `repair` misses: yields requests, and is sent their answers.
 
+    A request may be repeated on a new connection.
     Returns why the peer has left something out. Raises `PeerError`, `ClockDriftError` and `StorageError`.
     """
     reason = "it does not hold all of these partitions"
     for keys, leaves in repair.missing().items():
-        while True:
-            answer = _expected((yield Refetch(*keys, leaf_bitmap(leaves), repair.placement)))
+        for answered in itertools.count():
+            answer = _expected((yield Refetch(*keys, leaf_bitmap(leaves), repair.placement, answered)))
             if answer.refused:
                 reason = answer.refused
                 break
@@ -88,7 +92,7 @@ def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
 
 @dataclass(slots=True)
 class _Transfer:
-    """One connection's view, the leaves that were filled when it began, and the range that is being sent."""
+    """One peer's view, the leaves that were filled when it began, and the range that is being sent."""
 
     view: CommittedView
     replay: Iterator[bytes]
@@ -97,6 +101,13 @@ class _Transfer:
     shared: dict[str, int]  # as in `Refetched`
     request: Refetch | None = None
     answers: Iterator[Refetched] | None = None
+    last: Refetched | None = None  # the answer to `request`
+    connection: int = -1
+    expires_at: float = math.inf  # once that is lost
+
+    def continues(self, request: Refetch) -> bool:
+        """Whether a request repeats the last one, or asks for its next answer."""
+        return self.request in (request, replace(request, answered=request.answered - 1))
 
 
 class RefetchSource:
@@ -105,7 +116,7 @@ class RefetchSource:
     def __init__(self, membership: Membership) -> None:
         self.is_damaged: Callable[[], bool] = lambda: False
         self._membership = membership
-        self._transfers: dict[int, _Transfer] = {}
+        self._transfers: dict[Identity, _Transfer] = {}
 
     def answer(self, session: Session, request: Refetch) -> Refetched:
         """The next answer on a connection. Raises `PeerError` if the peer is of another cluster."""
@@ -118,17 +129,26 @@ class RefetchSource:
             return Refetched(False, refused=self._need_for(session.heard_at, peer, membership.ring))
         if request.stop > _FIRST_USER_KEY and (lacking := membership.residency.lacking(peer.region)):
             return Refetched(False, refused=f"it does not store {name_keys(lacking)}"[:1000])
-        if (transfer := self._transfers.get(session.connection)) is None:
+        transfer = self._transfers.get(peer)
+        resumes = transfer is not None and request.answered > 0 and transfer.continues(request)
+        if transfer is None or not (resumes or transfer.connection == session.connection):
+            self._end(peer)
             view = CommittedView(membership.database, b"")
-            transfer = self._transfers[session.connection] = self._begin(view, peer, membership.ring)
-        if transfer.answers is None or transfer.request != request:
-            transfer.request, transfer.answers = request, self._answers(transfer, request, peer.region)
+            transfer = self._transfers[peer] = self._begin(view, peer, membership.ring)
+        if transfer.answers is None or not transfer.continues(request):
+            transfer.answers, transfer.last = self._answers(transfer, request, peer.region), None
+        # Release 0.4 does not count its requests, and repeats none.
+        answer = transfer.last if resumes and transfer.request == request else None
+        transfer.request, transfer.connection, transfer.expires_at = request, session.connection, math.inf
         try:
-            answer = next(transfer.answers, Refetched(False, refused="it has sent that range already"))
+            if answer is None:
+                answer = transfer.last = next(
+                    transfer.answers, Refetched(False, refused="it has sent that range already")
+                )
             screen = membership.residency.screen(peer.region)
             return replace(answer, batch=screen(answer.batch)) if screen and answer.batch else answer
         except (StorageError, LogCutError, TooLargeError) as error:
-            self.link_lost(session.connection)
+            self._end(peer)
             reason = _TOO_LARGE if isinstance(error, TooLargeError) else str(error).partition(";")[0][:900]
             return Refetched(False, refused=f"it cannot read them either ({reason})")
 
@@ -197,7 +217,21 @@ class RefetchSource:
         source = "/".join(self._membership.identity[1:])
         yield Refetched(False, batch, bitmap, applied, horizon.common, "", source, shared, horizon.scopes)
 
-    def link_lost(self, connection: int) -> None:
-        """Release the view of a connection."""
-        if (transfer := self._transfers.pop(connection, None)) is not None:
+    def link_lost(self, now: float, connection: int) -> None:
+        """Release the view of a connection, or keep it for a while if a range is unfinished."""
+        for peer, transfer in list(self._transfers.items()):
+            if transfer.connection != connection:
+                continue
+            transfer.expires_at = now + SUSPENDED_SECONDS_MAX
+            if transfer.last is None or not transfer.last.more:
+                self._end(peer)
+
+    def expire(self, now: float) -> None:
+        """Release the views of peers that have not come back."""
+        for peer in [peer for peer, transfer in self._transfers.items() if transfer.expires_at <= now]:
+            self._end(peer)
+
+    def _end(self, peer: Identity) -> None:
+        if (transfer := self._transfers.pop(peer, None)) is not None:
+            transfer.answers = None  # the generator refers back to the transfer
             transfer.view.close()

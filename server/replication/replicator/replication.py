@@ -356,6 +356,7 @@ class Replicator:
         self._idleness.note_review(now)
         timed = beat or self.rests.changed
         self.links.check_dials(now)
+        self.refetches.expire(now)
         self._gateways.read_names(now)
         self.driver.check_links(now, beat=beat)
         self.waits.expire(now)
@@ -597,6 +598,9 @@ class Replicator:
             pass
         elif isinstance(link, Receiver) and isinstance(message, Answer):
             self.region.receive(now, link, message)
+            if message.states:
+                wanted = self.region.awaits(link, message)
+                self.path.send(link, link.confirm_part(message.number, message.states[-1], wanted))
         else:
             return self.driver.handle(now, link, message)
         return True
@@ -628,7 +632,8 @@ class Replicator:
             self.tenures.gate.link_lost(link)
         if self.pubsub is not None:
             self._effects += self.pubsub.link_lost(link)
-        for part in (self._relays, self._backfills, self._log_order, self.refetches, self.rests):
+        self.refetches.link_lost(now, link.session.connection)
+        for part in (self._relays, self._backfills, self._log_order, self.rests):
             part.link_lost(link.session.connection)
         self._state_gate.link_lost(link)
 

@@ -177,7 +177,7 @@ class Scheduler:
                 database, bitmap_of(partitions - {SYSTEM}, ring.partitions), ring.bits,
                 thorough=job.thorough, dry_run=job.dry_run, on_horizon=job.on_horizon, stable=self._horizon.highest,
                 withheld=self._membership.residency.withheld(peer.region),
-                entries_since=job.entries_since if SYSTEM in partitions else None,
+                entries_since=job.entries_since if SYSTEM in partitions else None, received=peer.transfers.received,
             )  # fmt: skip
             assert peer.receiver is not None, "a connected peer has a link"
             ended = partial(self._ended, name, partitions, job)

@@ -268,21 +268,12 @@ def test_a_stream_of_all_origins_sends_a_large_state_ahead_in_parts() -> None:
     assert stream.sent == {eu.origin: eu.applied[eu.origin]}
 
 
-def test_a_state_beyond_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_parts_out_of_order_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     eu, ap, batch, need = needing()
-    patch_compiled(monkeypatch, "everwrite.replica.staging.STATE_BYTES_MAX", 2 * PART_BYTES)
-    *parts, last = split_state(large_state(eu))
-    for part in parts:
-        assert ap.supply_state(need, part) is False
-    with pytest.raises(everwrite.TooLargeError, match="limit"):
-        ap.supply_state(need, last)
-    with pytest.raises(everwrite.TooLargeError, match="limit"):
-        reconcile(ap, eu)
-    assert ap.key_count() == 0
-    assert ap.digest_leaves() == rebuild(ap)
+    parts = split_state(large_state(eu))
     patch_compiled(monkeypatch, "everwrite.crdt.parts.WAITING_BYTES", 3 * PART_BYTES // 2)
-    assert ap.supply_state(need, parts[0]) is False
+    assert ap.supply_state(need, parts[1]) is False
     with pytest.raises(everwrite.TooLargeError, match="key 'large' has over"):
-        ap.supply_state(need, parts[1])
+        ap.supply_state(need, parts[2])
     ap[b"other"] = b"goes on"
     assert ap.apply_batch(batch) == need

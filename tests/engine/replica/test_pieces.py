@@ -36,6 +36,8 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     patch_compiled(monkeypatch, "everwrite.integrity.salvage.FRAME_STATES_BYTES", FRAME_BYTES)
     patch_compiled(monkeypatch, "everwrite.replica.frames.PIECE_BYTES", PIECE_BYTES)
     patch_compiled(monkeypatch, "everwrite.crdt.parts.PART_BYTES", 1 << 14)
+    patch_compiled(monkeypatch, "everwrite.replica.state_parts.SMALL_STATE_BYTES", FRAME_BYTES)
+    patch_compiled(monkeypatch, "everwrite.storage.spool.SPOOL_MEMORY_BYTES", FRAME_BYTES)
 
 
 def open_store(store_id: int, files: Any = None, **options: Any) -> Database:

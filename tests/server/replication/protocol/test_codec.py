@@ -37,6 +37,7 @@ from everwrite.server.replication.protocol.messages import (
     LeaseRequest,
     Message,
     Monitor,
+    PartsTaken,
     Probe,
     Published,
     PublishedAck,
@@ -113,6 +114,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(Reconciling, number=UNSIGNED, payload=st.binary(max_size=1000)),
     st.builds(Reroute, number=UNSIGNED, route=st.sampled_from(Route)),
     st.builds(Taken, size=UNSIGNED),
+    st.builds(PartsTaken, number=UNSIGNED, name=UNSIGNED, count=UNSIGNED),
     st.builds(Fragment, lane=st.integers(0, 3), data=st.binary(max_size=100)),
     st.builds(Goodbye, cause=st.text("abc_", max_size=60), message=st.text(st.characters(codec="utf-8"), max_size=200)),
 )
@@ -270,6 +272,7 @@ EXAMPLES: list[Message] = [
     Reroute(3, Route.RELAYING),
     Relayed(0xA1B2C3D4, b"\x05\x00", 2, TIMESTAMP, b"\x01\x02\x03"),
     Taken(70_000),
+    PartsTaken(7, 70_000, 3),
     Fragment(1, b"\x01\x02\x03"),
     Probe(70_000),
     Receipt(70_000),

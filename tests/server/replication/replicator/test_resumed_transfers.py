@@ -6,16 +6,24 @@ import random
 
 import pytest
 
+import everwrite
+from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import RingNode, initial_ring
+from everwrite.server.replication.protocol.large_answers import WINDOW_PARTS
 from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.transfers import SUSPENDED_SECONDS_MAX
+from everwrite.server.replication.replicator.backfills import Backfills
 from tests.support.bootstrap import FillingNetwork, StoreNode
 from tests.support.compiled import patch_compiled
-from tests.support.replication import Network
+from tests.support.replication import Network, errors
+from tests.support.sampling import seeds
+from tests.support.small_parts import use_small_parts
 
 VALUE_BYTES = 8000
+PART_BYTES = 4000
+LARGE_BYTES = 400_000
 
 
 class Resets:
@@ -69,6 +77,7 @@ def is_level(sender: StoreNode, receiver: StoreNode) -> bool:
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
     patch_compiled(monkeypatch, "everwrite.replica.resync.RESYNC_BATCH_BYTES", 20_000)
+    use_small_parts(monkeypatch, PART_BYTES)
 
 
 def test_a_resync_resumes_while_both_regions_write():
@@ -114,6 +123,7 @@ def test_a_suspended_resync_is_given_up_in_the_end():
     assert eu.keys() == us.keys()
 
 
+@pytest.mark.slow
 def test_a_fill_and_its_survey_go_on_after_resets(monkeypatch):
     monkeypatch.setattr("everwrite.reconcile.STATES_BYTES", 20_000)
     network, rng = FillingNetwork(3, 3), random.Random(1)
@@ -130,3 +140,139 @@ def test_a_fill_and_its_survey_go_on_after_resets(monkeypatch):
     network.check(written)
     assert resets.count >= 3
     assert resets.bytes < 2 * 250 * VALUE_BYTES
+
+
+def write_large(node: StoreNode, key: bytes = b"large") -> list[bytes]:
+    """Add about `LARGE_BYTES` to a set, and return the members."""
+    rng = random.Random(key)
+    members = [rng.randbytes(500) for _ in range(LARGE_BYTES // 500)]
+    node.store.set_time(node.clock_ms())
+    node.store.set(key).add(*members)
+    node.call("local_write")
+    return members
+
+
+def remove(node: StoreNode, member: bytes) -> None:
+    node.store.set_time(node.clock_ms())
+    node.store.set(b"large").discard(member)
+    node.call("local_write")
+
+
+def needs_pull(monkeypatch) -> tuple[Network, StoreNode, StoreNode, list[bytes]]:
+    """A sender whose next removal makes the receiver pull a large set."""
+    monkeypatch.setattr(Backfills, "_relayable", lambda *_: frozenset())
+    network, [us, eu, ap] = regions("us", "eu", "ap")
+    network.cut("us", "ap")
+    members = write_large(us)
+    network.run(1.0)
+    return network, eu, ap, members
+
+
+@pytest.mark.parametrize("way", ["resync", "pull"])
+def test_a_large_key_resumes_although_it_keeps_changing(way, monkeypatch):
+    if way == "pull":
+        network, sender, receiver, members = needs_pull(monkeypatch)
+    else:
+        network, [sender, receiver] = regions("us", "eu")
+        receiver.halt()
+        members = write_large(sender)
+        sender.store.compact(keep_log=False)
+        receiver.boot()
+    network.bytes_per_second = 200_000
+    resets = Resets(receiver, LARGE_BYTES // 2)
+    while not len(receiver.store.set(b"large")):
+        assert network.now < 60
+        remove(sender, members.pop())
+        network.run(0.2)
+    assert len(receiver.store.set(b"large")) > LARGE_BYTES // 1000
+    assert resets.count >= 2
+    network.run_until(lambda: receiver.store.digest() == sender.store.digest())
+
+
+@pytest.mark.parametrize("confirms", [True, False])
+def test_a_pulled_state_waits_for_a_peer_that_confirms_parts(confirms, monkeypatch):
+    if not confirms:  # as release 0.4
+        monkeypatch.setattr("everwrite.api.database.Database.unfinished_transfers", lambda _: None, raising=False)
+        patch_compiled(
+            monkeypatch, "everwrite.server.replication.protocol.receiver.check_part_follows", lambda *_: None
+        )
+    network, sender, receiver, members = needs_pull(monkeypatch)
+    network.heal("eu", "ap", 0.2)
+    remove(sender, members.pop())
+    start = len(sender.sent)
+    network.run_until(lambda: sum(len(data) for *_, data in sender.sent[start:]) > PART_BYTES)
+    network.run(0.1)
+    sent = sum(len(data) for *_, data in sender.sent[start:])
+    assert sent < (WINDOW_PARTS + 1) * PART_BYTES * 1.2 if confirms else sent > LARGE_BYTES
+    network.run_until(lambda: receiver.store.digest() == sender.store.digest())
+    assert set(errors(receiver)) <= {"timeout", "unreachable"}
+
+
+@pytest.mark.slow
+def test_a_fill_continues_a_large_key():
+    network = FillingNetwork(3, 3)
+    for number in range(4):
+        write_large(network.nodes["us-a"], b"large %d" % number)
+    network.run(1.0)
+    joined = network.join("us-d")
+    network.run(1.0)
+    resets = Resets(joined, LARGE_BYTES // 2)
+    network.change(Change(replace=(("us-c-0", RingNode("us-d-0", "us-d:1")),)))
+    network.settle()
+    assert joined.store.digest() == network.nodes["us-a"].store.digest()
+    assert resets.count >= 8
+
+
+def test_quorum_reads_fetch_large_keys_one_after_the_other():
+    network = FillingNetwork(3, 3)
+    asking, holding = network.nodes["us-a"], network.nodes["us-b"]
+    network.nodes["us-c"].halt()
+    keys = [b"large", b"larger"]
+    # Written by a store whose log never arrives.
+    with everwrite.open("/data", files=MemoryFiles(), background=False, now_ms=asking.clock_ms()) as gone:
+        for key in keys:
+            gone.set(key).add(*(b"%0500d" % number for number in range(400)))
+        gone[b"small"] = b"v"
+        holding.store.join_states(gone.answer(holding.store.question([*keys, b"small"])))
+    late = asking.ask([b"large"], 1, 0.06, ("us-b-0",))
+    network.run(1.0)
+    assert asking.answered[late] == 0
+    assert asking.store.unfinished_transfers() == {}
+    assert sum(len(data) for *_, data in holding.sent) < 200_000
+    tokens = [asking.ask(each, 1, 2.0, ("us-b-0",)) for each in ([b"large", b"small"], keys)]
+    network.run_until(lambda: all(token in asking.answered for token in tokens))
+    assert [asking.answered[token] for token in tokens] == [1, 1]
+    assert asking.store.digest() == holding.store.digest()
+
+
+@pytest.mark.parametrize("seed", seeds(200, 1))
+def test_regions_converge_on_large_keys_amid_resets_crashes_and_cut_logs(seed, monkeypatch):
+    use_small_parts(monkeypatch, 300)
+    (network, nodes), rng = regions("us", "eu", "ap"), random.Random(seed)
+    network.bytes_per_second = 100_000
+    added, removed = set(), set()
+    for step in range(150):
+        node, other = rng.sample(nodes, 2)
+        node.store.set_time(node.clock_ms())
+        members, action = node.store.set(b"large"), rng.random()
+        if action < 0.5:
+            members.add(*(new := [b"%d %d " % (step, number) * 8 for number in range(8)]))
+            added.update(new)
+        elif action < 0.7 and len(members):
+            members.discard(member := rng.choice(sorted(members)))
+            removed.add(member)
+        elif action < 0.8:
+            network.break_connections(node.name, other.name)
+        elif action < 0.86:
+            node.store.compact(keep_log=False)
+        elif action < 0.89:
+            node.restart(crash=True)
+        else:
+            (network.cut if action < 0.95 else network.heal)(node.name, other.name)
+        node.call("local_write")
+        network.run(rng.random() / 5)
+    network.delays.clear()
+    network.run_until(lambda: len({node.store.digest() for node in nodes}) == 1)
+    for node in nodes:
+        assert set(node.store.set(b"large")) == added - removed
+        assert node.failure is None

@@ -1,0 +1,104 @@
+"""Temporary bytes in memory or in a nameless file; see spool.pxd."""
+
+from libc.stdint cimport int64_t
+
+import os
+
+from everwrite.fs.files cimport OPEN_FRESH, Files
+from everwrite.storage.lsm_files cimport LsmFiles
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice, buffer_free, buffer_reserve, buffer_slice, put_bytes, slice_of
+from everwrite.util.status cimport Status, check
+
+cimport cython
+
+SPOOL_MEMORY_BYTES = 16 << 20
+
+
+cdef bytes scratch_path(LsmFiles lsm):
+    # No table has the number 0, and opening a map removes such a name if a crash has left it.
+    return os.fsencode(os.path.join(lsm.folder, f"{0:016d}.table.tmp"))
+
+
+cdef int open_nameless(Files files, const char* path) noexcept nogil:
+    cdef int status, handle = files.open(path, OPEN_FRESH)
+    if handle >= 0 and (status := files.unlink(path)) < 0:
+        files.close(handle)
+        return status
+    return handle
+
+
+# __dealloc__ needs `files`.
+@cython.no_gc_clear
+cdef class Spool:
+    """An empty spool whose file would be in the folder of `lsm`."""
+
+    def __cinit__(self, LsmFiles lsm not None):
+        self.handle = -1
+        self.files, self.path, self.memory_max = lsm.files, scratch_path(lsm), SPOOL_MEMORY_BYTES
+
+    def __dealloc__(self):
+        buffer_free(&self.memory)
+        if self.mapping != NULL:
+            self.files.unmap(self.mapping, self.size)
+        if self.handle >= 0:
+            self.files.close(self.handle)
+
+    def __len__(self):
+        return self.size
+
+    cdef int append(self, Slice data) noexcept nogil:
+        cdef int status = Status.OK
+        if self.handle < 0 and self.size + data.size > self.memory_max:
+            status = _move_to_file(self)
+        if status >= 0 and self.handle >= 0:
+            status = self.files.write(self.handle, self.size, data.data, data.size)
+        elif status >= 0 and put_bytes(&self.memory, data.data, data.size):
+            status = Status.ERR_MEMORY
+        if status < 0:
+            return status
+        self.size += data.size
+        return Status.OK
+
+    cdef int stay_in_memory(self) noexcept nogil:
+        cdef int64_t size
+        self.memory_max = <size_t>-1
+        if self.handle < 0:
+            return Status.OK
+        if buffer_reserve(&self.memory, self.size) < 0:
+            return Status.ERR_MEMORY
+        if (size := self.files.read(self.handle, 0, self.memory.data, self.size)) < 0:
+            return <int>size
+        self.files.close(self.handle)
+        self.handle, self.memory.size = -1, size
+        return Status.OK
+
+    cdef int view(self, Slice* data) noexcept nogil:
+        cdef int status = Status.OK
+        if self.handle >= 0 and self.mapping == NULL:
+            self.mapping = self.files.map(self.handle, self.size)
+            if self.mapping == NULL:
+                status = self.stay_in_memory()
+        data[0] = buffer_slice(&self.memory) if self.mapping == NULL else slice_of(self.mapping, self.size)
+        return status
+
+
+cdef int _move_to_file(Spool spool) noexcept with gil:
+    cdef const char* path = spool.path
+    cdef int handle, status
+    if (handle := open_nameless(spool.files, path)) < 0:
+        return handle
+    if spool.size and (status := spool.files.write(handle, 0, spool.memory.data, spool.size)) < 0:
+        spool.files.close(handle)
+        return status
+    spool.handle = handle
+    buffer_free(&spool.memory)
+    return Status.OK
+
+
+cdef Slice spooled_slice(object data) except *:
+    cdef Slice found
+    if type(data) is not Spool:
+        return bytes_slice(<bytes?>data)
+    check((<Spool>data).view(&found))
+    return found
