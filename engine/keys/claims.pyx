@@ -3,7 +3,9 @@
 cimport cython
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
+from libc.string cimport memcmp
 
+from everwrite.keys.order_checks cimport EFFECT_OUTSIDE, RACE_REPLACED
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_slice, put_u8, put_u64
 
 cdef enum:
@@ -41,7 +43,14 @@ cdef class Claims:
     cdef void report(self, int kind, Slice key, uint64_t origin) noexcept nogil:
         cdef size_t mark = self.races.size
         key.size = min(key.size, <size_t>RACE_KEY_BYTES_MAX)
-        if mark < RACES_BYTES_MAX and (
-            put_slice(&self.races, key) or put_u8(&self.races, <uint8_t>kind) or put_u64(&self.races, origin)
-        ):
+        # A withdrawal must fit after the race that it withdraws, so it has a reserve.
+        if mark >= <size_t>RACES_BYTES_MAX * (2 if kind == RACE_REPLACED else 1):
+            return
+        if put_slice(&self.races, key) or put_u8(&self.races, <uint8_t>kind) or put_u64(&self.races, origin):
             self.races.size = mark
+        elif kind == EFFECT_OUTSIDE and _repeats_previous(self.races.data, mark, self.races.size - mark):
+            self.races.size = mark      # every command of a refill reports it, and it counts once
+
+
+cdef inline bint _repeats_previous(const uint8_t* records, size_t start, size_t size) noexcept nogil:
+    return size <= start and memcmp(records + start - size, records + start, size) == 0

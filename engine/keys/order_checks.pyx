@@ -8,14 +8,15 @@ from everwrite.crdt.change cimport (
     PART_REGISTER, PART_REPLACEMENT, PART_SEEN, REGISTER_TOMBSTONE, Change, Part,
     dot_at, floor_at, is_eviction, part_next,
 )
-from everwrite.crdt.clock cimport Dot, vector_get
+from everwrite.crdt.clock cimport Dot, dot_compare, vector_get
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen, seen_covers
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.scores cimport SCORE_SIZE, score_of, score_of_bits
 from everwrite.crdt.state cimport (
-    IF_FIRST, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MULTI, KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM,
-    KIND_STRING, Head, Row, TtlWrite, head_context, head_count, head_deadline, head_kind, row_live, rows_find,
+    IF_FIRST, IF_GREATER, IF_SET, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE,
+    KIND_SORTED_SET, KIND_STREAM, KIND_STRING, Head, Row, TtlWrite, head_context, head_count, head_deadline, head_kind,
+    row_live, rows_find,
 )
 from everwrite.crdt.stream_format cimport STREAM_ENTRY, STREAM_GROUP
 from everwrite.keys.claims cimport CLAIM_PRESENT, CLAIM_TTL, CLAIM_TYPE, element_cell, key_cell
@@ -36,7 +37,7 @@ cdef struct Effects:
     uint64_t over           # the time of the write of the register that it replaces
     bint deletes, overwrites, replaces, expires
     bint refills            # it writes a key anew that its writer had evicted
-    bint saw_no_ttl
+    bint saw_no_ttl, needs_ttl
 
 
 cdef void depend_on(Keyspace keys, uint64_t key, uint64_t cell, uint64_t effects, uint64_t timestamp) noexcept nogil:
@@ -130,7 +131,7 @@ cdef Effects _effects_of(Keyspace keys, uint64_t key, const Change* change) noex
                 found.seen = max(found.seen, part.over.timestamp)
         elif part.tag == PART_EXPIRY and not found.expires:
             found.mask |= effect_bit(Effect.EFFECT_TTL if part.deadline else Effect.EFFECT_PERSIST)
-            found.saw_no_ttl = part.flags == IF_FIRST
+            found.saw_no_ttl, found.needs_ttl = part.flags == IF_FIRST, part.flags in (IF_GREATER, IF_SET)
         elif part.tag == PART_CLEAR:
             for i in range(part.dot_count):
                 if dot_at(part.dots, i).origin == keys.own_origin:
@@ -202,6 +203,31 @@ cdef uint64_t _passed_item(Keyspace keys, uint64_t removed) noexcept nogil:
     return found
 
 
+cdef bint _has_increments_of(Keyspace keys, int kind, uint64_t origin) noexcept nogil:
+    """Whether an element of the loaded key has a live increment by `origin`."""
+    cdef const Row* row
+    cdef bint found = False
+    cdef Walk walk
+    cdef Slice name
+    if not head_count(&keys.head, kind):
+        return False
+    cdef int status = keys.walk_elements(kind, &walk)
+    while status >= 0 and not found and walk_next(&walk, keys.lsm, &name) > 0:
+        status = walk_element(&walk, keys.lsm, &keys.element)
+        row = rows_find(keys.element.rows, keys.element.row_count, origin)
+        found = status >= 0 and row != NULL and row_live(row)
+    walk_free(&walk, keys.lsm)
+    return found
+
+
+cdef bint _loses_in_part(Keyspace keys, Dot replacement) noexcept nogil:
+    """Whether a replacement has lost, but its increments still count; see `op_end_refill`."""
+    return dot_compare(replacement, keys.head.replacement.dot) != 0 and (
+        _has_increments_of(keys, KIND_MAP, replacement.origin)
+        or _has_increments_of(keys, KIND_JSON, replacement.origin)
+    )
+
+
 cdef bint _hides_type(const Head* head) noexcept nogil:
     """Whether a value hides one of another type, as only SET does on one server."""
     return kinds_alive(head) > 1 and not (
@@ -229,7 +255,10 @@ cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint
         found = _missed_effect(keys, key, effect_bit(Effect.EFFECT_ON_TARGET), stable + 1)
         effects.mask &= 0 if effects.replaces else _clearing_effects()
     elif effects.replaces:
-        if replaced_at > stable:
+        if replaced_at <= stable:
+            # An empty result of this store has no record that could compete with it.
+            found = _missed_effect(keys, key, effect_bit(Effect.EFFECT_ON_TARGET), stable + 1)
+        elif not _loses_in_part(keys, change.dot):
             keys.claims.report(RACE_REPLACED, keys.loaded_key(), change.dot.origin)
         effects.mask = effect_bit(Effect.EFFECT_ON_TARGET)
     elif (effects.deletes or effects.overwrites or effects.refills) and _has_survivors(keys, &effects):
@@ -239,6 +268,9 @@ cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint
             found = Effect.EFFECT_OUTSIDE   # the delete may begin a replacement, too
     elif effects.saw_no_ttl and before.deadline and before.dot.origin == keys.own_origin:
         timestamp = min(timestamp, before.dot.timestamp)
+    elif effects.needs_ttl and was_live and head.tombstone and head_deadline(head) and not before.deadline:
+        # The key was deleted and written again here, without the TTL that the condition needs.
+        found = CLAIM_TTL * (head.dot.origin == keys.own_origin and head.dot.timestamp > stable)
     elif before.deadline and head_kind(head) and not (was_live or effects.expires or effects.overwrites):
         timestamp = stable + 1      # it would have ended the TTL, had it seen the key empty
     elif effects.removed_item and stable < keys.claims.get(Effect.EFFECT_ADD, key) < timestamp:
@@ -249,7 +281,10 @@ cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint
     if effects.mask & (effect_bit(Effect.EFFECT_ADD) | effect_bit(Effect.EFFECT_REMOVE)):
         effects.mask |= _follow_value_change(keys, change, key, stable)
     if effects.mask & effect_bit(Effect.EFFECT_TTL) and keys.claims.get(Effect.EMPTIED_AT, key) >= timestamp:
-        found = _missed_effect(keys, key, effect_bit(Effect.EFFECT_TTL), stable + 1) or found
+        # The TTL now counts as set after the refill, which a pop or another TTL may rule out.
+        found = _missed_effect(
+            keys, key, effect_bit(Effect.EFFECT_TTL) | effect_bit(Effect.EFFECT_REMOVE), stable + 1
+        ) or found
     if keys.claims.get(Effect.ANY_EFFECT, key) >= timestamp:
         if effects.mask & (effect_bit(Effect.EFFECT_TTL) | effect_bit(Effect.EFFECT_PERSIST)):
             # The old content will be restored, and this store's removals have missed it.

@@ -62,6 +62,8 @@ cdef void _check_defeated(Keyspace keys, const Change* change) noexcept nogil:
     if deleted.origin != keys.own_origin or dot_compare(change.deleted, change.dot) == 0:
         return
     while part_next(&r, &part) == 1:
+        if part.tag == PART_REGISTER and not part.flags:
+            check_nx_race(keys, change.dot, part.over)      # the join has skipped this part
         if _changes_value(&part):
             _report_race(
                 keys, _missed_by(keys, key_cell(keys.loaded_key()), 1 << CLAIM_TAKE, deleted), keys.loaded_key(),

@@ -127,8 +127,8 @@ cdef int _remove_dots(Keyspace keys, int kind, Slice name, Slice dots) noexcept 
 cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept nogil:
     cdef int64_t deadline_ms
     cdef int kind, status = keys.begin(key)
-    # An empty result competes too, though the key was missing here.
-    if status < 0 or (head_context(&keys.head, keys.own_origin) <= after and (status or not keys.is_shared(key))):
+    # An empty result for a missing key writes nothing, so a value that has not arrived yet survives.
+    if status < 0 or head_context(&keys.head, keys.own_origin) <= after:
         return min(status, 0)
     kind, deadline_ms = head_kind(&keys.head), head_deadline(&keys.head)
     if status == 0 and kind:

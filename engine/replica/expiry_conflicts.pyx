@@ -11,8 +11,8 @@ from everwrite.crdt.field_expiry cimport field_deadline, fields_due
 from everwrite.crdt.json_format cimport json_is_trace
 from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE, KIND_STRING, SPACE_USER, Element,
-    Head, Row, element_decode, head_context, head_deadline, head_decode, head_kind, head_write_dot, row_live, rows_find,
+    KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SPACE_USER, Element, Head, Row,
+    element_decode, head_context, head_deadline, head_decode, head_kind, head_write_dot, row_live, rows_find,
 )
 from everwrite.crdt.ttl_writes cimport ttl_setter
 from everwrite.keys.delete_wins cimport is_defeated
@@ -77,7 +77,7 @@ cdef class ExpiryConflicts:
             if _ends_expired(self.keys, &change, &ended):
                 status = merge_change(self.keys, &change)
                 return status if status < 0 or not head_kind(&self.keys.head) else self._queue_leftovers(ended)
-        elif deadline and _refills_evicted(self.keys, &change):
+        elif deadline and _refills_evicted(&change):
             return merge_change(self.keys, &change)
         elif change.flags & CHANGE_FULL_STATE:
             if _state_missed_ttl(self.keys, &change, &ended):
@@ -386,15 +386,12 @@ cdef bint _ended_by(const Change* change, Dot* ended) noexcept nogil:
     return False
 
 
-cdef bint _refills_evicted(Keyspace keys, const Change* change) noexcept nogil:
+cdef bint _refills_evicted(const Change* change) noexcept nogil:
     """Whether a change writes a key anew after its eviction, which a longer TTL would not have prevented."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     if change.flags & CHANGE_FULL_STATE:
-        # A state does not show why a lifetime has ended. An eviction is possible, and a list would be doubled.
-        return head_kind(&keys.head) == KIND_SEQUENCE and _state_missed_ttl(keys, change, &part.over) and (
-            keys.is_shared_in(keys.evicting_databases & keys.volatile_databases, keys.loaded_key())
-        )
+        return False    # a state does not show why a lifetime has ended, and an expired key must be repaired
     while part_next(&r, &part) == 1:
         if part.tag == PART_DEADLINE_OVER:
             return part_next(&r, &part) == 1 and part.tag == PART_SEEN

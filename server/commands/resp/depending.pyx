@@ -85,14 +85,24 @@ def define_dependencies(int index, dependencies):
             rule.scope, rule.when = DEPENDENCY_SCOPES.index(given.of), DEPENDENCY_CONDITIONS.index(given.when)
             rule.first, rule.step, rule.unless, rule.at_once = given.first, given.step, given.unless, given.at_once
             memcpy(rule.option, <const char*>option, len(option))
-            if rule.when != IF_COMBINED and rule.scope != OF_REPLY:
+            if not _needs_group(rule):
                 rules.only_in_groups = False
                 rules.count_min = min(rules.count_min, rule.first + 1 if option and not rule.unless else 0)
             rules.count += 1
 
 
+cdef inline bint _needs_group(const Dependency* rule) noexcept nogil:
+    return rule.when == IF_COMBINED or rule.scope == OF_REPLY
+
+
 cdef inline bint _needs_preceding(const Dependencies* rules, const Call* call) noexcept nogil:
-    return not rules.only_in_groups and call.count >= rules.count_min
+    cdef int i
+    if rules.only_in_groups or call.count < rules.count_min:
+        return False
+    for i in range(rules.count):
+        if not _needs_group(&rules.each[i]) and _options_match(call, &rules.each[i]):
+            return True
+    return False
 
 
 cdef void note_preceding(Keyspace keys, const Call* call, Preceding* before) noexcept nogil:
@@ -162,11 +172,13 @@ cdef bint _wins_unseen(Keyspace keys, Slice key) noexcept nogil:
 
 
 cdef bint _dependency_applies(const Call* call, const Dependency* rule, bint changed) noexcept nogil:
-    cdef size_t i
     if (rule.when == IF_UNCHANGED and changed) or (rule.when == IF_CHANGED and not changed):
         return False
-    if not has_steps() and (rule.when == IF_COMBINED or rule.scope == OF_REPLY):
-        return False
+    return (has_steps() or not _needs_group(rule)) and _options_match(call, rule)
+
+
+cdef bint _options_match(const Call* call, const Dependency* rule) noexcept nogil:
+    cdef size_t i
     if not rule.option[0]:
         return True
     for i in range(2, min(call.count, <size_t>OPTIONS_END)):
@@ -191,7 +203,7 @@ cdef void _depend(
     cdef size_t i
     cdef int kind
     if rule.scope in (OF_SOURCES_OF_FIRST, OF_SOURCES_OF_LAST):
-        _depend_on_source(keys, call, key, rule.scope == OF_SOURCES_OF_LAST, others)
+        _depend_on_source(keys, call, key, rule.scope == OF_SOURCES_OF_LAST, others, written, changed)
         return
     if rule.scope == OF_FIRST_KEY and walk.found > 1:
         return
@@ -235,17 +247,23 @@ cdef void _depend(
 
 
 cdef void _depend_on_source(
-    Keyspace keys, const Call* call, uint64_t source, bint stores_last, int needs
+    Keyspace keys, const Call* call, uint64_t source, bint stores_last, int needs, uint64_t written, bint changed
 ) noexcept nogil:
     cdef KeyWalk walk = keys_begin(call.command, call.args, call.count)
     while keys_next(&walk) and stores_last:
         pass
-    if key_cell(walk.key) != source:
-        keys.claims.put(Effect.LINK_TARGET, source, key_cell(walk.key))
+    cdef uint64_t target = key_cell(walk.key)
+    if target == source:
+        return
+    # A command that stores nothing counts as the earliest one, unless it follows a write of its source.
+    if changed or written:
+        keys.claims.put(Effect.LINK_TARGET, source, target)
         _record_dependency(keys, Deferred(source, source, effect_bit(Effect.EFFECT_ON_SOURCE), keys.clock.last, 0))
-        _depend_if_filled(source, needs)
-        # Later writes of the target are no part of the replacement, even after a delete.
-        mark_step(walk.key, StepFlag.STEP_READ)
+    if written and not changed:
+        _record_dependency(keys, Deferred(target, target, effect_bit(Effect.EFFECT_ON_TARGET), written, 0))
+    _depend_if_filled(source, needs)
+    # Later writes of the target are no part of the replacement, even after a delete.
+    mark_step(walk.key, StepFlag.STEP_READ)
 
 
 cdef double _score_bound(Slice text) noexcept nogil:

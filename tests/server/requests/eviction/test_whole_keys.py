@@ -269,10 +269,9 @@ def test_no_key_returns_after_a_delete_or_a_second_eviction(volatile):
     assert [region("dbsize") for region in volatile] == [0] * 3
 
 
-@pytest.mark.parametrize("by_state", [False, True])
-def test_a_longer_ttl_does_not_double_a_key_that_was_evicted_and_filled_again(three, by_state):
+def test_a_longer_ttl_does_not_double_a_key_that_was_evicted_and_filled_again(three):
     east, west, _ = three
-    fill = "rpush list 1 2 / expire list 900" + " / incrby counter 5 / expire counter 900" * (not by_state)
+    fill = "rpush list 1 2 / expire list 900 / incrby counter 5 / expire counter 900"
     for region in three:
         limit(region, "1gb", "volatile-lru")
     east.run(fill)
@@ -280,8 +279,25 @@ def test_a_longer_ttl_does_not_double_a_key_that_was_evicted_and_filled_again(th
     for_each_key(west, "expire", 2000)
     evict_all(east.after(west), "volatile-lru")
     east.run(fill)
+    collect_garbage(*(region.store for region in three))
+    assert [region.run("lrange list 0 -1 / get counter") for region in three] == [[[b"1", b"2"], b"5"]] * 3
+
+
+@pytest.mark.parametrize("by_state", [False, True])
+def test_a_longer_ttl_restores_a_list_that_has_expired_without_an_eviction(three, by_state):
+    east, west, _ = three
+    for region in three:
+        limit(region, "1gb", "volatile-lru")
+    east.run("rpush list 1 2 / expire list 100")
+    settle(*three)
+    west("expire", "list", 2000)
+    later = east.store.now_ms() + 200_000
+    for region in three:
+        region.store.set_time(later)
+    assert east("rpush", "list", 3) == 1
     if by_state:
         join_state(east.store, west.store, b"list")
-    collect_garbage(*(region.store for region in three))
-    expected = [[b"1", b"2"], None if by_state else b"5"]
-    assert [region.run("lrange list 0 -1 / get counter") for region in three] == [expected] * 3
+    exchange(east.store, west.store)
+    west.store.repair_expiry(100, wait=False)
+    settle(*three)
+    assert [sorted(region("lrange", "list", 0, -1)) for region in three] == [[b"1", b"2", b"3"]] * 3

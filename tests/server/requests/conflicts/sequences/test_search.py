@@ -9,9 +9,11 @@ from tests.server.requests.conflicts.sequences.domains import (
     DOMAINS,
     HASH,
     LATE,
+    LATER,
     LIST,
     OLD_TTL,
     SET,
+    SOON,
     STRING,
     ZSET,
     Domain,
@@ -78,6 +80,24 @@ def test_no_outcome_is_wrong_in_silence(tmp_path, name, policy, record_property)
     record_property("outcomes", dict(counts))
     assert sorted(silent, key=len)[:20] == []
     assert counts["RIGHT"]
+
+
+@pytest.mark.parametrize(
+    ("name", "policy", "setup", "east", "west"),
+    [
+        ("set stores", "lww", "sadd j x", "sunionstore k j", "srem j x / sunionstore k j"),
+        ("set stores", "lww", "sadd j x", "srem j x / sunionstore k j", "sunionstore k j"),
+        ("strings", "delete-wins", "", "set k @1 nx / del k / set k @1 nx", "set k @1 nx / del k"),
+        ("ttls", "lww", f"set k 9 / {OLD_TTL}", "persist k / del k / incr k", f"{LATER} gt"),
+        ("expiring lists", "lww", f"rpush k x / {SOON}", f"{LATE} / rpush k @", "[lpop k / rpush k @ / lpop k]"),
+        ("expiring lists", "lww", f"rpush k x / {SOON}", f"{LATE} / rpush k @", "lpop k / lpop k / rpush k @"),
+    ],
+)
+def test_races_that_a_sample_would_miss_are_reported(tmp_path, name, policy, setup, east, west):
+    with searching(tmp_path, DOMAINS[name], policy) as search:
+        cases = [Case(setup, (units(east, 1), units(west, 2)), timing) for timing in (SUCCESSIVE, ALTERNATING)]
+        verdicts = {outcome.verdict for outcome in search.judge(cases)}
+    assert verdicts - {Verdict.RIGHT, Verdict.CAUTIOUS} == {Verdict.REPORTED}
 
 
 def test_the_search_finds_a_race_that_nothing_reports(tmp_path, monkeypatch):
