@@ -146,7 +146,8 @@ PATTERNS: list[Pattern] = [
     *_each("get k{i}", "mget k{i} k{i} k{i}", "set k{i} 2", "mset k{i} 2 l{i} 2", "getdel k{i}", "delifeq k{i} 1",
            "incr k{i}", "decr k{i}", "incrby k{i} 5", "decrby k{i} 5", "incrbyfloat k{i} 0.5", "setex k{i} 1000 2",
            "psetex k{i} 1000000 2", "getset k{i} 2", "getex k{i} ex 1000", before=_SMALL),
-    *_each("delex k{i} ifeq 1", "digest k{i}", "msetex 2 k{i} 2 l{i} 2 ex 1000", before=_SMALL),
+    *_each("delex k{i} ifeq 1", "digest k{i}", "msetex 2 k{i} 2 l{i} 2 ex 1000", "increx k{i} byint 5",
+           before=_SMALL),
     *_each("setnx out{i} 1", "msetnx out{i} 1", "bitop not out{i} text", after=_STORED),
     Pattern("lcs k{i} l{i}", before="mset k{i} a-common-subsequence l{i} the-longest-of-sequences"),
     *_each("get text", "strlen text", "getrange text {i} {j}", "substr text {i} {j}", "setrange text {i} {serial}",
@@ -246,6 +247,7 @@ PATTERNS: list[Pattern] = [
     Pattern("xdel queue {n}-{serial}", before=_DELIVER),
     Pattern("xdelex queue ids 1 {n}-{serial}", before=_DELIVER),
     Pattern("xackdel queue g ids 1 {n}-{serial}", before=f"{_DELIVER} / {_READ_NEW}"),
+    Pattern("xnack queue g fail ids 1 {n}-{serial}", before=f"{_DELIVER} / {_READ_NEW}", after=_ACKNOWLEDGE),
     Pattern("xtrim queue minid {n}-{serial}", before=_DELIVER),
     *_each("flushdb", "flushall", before=_SMALL, database=5),
 ]  # fmt: skip

@@ -32,6 +32,6 @@ def follow_and_cut_over(run, rng, fault):
         if '"gaps"' not in said:
             raise Stuck(f"the cut-over has failed: {said[-900:]}")
         for line in said.splitlines():
-            if line.startswith('{"message": "different:'):
+            if line.startswith('{"message": "different:') or "the cut-over is unfinished" in line:
                 run.report("tools do their whole job", f"live export, {region}", line)
         copies.check_export(run, target, region, dict(run.ledger.settled), said)

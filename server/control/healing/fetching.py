@@ -30,6 +30,9 @@ __all__ = ["RepairRun", "ask_peer"]
 logger = logging.getLogger("everwrite.healing")
 
 DIAL_SECONDS: Final = 3.0
+# Outlasts a short outage. A peer that is gone must not delay the next one for long.
+REDIALS: Final = 4
+REDIAL_SECONDS: Final = 0.5
 SILENCE_SECONDS: Final = 15.0
 READ_BYTES: Final = 1 << 18
 RETRY_SECONDS: Final = (0.25, 30.0)
@@ -125,11 +128,12 @@ class RepairRun:
 
 
 async def ask_peer(config: NodeConfig, peer: PeerAddress, exchange: Generator[Refetch, Message, str]) -> str:
-    """Run `exchange`, on a new connection whenever one that has brought an answer is lost.
+    """Run `exchange`, on a new connection whenever one is lost after the peer has begun to answer.
 
     Returns its result, or why it broke off. Raises a local `StorageError`.
     """
     request: Refetch | str = next(exchange)
+    redials = 0
     while isinstance(request, Refetch):
         first = request
         try:
@@ -141,7 +145,12 @@ async def ask_peer(config: NodeConfig, peer: PeerAddress, exchange: Generator[Re
         except StorageError:
             raise  # an OSError, but a local one
         except (*CONNECTION_ERRORS, trio.TooSlowError):
-            if request is first:
+            if request is not first:
+                redials = REDIALS
+            elif redials:
+                redials -= 1
+                await trio.sleep(REDIAL_SECONDS)
+            else:
                 return "it is unreachable"
         except EverwriteError as error:
             return str(error) or "it has closed the connection"

@@ -248,6 +248,8 @@ cdef class Sender:
 
     def suspend(self, double now):
         """The connection is lost: leave what can resume to the `Transfers`."""
+        if self._pulls is None:
+            return  # it was refused before it began to send
         self._transfers.disconnected(now, self._pulls.unconfirmed)
         self._pulls.clear()
         self._asks.clear()

@@ -150,7 +150,7 @@ class Web:
         self.remote.servers[BACKUP] = self.backups.serve
 
         async def disks() -> list[Disk]:
-            return disks_in(await self.inspector.status(), has_residency=core.membership.residency.active)
+            return disks_in(await self.inspector.status())
 
         answers = {"ew.coverage": self.backups.listing_coverage, "ew.disks": disks}
         redis.control.add(json_commands(self.frontend, answers))

@@ -123,10 +123,7 @@ def _of_slow_log(run: Callable[[Client, list[bytes]], object]) -> Callable[[Clie
 
 
 class LatencySpikes:
-    """By event, the worst duration of each second in which it took `threshold_ms` or longer.
-
-    A threshold of 0 records no commands, but still the loop's `stalls`.
-    """
+    """By event, the worst duration of each second with a command or stall of `threshold_ms` or more; 0: none."""
 
     def __init__(self, stalls: Stalls) -> None:
         self.threshold_ms = 0
@@ -136,22 +133,19 @@ class LatencySpikes:
 
     def add(self, event: str, seconds: int, milliseconds: int) -> None:
         """Record a duration if it is a spike."""
-        if 0 < self.threshold_ms <= milliseconds:
-            self._record(event, seconds, milliseconds)
-
-    def _read_stalls(self) -> None:
-        recent, unread = list(self._stalls.recent), self._stalls.count - self._stalls_read
-        self._stalls_read = self._stalls.count
-        for stall in recent[max(len(recent) - unread, 0) :]:
-            if stall.duration_ms >= self.threshold_ms:
-                self._record(STALL_EVENT + stall.cause, stall.at_ms // 1000, stall.duration_ms)
-
-    def _record(self, event: str, seconds: int, milliseconds: int) -> None:
+        if not 0 < self.threshold_ms <= milliseconds:
+            return
         samples = self._samples.setdefault(event, deque(maxlen=LATENCY_SAMPLES_MAX))
         self._worst[event] = max(self._worst.get(event, 0), milliseconds)
         if samples and samples[-1][0] == seconds:
             milliseconds = max(milliseconds, samples.pop()[1])
         samples.append([seconds, milliseconds])
+
+    def _read_stalls(self) -> None:
+        recent, unread = list(self._stalls.recent), self._stalls.count - self._stalls_read
+        self._stalls_read = self._stalls.count
+        for stall in recent[max(len(recent) - unread, 0) :]:
+            self.add(STALL_EVENT + stall.cause, stall.at_ms // 1000, stall.duration_ms)
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""

@@ -33,14 +33,14 @@ Send = Callable[[Sequence[tuple[bytes, ...]], int | None], list[Any]]
 class Disk(msgspec.Struct, frozen=True):
     """A data node in the reply to EW.DISKS.
 
-    `share`: its part of its region's keys. `gets_all`: no residency rule can keep the asked region's writes from it.
+    `share`: its part of its region's keys. `in_region`: it is in the asked node's region.
     """
 
     node: str
     headroom_bytes: int
     used_bytes: int
     share: float
-    gets_all: bool
+    in_region: bool
 
 
 class Limit(NamedTuple):
@@ -81,13 +81,13 @@ class Load(NamedTuple):
     deleted: Callable[[], Iterable[tuple[int, Sequence[bytes]]]] = tuple
 
 
-def disks_in(status: Mapping[str, Any], *, has_residency: bool) -> list[Disk]:
+def disks_in(status: Mapping[str, Any]) -> list[Disk]:
     """The disks of the data nodes that have reported theirs in a cluster's status."""
     partitions = {each["region"]: each["ring"]["partitions"] for each in status["regions"] if each["ring"]}
     return [
         Disk(
             f"{each['region']}/{each['node']}", each["vitals"]["disk_headroom_bytes"], each["disk_bytes"] or 0,
-            each["partitions"] / partitions[each["region"]], each["region"] == status["region"] or not has_residency,
+            each["partitions"] / partitions[each["region"]], each["region"] == status["region"],
         )
         for each in status["nodes"]
         if each["partitions"] and each["region"] in partitions
@@ -100,13 +100,14 @@ class Capacity:
 
     Attributes:
         limits: By database, as of the last look. Databases without a limit are absent.
+        is_blind: Whether the node refuses INFO, so that no limit is known.
         is_tight: Whether `shortage` has found that a limit or a disk may be reached.
     """
 
     def __init__(self, send: Send, warn: Callable[[str], object]) -> None:
         self._send, self._warn = send, warn
+        self.is_blind = self.is_tight = False
         self.limits = self._read_limits()
-        self.is_tight = False
 
     def shortage(self, load: Load, *, allow_eviction: bool) -> str:
         """Why a load does not fit, for an error; empty if it does. It is read only if it may not fit."""
@@ -114,7 +115,7 @@ class Capacity:
         bytes_max = EXPANSION_MAX * (float("inf") if load.source_bytes is None else load.source_bytes)
         disks = [each for each in self._read_disks() if each.share * bytes_max > each.headroom_bytes]
         self.is_tight = bool(self.limits or disks)
-        growth, stored_bytes = self._measure(load, range(DATABASES) if disks else limits, compresses=bool(disks))
+        growth, stored_ratio = self._measure(load, range(DATABASES) if disks else limits, compresses=bool(disks))
         for limit in dict.fromkeys(limits.values()):
             added = sum(growth[number] for number, its in limits.items() if its == limit)
             needed = added + limit.used * (load.existing != "flush")
@@ -126,13 +127,18 @@ class Capacity:
                     + "; for a cache, add --allow-eviction"
                     * limit.evicts
                 )
+        kept = growth.total()
+        for limit in set(self.limits.values()) - set(limits.values()):
+            added = sum(growth[number] for number, its in self.limits.items() if its == limit)
+            kept -= max(added - (limit.size - limit.used * (load.existing != "flush")), 0)  # will be evicted
         for disk in disks:
-            needed = int(disk.share * stored_bytes)
+            needed = int(disk.share * kept * stored_ratio)
             if needed > (room := disk.headroom_bytes + disk.used_bytes * (load.existing == "flush")):
                 text = f"the keys would take about {needed:,} bytes on {disk.node}, whose disk has room for {room:,}"
-                if disk.gets_all:
+                if disk.in_region:
                     return f"{text}. Enlarge its volume, or delete data"
-                self._warn(f"{text}, unless residency rules keep them out of its region")
+                # A full disk elsewhere must not keep an operator from recovering this region.
+                self._warn(f"{text}. Replication to it may stop until it has room")
         return ""
 
     def evicting(self, databases: Iterable[int]) -> list[int]:
@@ -157,8 +163,8 @@ class Capacity:
         before, self.limits = self.limits, self._read_limits()
         return {n for n, limit in self.limits.items() if limit.evicted > (before[n].evicted if n in before else 0)}
 
-    def _measure(self, load: Load, databases: Collection[int], *, compresses: bool) -> tuple[Counter[int], int]:
-        """By database, the growth under `maxmemory`; and with `compresses` a low estimate of the growth on disk."""
+    def _measure(self, load: Load, databases: Collection[int], *, compresses: bool) -> tuple[Counter[int], float]:
+        """By database, the growth under `maxmemory`; and with `compresses` a low estimate of disk bytes per byte."""
         growth, gross, compressed = Counter[int](), 0, 0
         for database, batch in load.batches() if databases else ():
             if database not in databases:
@@ -174,7 +180,7 @@ class Capacity:
         for database, keys in load.deleted() if databases else ():
             growth[database] -= sum(self._sizes(database, keys)) if database in databases else 0
         # The keys that go are assumed to compress like those that come.
-        return growth, compressed * growth.total() // max(gross, 1)
+        return growth, compressed / max(gross, 1)
 
     def _sizes(self, database: int, keys: Sequence[bytes]) -> list[int]:
         replies = self._send([(b"MEMORY", b"USAGE", key, b"SAMPLES", b"%d" % SIZE_SAMPLES) for key in keys], database)
@@ -204,6 +210,7 @@ class Capacity:
         while (fields := self.info(b"memory", b"stats")).get("maxmemory_counting") == "1":
             time.sleep(POLL_SECONDS)
         if not fields:
+            self.is_blind = True
             self._warn("the cluster's maxmemory and disks cannot be checked without +info, so it may evict keys")
         limits = {}
         for number in range(DATABASES):

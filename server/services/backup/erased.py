@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from everwrite.server.services.backup.nodes import Nodes
     from everwrite.server.services.backup.repository import Repository
 
-__all__ = ["erased_keys", "erasures_of", "record_erasures", "recorded_erasures", "repository_erasures"]
+__all__ = ["concerns", "erased_keys", "erasures_of", "record_erasures", "recorded_erasures", "repository_erasures"]
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -52,13 +52,18 @@ def recorded_erasures(repository: Repository, image: Image) -> set[Order]:
     return found | repository_erasures(repository, image.at_ms, {each.store_id for each in image.backup.sources})
 
 
+def concerns(order: Order, cluster_stores: Iterable[int], at_ms: int, stores: set[int]) -> bool:
+    """Whether an erasure of the cluster with `cluster_stores` applies to the state of some `stores` at a time."""
+    # A later cluster has no marks of the erasure, and may use the names again.
+    return at_ms <= order.at_ms or not stores.isdisjoint(cluster_stores)
+
+
 def repository_erasures(repository: Repository, at_ms: int, stores: set[int]) -> set[Order]:
     """Those of a repository's erasures that concern the state of some stores at a time. Raises `EverwriteError`."""
     found = set()
     for name in repository.destination.sizes("erasures"):
         record = None if "/." in name else repository.read_record(name, _Record)
-        # A later cluster in the same repository has no marks of the erasure, and may use the names again.
-        if record and (at_ms <= record.order.at_ms or stores.intersection(record.stores)):
+        if record and concerns(record.order, record.stores, at_ms, stores):
             found.add(record.order)
     return found
 

@@ -20,20 +20,22 @@ from everwrite.replica.shredding import Shredder, drop_keys
 from everwrite.server.commands.handlers.erasures import Erasure, Order, Stage, orders_in
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.region_health.rpo import Missed
+from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.requests.conflicts.journal import Journal
 
 __all__ = ["erase_restored", "erasures_in"]
 
 
-def erasures_in(path: Path, scratch: Path | None) -> list[Order]:
-    """The erasures that a stopped node's data directory or an offline backup knows of. Raises an `EverwriteError`."""
+def erasures_in(path: Path, scratch: Path | None) -> tuple[list[Order], list[int]]:
+    """The erasures and store ids that a data directory or an offline backup knows of. Raises an `EverwriteError`."""
     if (path / MARKER).exists():
         # Opening a backup would turn it into a store.
         with tempfile.TemporaryDirectory(dir=scratch) as copy:
             restore(path, copy)
             return erasures_in(Path(copy), None)
     with _opened(path) as store:
-        return [order for order in orders_in(store) if not order.dry_run]
+        stores = [origin >> 16 for origin in (store.origin, *store.applied, *origin_names(store))]
+        return [order for order in orders_in(store) if not order.dry_run], stores
 
 
 def erase_restored(path: Path, orders: Collection[Order]) -> int:

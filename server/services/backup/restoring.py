@@ -25,6 +25,7 @@ from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules
 from everwrite.server.common.settings.global_settings import regional_prefixes
 from everwrite.server.common.settings.instance_settings import instances_in
+from everwrite.server.common.settings.memory_settings import limit_path
 from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.services.backup.capacity import Capacity
 from everwrite.server.services.backup.config_writer import add_homes, add_scripts, add_settings, add_users
@@ -294,6 +295,11 @@ class Restore:
             self._check_scopes(image, nodes, adds_settings=config)
             residency.check(image, self.scope, spared, keeps_rules=self.config is not False)
             capacity = Capacity(partial(_send, client_of), result.warnings.append)
+            if capacity.is_blind and not self.allow_eviction and _has_limit(nodes):
+                raise BackupError(
+                    "nothing was restored: the cluster's maxmemory cannot be checked, because the user may not run "
+                    "INFO. Give it +info, or add --allow-eviction"
+                )
             if shortage := capacity.shortage(writer.load(image, self.existing), allow_eviction=self.allow_eviction):
                 raise BackupError(f"nothing was restored: {shortage}")
             if self.dry_run:
@@ -329,7 +335,11 @@ class Restore:
         writer.write(image, self.existing)
         if self.existing == "replace":
             writer.delete_others(image)
-        capacity.settle(self.scope.databases)
+        if (exceeded := capacity.settle(self.scope.databases)) and not self.allow_eviction:
+            raise BackupError(
+                f"the cluster is above its {exceeded.setting}, and will evict keys: raise it, or accept that with "
+                "--allow-eviction"
+            )
         risen, is_sharded = capacity.look(), len(target.holdings.get(target.node, ())) < 1 << target.bits
         # Without evictions, a missing key is one that a client has deleted, which is no failure.
         suspects = [number for number in capacity.evicting(self.scope.databases) if number in risen or is_sharded]
@@ -361,6 +371,11 @@ class Restore:
                         f"{what} is regional in the backup and global in the cluster, so nothing was restored: "
                         f"run `everwrite config set {path}=regional`, or choose other {others}"
                     )
+
+
+def _has_limit(nodes: Nodes) -> bool:
+    settings = nodes.settings()
+    return any(settings.get(limit_path(number)) not in (None, "", "0", 0) for number in (None, *range(DATABASES)))
 
 
 def _send(client_of: Callable[[int], Client], commands: Sequence[tuple[bytes, ...]], database: int | None) -> list[Any]:

@@ -10,9 +10,9 @@ from pathlib import Path
 import click
 
 from everwrite.fs.files import PosixFiles
-from everwrite.integrity.backup import BackupInfo, read_marker, restore
+from everwrite.integrity.backup import MARKER, BackupInfo, read_marker, restore
 from everwrite.server.commands.handlers.erasures import Order
-from everwrite.server.services.backup.erased import erasures_of, repository_erasures
+from everwrite.server.services.backup.erased import concerns, erasures_of, repository_erasures
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.offline_erasure import erase_restored, erasures_in
 from everwrite.server.services.backup.repository import Repository
@@ -43,12 +43,17 @@ def _erasures(
     if re.match("(?i)s3://", source) or Path(source, "REPOSITORY").is_file():
         (repository := open_repository(source)).catalog()  # checks the destination and the key
         return [*repository_erasures(repository, info.moment_ms, {info.origin >> 16})]
+    if Path(source, MARKER).is_file() and read_marker(PosixFiles(), source).moment_ms < info.moment_ms:
+        raise click.BadParameter(f"{source!r} is older than the backup to restore", param_hint="--erasures-from")
     if Path(source, "IDENTITY").is_file():
-        return erasures_in(Path(source), scratch)
-    if Path(source).exists() or not re.search(r"://|:\d+$", source):
+        orders, stores = erasures_in(Path(source), scratch)
+    elif Path(source).exists() or not re.search(r"://|:\d+$", source):
         raise click.BadParameter(
             f"{source!r} is no HOST:PORT, backup destination, offline backup or data directory",
             param_hint="--erasures-from",
         )
-    with node_session(NodeAddress().convert(source, None, None)) as fetch:
-        return erasures_of(Nodes(fetch))
+    else:
+        with node_session(NodeAddress().convert(source, None, None)) as fetch:
+            nodes = Nodes(fetch)
+            orders, stores = erasures_of(nodes), nodes.layout().stores
+    return [order for order in orders if concerns(order, stores, info.moment_ms, {info.origin >> 16})]

@@ -158,7 +158,7 @@ def suggest(source: str, sample: int, own: tuple[str, ...], output: str, **files
 @preset.command()
 @node_option
 def races(address: str) -> None:
-    """Print a preset file that ends the races that `everwrite status` reports.
+    """Print a preset file that ends the reported races.
 
     Review it, and pass it to `everwrite preset apply`.
     """

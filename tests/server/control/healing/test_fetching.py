@@ -1,5 +1,6 @@
 """What a repair reports. Logs outlast an erasure, and the status reaches every region."""
 
+import itertools
 from random import Random
 from types import SimpleNamespace
 
@@ -10,7 +11,7 @@ from everwrite.errors import ProtocolError, TooLargeError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.table_repair import ALL_LEAVES, TableRepair, leaf_bitmap
 from everwrite.server.control.healing import fetching
-from everwrite.server.replication.protocol.messages import Refetched
+from everwrite.server.replication.protocol.messages import Refetch, Refetched
 from everwrite.server.replication.protocol.peer import PeerAddress
 from tests.engine.integrity.test_table_repair import NOW_MS, flip_at, open_store
 from tests.simulation.storage_faults import table_paths
@@ -50,3 +51,27 @@ def test_a_stalled_repair_names_the_table_and_no_key(error, caplog, monkeypatch)
         assert table in text
         assert "no good copy of 1 range of keys (eu-1: " in text
         assert "secret" not in text
+
+
+@pytest.mark.parametrize(("refusals", "result"), [(fetching.REDIALS, "done"), (99, "it is unreachable")])
+def test_an_exchange_outlasts_a_short_outage(monkeypatch, refusals, result):
+    dials, answers = itertools.count(), iter([None, ConnectionResetError(), None])
+
+    async def connect(_config, _peer):
+        if 0 < next(dials) <= refusals:
+            raise ConnectionRefusedError
+        return SimpleNamespace(write=len, close=list)
+
+    async def answer(_tls, _decoder):
+        if error := next(answers):
+            raise error
+
+    def exchange():
+        yield Refetch(b"", b"z", b"", b"")
+        yield Refetch(b"", b"z", b"", b"", answered=1)
+        return "done"
+
+    monkeypatch.setattr(fetching, "_connect", connect)
+    monkeypatch.setattr(fetching, "_answer", answer)
+    monkeypatch.setattr(fetching, "REDIAL_SECONDS", 0)
+    assert trio.run(fetching.ask_peer, None, None, exchange()) == result

@@ -2,9 +2,10 @@
 
 import random
 
+import msgspec
 import pytest
 
-from everwrite.server.services.backup.capacity import Capacity
+from everwrite.server.services.backup.capacity import Capacity, Disk, Incoming, Load
 from tests.server.services.backup.conftest import serving
 from tests.server.services.backup.test_backup import fill
 from tests.support.volumes import volume
@@ -70,3 +71,31 @@ def test_data_that_exceeds_a_disk_is_refused_unless_it_compresses(ew, server, to
         )
         status, _, err = copy(lambda: random.randbytes(8) * 1000)
         assert (status, "disk" in err, small.redis.llen("list")) == (0, False, 2000)
+
+
+def shortage(info, disk, *, allow_eviction=False):
+    """The verdict on 1 MB of incompressible keys, and the warnings."""
+    replies = {b"INFO": b"everwrite_version:0.5.0\r\n" + info, b"EW.DISKS": msgspec.json.encode([disk])}
+    keys = [Incoming(b"%d" % number, 1000, [random.randbytes(1000)]) for number in range(1000)]
+    warnings = []
+    capacity = Capacity(lambda commands, _: [replies[command[0]] for command in commands], warnings.append)
+    return capacity.shortage(Load(lambda: [(0, keys)], None, "absent"), allow_eviction=allow_eviction), warnings
+
+
+@pytest.mark.parametrize(("size", "fits"), [(100_000, True), (900_000, False)])
+def test_keys_that_may_be_evicted_need_no_disk(size, fits):
+    info = b"maxmemory:%d\r\nused_memory:0\r\nevicted_keys:0\r\nmaxmemory_policy:allkeys-lru" % size
+    assert (shortage(info, Disk("a/a-0", 500_000, 0, 1.0, True), allow_eviction=True)[0] == "") == fits
+
+
+def test_a_full_disk_in_another_region_is_a_warning():
+    refusal, [warning] = shortage(b"", Disk("b/b-0", 0, 0, 1.0, False))
+    assert (refusal, "on b/b-0" in warning) == ("", True)
+
+
+def test_a_restore_that_cannot_see_a_limit_is_refused(ew, server, limit, monkeypatch):
+    fill(server, 10)
+    ew.backup(server)
+    limit(1_000_000)
+    monkeypatch.setattr(Capacity, "info", lambda *_: {})
+    assert "Give it +info" in ew.refusal(1, "restore", "repo", "--node", server.address, "--existing=overwrite")

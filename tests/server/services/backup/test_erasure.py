@@ -169,4 +169,11 @@ def test_an_offline_restore_applies_the_erasures_of_any_later_source(ew, tmp_pat
     assert restored("new", "repo", "later") == (0, [b"MARKER:text", b"other"], True, True)
     assert "--erasures-from" in ew.run("restore", "old", "plain")[2]
     assert "is no HOST:PORT" in ew.refusal(2, "restore", "old", "never", "--erasures-from=typo")
+    assert "is older than" in ew.refusal(2, "restore", "new", "never", "--erasures-from=old")
     assert not (tmp_path / "never").exists()
+
+    # Another cluster has since used the name.
+    with serving(tmp_path / "successor") as node:
+        node.redis.set("MARKER:text", "theirs")
+    ew.json("backup", "successor/data", "theirs")
+    assert restored("theirs", "node/data", "spared") == (0, [b"MARKER:text"], True, True)

@@ -160,8 +160,10 @@ def test_a_stall_is_listed_with_its_cause(server):
     assert stall["duration_seconds"] >= 0.05
     assert server.http("GET", "/v1/cluster/stalls", "shop")[0] == 403
     with server.connect("admin") as peer:
+        peer.ask("CONFIG", "SET", "latency-monitor-threshold", 50)
         assert f"stall-{stall['cause']}".encode() in peer.ask("LATENCY", "LATEST")
         assert stall["explanation"].encode() in peer.ask("LATENCY", "DOCTOR")
+        peer.ask("CONFIG", "SET", "latency-monitor-threshold", 0)
 
 
 def test_a_node_that_does_not_know_a_topic_is_listed_as_missing(server, monkeypatch):
