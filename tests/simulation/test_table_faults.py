@@ -109,6 +109,7 @@ def test_a_resync_keeps_its_link_while_its_receiver_has_an_unreadable_table():
     region.wait(0.2)
     assert source.store.reclaim_space(truncate_log=True)
     region.network.heal(source, behind)
+    behind.disk.may_be_damaged = True
     behind.start()
     keep_system_resident(behind.store.database)
     behind.disk.files.fail("read", path=".table", times=-1)
