@@ -75,9 +75,9 @@ def test_it_reaches_no_region_feed_backup_or_subscriber_and_a_later_write_at_one
         assert "discarded" not in tail.output()
         client.publish("news", "last")
         assert [each.get_message(timeout=30)["data"] for each in subscribers] == [b"last"] * 2
-        client.delete("k", "weak")
+        assert client.delete("k", "weak", "lives on") == 3
         run(tmp_path, "restore", "backups", address)
-        assert client.mget("k", "weak") == [b"committed", b"acknowledged"]
+        assert client.mget("k", "weak", "lives on") == [b"committed", b"acknowledged", b"v"]
 
 
 def test_replication_pauses_rather_than_flush_it_while_the_region_has_no_leader(tmp_path):
