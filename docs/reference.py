@@ -18,6 +18,7 @@ from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.common.settings import global_settings
 from everwrite.server.common.settings.config import SETTINGS
+from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS
 from everwrite.server.control.region_health import health
 from everwrite.server.replication.protocol import protocol
 from everwrite.server.services.web.app import routes_of
@@ -96,6 +97,20 @@ def redis_commands() -> str:
         ([outcome.name.lower(), outcome.value] for outcome in Outcome),
     )
     return "\n".join([outcomes, *(command_group(group, rows) for group, rows in groups.items())])
+
+
+def main_settings() -> str:
+    """The settings that most operators need."""
+    node = {setting.path: setting for setting in SETTINGS}
+    cluster = dict(zip(global_settings.paths(), global_settings.KINDS.values(), strict=True))
+    rows = [
+        *(
+            [f"`{s.path}`", "node", s.default and f"`{s.default}`", s.description]
+            for s in map(node.__getitem__, MAIN_NODE_SETTINGS)
+        ),
+        *([f"`{path}`", "cluster", cluster[path].default, cluster[path].meaning] for path in MAIN_CLUSTER_SETTINGS),
+    ]
+    return table(["Setting", "Of", "Default", "Meaning"], rows)
 
 
 def node_settings() -> str:
@@ -202,6 +217,7 @@ def http_routes() -> str:
 
 BLOCKS: dict[str, Callable[[], str]] = {
     "redis-commands": redis_commands,
+    "main-settings": main_settings,
     "node-settings": node_settings,
     "cluster-settings": cluster_settings,
     "metrics": metrics,

@@ -70,7 +70,7 @@ ROWS: tuple[Row, ...] = (
         keys=(key(1, "RW update"),), run=loading.load,
         merge=merges.LOADS),
     Row("ew.override", -3, "write noscript no_multi internal no_touch", "", "0.4.0",
-        "Internal: cancel a former owner's late writes to a key",
+        "Internal: cancel a former home's late writes to a key",
         keys=(key(1, "RW update"),), run=overriding.run_override,
         merge=merges.LOADS),
     Row("ew.erase", 4, "write noscript no_multi internal no_touch", "", "0.4.0",

@@ -112,7 +112,7 @@ def _of_takeovers(rules: EffectiveRules) -> Iterator[str]:
         if each.number not in regional_in(settings):
             stored += [database_prefix(each.number) + prefix for prefix in kept]
         if holder in rules.state.drained:
-            yield f"{holder} cannot serve {each} while it is drained: see `everwrite database list` and `region list`"
+            yield f"{holder} cannot serve {each} while it is drained: see `everwrite ownership` and `everwrite status`"
         if any(prefix in excluded(rules.residency, holder) for prefix in stored):
             yield f"{holder} is no standby of {each}, so it cannot serve it: use a standby, or hand it back first"
         if not 0 < alias < DATABASES or alias == each.number:

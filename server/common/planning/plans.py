@@ -168,7 +168,8 @@ class Draft:
             settings = []
         sealed = self._sealed_regions() if instance is not None or self._change.seal else []
         warnings += [
-            f"writes that have not left {each} are set aside: see `everwrite database unreplicated`" for each in sealed
+            f"writes that have not left {each} are set aside: see `everwrite conflicts list --unreplicated`"
+            for each in sealed
         ]
         refusals = [each for each in dict.fromkeys(refusals) if not (self._change.force and each.forceable)]
         irreversible = bool(self._change.expel or sealed) or any(each.irreversible for each in effects)

@@ -211,7 +211,7 @@ class EffectiveRules:
         elif keys.owner and not keys.is_regional:
             bucket = client_key(self._homes.find(database_prefix(keys.database) + keys.prefix)[0])
             is_set = not bucket and settings.get(f"{database}.home") == keys.owner
-            moved = f"the home of {Rule(keys.database, bucket).name} in `everwrite home list`"
+            moved = f"the home of {Rule(keys.database, bucket).name} in `everwrite ownership`"
             writer = named("home", database) if is_set else [moved]
         elif drained := [each for each in keys.readers if each in self.state.drained]:
             writer = [f"`everwrite region drain {each}`" for each in drained]

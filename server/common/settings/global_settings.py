@@ -6,6 +6,7 @@ is set here wins over what a node's own configuration says of the same.
 
 from __future__ import annotations
 
+import difflib
 import json
 import math
 import tomllib
@@ -21,13 +22,14 @@ from everwrite.crdt.key_map import REGIONAL_PREFIXES_MAX
 from everwrite.errors import ConfigError
 from everwrite.server.common.placement.region_paths import Topology, normalize_topology
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, rank
 from everwrite.server.common.settings.memory_settings import (
     EVICTION_POLICIES,
     NO_EVICTION,
     check_limits,
     normalize_limit,
 )
-from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
+from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX, NodeConfig
 from everwrite.server.common.settings.policies import Policy, check_policy
 from everwrite.server.common.settings.priorities import LOW, NORMAL
 from everwrite.server.common.settings.residency_settings import check_rules, normalize_regions, normalize_standby
@@ -133,7 +135,7 @@ _EVICTION: Final = f"one of {', '.join(EVICTION_POLICIES)}"
 _LEVELS: Final = tuple(level.name for level in Level)
 _REGIONS: Final = _Kind("REGION,OTHER ...", normalize_regions, "all", "the only regions that store these keys")
 _STANDBY: Final = _Kind(
-    "none, or OWNER:REGION,OTHER ...;OWNER:REGION ...", normalize_standby, "all",
+    "none, or HOME:REGION,OTHER ...;HOME:REGION ...", normalize_standby, "all",
     "with a regional scope, the regions that store a copy of each region's instance; unlisted regions have none",
 )  # fmt: skip
 _ELSEWHERE: Final = _Kind(
@@ -170,7 +172,7 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ),
     ("buckets", "keeper"): _Kind(
         "a region", _of_node, "none",
-        "the region that keeps the existing keys when the prefix becomes regional; set it together with `scope`",
+        "the home of the existing keys when the prefix becomes regional; set it together with `scope`",
     ),
     ("buckets", "regions"): _REGIONS,
     ("buckets", "standby"): _STANDBY,
@@ -203,7 +205,7 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         _EVICTION, _word(*EVICTION_POLICIES), NO_EVICTION, "which of their keys are evicted at that limit"
     ),
     ("instances", "generation"): _Kind("a number", _share, "read-only", "generation of the keys that clients use"),
-    ("instances", "holder"): _Kind("a region", _of_node, "read-only", "the region that has taken the instance over"),
+    ("instances", "holder"): _Kind("a region", _of_node, "read-only", "the instance's home after a takeover"),
     ("instances", "alias"): _Kind("a number", _share, "read-only", "its database number in that region"),
     ("instances", "latest"): _Kind("a number", _share, "read-only", "generation that it was last copied to"),
     ("instances", "moving"): _Kind("on or off", _switch, "read-only", "whether it is being copied"),
@@ -263,7 +265,7 @@ def _kind_of(path: str) -> _Kind:
     name, _, setting = rest.rpartition(".")
     kind = KINDS.get((section, setting))
     if kind is None or bool(name) != (section in NAMED) or len(name) > PREFIX_CHARACTERS_MAX:
-        raise ConfigError(f"{path[:100]}: there is no such setting: there are {', '.join(paths())}")
+        raise ConfigError(f"{path[:100]}: there is no such setting; {_advice(path[:100])}")
     first = 0 if setting.startswith("maxmemory") else 1
     if section == "databases" and name not in map(str, range(first, DATABASES)):
         why = "there is no such database"
@@ -271,6 +273,29 @@ def _kind_of(path: str) -> _Kind:
             why = "database 0 is always global, since HTTP serves it, and only its buckets can have a scope or home"
         raise ConfigError(f"{path[:100]}: {why}: choose one from {first} to {DATABASES - 1}")
     return kind
+
+
+def _advice(path: str) -> str:
+    """What the user may have meant by an unknown `path`."""
+    first, _, rest = path.partition(".")
+    name, _, last = rest.rpartition(".")
+    word = (last or first).lower().replace("_", "-")
+    known = {
+        ".".join(filter(None, (section, section in NAMED and (name or NAMED[section]), setting))): setting.replace(
+            "_", "-"
+        )
+        for (section, setting), kind in KINDS.items()
+        if kind.default != "read-only"
+    }
+    if not rest and word not in known.values() and word.replace("-", "_") in NodeConfig.__struct_fields__:
+        return f"{word.replace('-', '_')} is a node setting: put it in the cluster file or the node's, and restart"
+    close = difflib.get_close_matches(word, set(known.values()), n=1, cutoff=0.75)
+    meant = sorted((each for each in known if known[each] in close and each != path), key=rank)
+    if sections := difflib.get_close_matches(first, {each.partition(".")[0] for each in meant}, n=1, cutoff=0.75):
+        meant = [each for each in meant if each.startswith(f"{sections[0]}.")]
+    if meant:
+        return f"did you mean {' or '.join(meant)}?"
+    return f"the main ones are {', '.join(MAIN_CLUSTER_SETTINGS)}; docs/reference/settings.md lists all"
 
 
 def taken(path: str, given: object) -> Value:

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from everwrite.server.common.settings.config import SETTINGS, TABLES, Bucket, NodeConfig, Peer
+from everwrite.server.common.settings.main_settings import rank
 
 __all__ = ["to_toml"]
 
@@ -26,7 +27,7 @@ def to_toml(
 
     lines = [
         line(setting.path, getattr(config, setting.path), setting.path)
-        for setting in SETTINGS
+        for setting in sorted(SETTINGS, key=lambda setting: rank(setting.path))
         if "." not in setting.path
         and setting.path not in ("peers", "buckets")
         and getattr(config, setting.path) is not None

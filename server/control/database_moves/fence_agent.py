@@ -195,7 +195,7 @@ class FenceAgent(Runner):
         """Send late writes to the owner; without a link to it, by way of the other regions."""
         allowed = self._table.residency.regions_of([each.key for each in asked.writes], self._homes.reachable())
         linked = [region for region in allowed if region not in asked.passed]
-        failure = refused(f"its owner {owner} is unreachable")
+        failure = refused(f"its home {owner} is unreachable")
         for region in [owner] if owner in linked else linked:
             payload = msgspec.msgpack.encode(replace(asked, passed=(*asked.passed, *linked)))
             try:

@@ -63,7 +63,7 @@ class HomeMoves(Runner):
         answers = await self._fetch()
         move = next((each for each in self._unfinished() if name_of(each.prefix) == name), None)
         if move is None:
-            raise ConfigError("the move has already ended: see `everwrite home list`")
+            raise ConfigError("the move has already ended: see `everwrite ownership`")
         if final := self._final(move, [region for region, each in answers.items() if each is None]):
             raise ConfigError(f"the move cannot be cancelled: {final}")
         # A node that does not answer may have received the cut.

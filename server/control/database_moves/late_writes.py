@@ -55,7 +55,7 @@ class LateWrites:
                 break
             await trio.sleep(POLL_SECONDS)
         if keys or self._errors:
-            raise refused(next(iter(self._errors), "the owner's log has not replicated here"))
+            raise refused(next(iter(self._errors), "the home's log has not replicated here"))
 
     def _tainted(self, keys: Iterable[bytes]) -> list[bytes]:
         return [key for key in keys if self._fences.taint_of(key, self._fence)]

@@ -132,7 +132,7 @@ class Standby:
         instances = instances_in(self._configuration.document.settings)
         return [*self._fences.problems(), *filter(None, map(Instance.problem, instances))] + [
             f"{name_of(late_set.prefix) if late_set.epoch else each} has sealed keys of its former home "
-            f"{late_set.writer}: see `everwrite database unreplicated {each.number}`, then run "
+            f"{late_set.writer}: see `everwrite conflicts list --unreplicated`, then run "
             f"`everwrite database discard {each.number}`"
             for each in self._databases_with_late_sets()
             for late_set in self._late_sets.of(each)
@@ -230,7 +230,7 @@ class Standby:
                 raise ConfigError(f"database {order.number} is regional: name the region that was taken over")
             return
         if not (is_regional or regional_prefixes(self._configuration.document.settings)):
-            advice = "see `everwrite database list`" if isinstance(order, Transfer) else "leave out the region"
+            advice = "see `everwrite ownership`" if isinstance(order, Transfer) else "leave out the region"
             raise ConfigError(f"database {order.number} is not regional: {advice}")
         for region in (order.region, *([order.to] if isinstance(order, Transfer) else [])):
             if region not in known:

@@ -74,7 +74,7 @@ class Takeovers(Runner):
     async def cancel(self, name: str) -> None:
         """Move the instance to its former writer, which voids the running move."""
         if (each := self._paused().get(name)) is None:
-            raise ConfigError("the move has already ended: see `everwrite database list`")
+            raise ConfigError("the move has already ended: see `everwrite ownership`")
         while await self._standby.order(Transfer(each.number, each.region, each.writer, each.alias)) is None:
             pass  # each call waits
 

@@ -158,7 +158,7 @@ class Transfers:
         def cut_at(applied: Mapping[int, int], *, fenced: bool) -> Move:
             begun = self._table.begin(paused.move_prefix, order.to, paused.epoch, fenced=fenced)
             if begun.epoch != paused.epoch:
-                raise refused(f"{paused} was moved concurrently: see `everwrite database list`")
+                raise refused(f"{paused} was moved concurrently: see `everwrite ownership`")
             # An expelled region could neither adopt nor close a fence.
             return complete(
                 msgspec.structs.replace(begun, fences=()) if order.to in self.expelled() else begun, applied
@@ -285,7 +285,7 @@ class Transfers:
                 break
             with suppress(VersionError):
                 return await self._change(Wish(after.changes(), expected=document.version))
-        raise refused(f"{before} was moved concurrently: see `everwrite database list`")
+        raise refused(f"{before} was moved concurrently: see `everwrite ownership`")
 
     async def _change(self, wish: Wish, suspect: str = "") -> None:
         """Change the configuration. This region takes the leadership from an unreachable or `suspect` leader."""

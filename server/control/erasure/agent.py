@@ -218,7 +218,7 @@ class ErasureAgent:
         if job.sources != (sources := self._sources(swept_by)):
             job.sources, job.changed_at = sources, trio.current_time()
         if swept_by == job.swept_by and not is_last and (job.is_scanned or not job.is_stalled()):
-            self._note(job, "waiting for a former owner's late writes" if self._homes.guards else "")
+            self._note(job, "waiting for a former home's late writes" if self._homes.guards else "")
             return
         obstacle = await self._sweep(job)
         if obstacle and job.scanned != (sources, False):

@@ -144,7 +144,7 @@ class Failing:
         more = "" if missed.exact else "at least "
         text = (
             f"{more}{plural(missed.count, 'write was', 'writes were')} unreplicated when it failed: "
-            f"`everwrite region missed {missed.region}`"
+            f"`everwrite conflicts list --unreplicated --region {missed.region}`"
         )
         if missed.exact and not missed.count:
             text = "no write was unreplicated when it failed"

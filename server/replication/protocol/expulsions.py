@@ -149,8 +149,8 @@ def check_expelled(hello: Hello, store: ReplicatedStore) -> None:
     if hello.store_id in expelled:
         raise PeerError(
             f"the store of peer {hello.region}/{hello.node} was expelled with its region: other nodes have collected "
-            "tombstones since. Keep its directory, and start it with an empty one; `everwrite lane` recovers its "
-            "unreplicated writes",
+            "tombstones since. Keep its directory, and start it with an empty one; `everwrite conflicts restore "
+            "--expelled` recovers its unreplicated writes",
             cause=EXPELLED,
         )
     for origin, held in hello.applied.items():
@@ -161,7 +161,7 @@ def check_expelled(hello: Hello, store: ReplicatedStore) -> None:
             raise PeerError(
                 f"the store of peer {hello.region}/{hello.node} was filled by that of {entry.node}, which was expelled "
                 "with its region: other nodes have collected tombstones since. Keep its data, start it with an empty "
-                "directory; `everwrite lane` recovers its unreplicated writes",
+                "directory; `everwrite conflicts restore --expelled` recovers its unreplicated writes",
                 cause=EXPELLED,
             )
 

@@ -114,7 +114,7 @@ class Mover:
         home = Home(former.region or "", bool(former.voters))
         await self._check_change(Change(homes={interrupted.prefix: home}, force=True))
         if self._table.newest(interrupted.prefix) != interrupted:
-            raise ConfigError("the move has progressed since it was listed: see `everwrite home list`")
+            raise ConfigError("the move has progressed since it was listed: see `everwrite ownership`")
         # The cut may still reach the new home, which would then write beside the former one.
         required = interrupted.region if force else None
         intent = Intent(self._place, former.voters, self._reached() * force, None)

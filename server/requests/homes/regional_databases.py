@@ -323,7 +323,7 @@ class RegionalDatabases:
             name = Rule(database_number(database_of(prefix)), client_key(prefix)).name
             yield (
                 f"{name} is not empty at {self._region}/{self._node}: stop its clients, discard what `everwrite "
-                "database list` shows as sealed, and try again"
+                "ownership` shows as set aside, and try again"
             )
         for number in survey.changed:
             if number in survey.regional and self._has_late_writes(number):

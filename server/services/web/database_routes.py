@@ -103,7 +103,7 @@ def database_routes(host: StandbyHost) -> list[Route]:
 
     @describe(query=_EXACT, other_statuses=_RUNNING)
     async def owners(request: Request) -> Response:
-        """List each database and bucket with its scope, owner, policy, size, limit and unreplicated writes."""
+        """List each database and bucket with its scope, home, policy, size, limit and unreplicated writes."""
         return await answer(ShowOwners(parse_query(request.scope["query_string"], _EXACT).get("exact") == "true"))
 
     @describe(body=InstanceTakeover, other_statuses=_RUNNING)

@@ -476,7 +476,7 @@ def restore(
         )
     if mixed := result.unrepaired:
         reporter.warning(
-            f"the backup mixes a former owner's late writes into {plural(len(mixed), 'key')}, such as "
+            f"the backup mixes a former home's late writes into {plural(len(mixed), 'key')}, such as "
             f"{shown_key(mixed[0])}: choose a time after their repair, or a backup of another region"
         )
     for text in result.warnings:

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 import click
 
 from everwrite.errors import ConfigError, EverwriteError, LockedError, NotRunningError, PortInUseError, first_of
+from everwrite.server.common.settings.main_settings import MAIN_NODE_SETTINGS
 from everwrite.server.tools.cmdline.anycast import anycast
 from everwrite.server.tools.cmdline.backup import backup, backups, restore
 from everwrite.server.tools.cmdline.cluster import cluster
@@ -127,6 +128,17 @@ class _NodeCommand(click.Command):
             self.params.extend(_setting_options())
             self._complete = True
         return super().get_params(ctx)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write its own options, the main settings, and then the others."""
+        from everwrite.server.common.settings.config import SETTINGS
+
+        options = {(each.name or "").replace("__", "."): each for each in self.get_params(ctx)}
+        main = [options.pop(path) for path in MAIN_NODE_SETTINGS]
+        others = [options.pop(setting.path) for setting in SETTINGS if setting.path in options]
+        for title, listed in (("Options", options.values()), ("Main settings", main), ("Other settings", others)):
+            with formatter.section(title):
+                formatter.write_dl([record for each in listed if (record := each.get_help_record(ctx))])
 
 
 def _show_version(context: click.Context, _option: click.Parameter, wanted: bool) -> None:
@@ -316,7 +328,7 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
 def show(origin: bool, output: str, file: Path | None, **options: Any) -> None:
     """Print the settings of a single node.
 
-    These are the settings that `serve` would use with the same flags, environment and file.
+    These are the settings that `serve` would use with the same flags, environment and file. The main ones come first.
     """
     loaded = _loaded(file, options)
     from everwrite.server.common.settings.writer import to_toml
@@ -376,7 +388,8 @@ def certs_tokens(folder: Path) -> None:
 @certs.command("node")
 @folder_argument
 @click.option("--region", required=True, help="Region of the node.")
-@click.option("--node", help="Id of the node.  [default: <region>-0]")
+@click.option("--name", help="Id of the node.  [default: <region>-0]")
+@click.option("--node", hidden=True, help="The released spelling of --name.")
 @click.option(
     "--host",
     "hosts",
@@ -385,15 +398,17 @@ def certs_tokens(folder: Path) -> None:
 )
 @click.option("--days", type=click.IntRange(1, 36500), default=825, show_default=True, help="Validity in days.")
 @force_option
-def certs_node(folder: Path, region: str, node: str | None, hosts: tuple[str, ...], days: int, force: bool) -> None:
+def certs_node(
+    folder: Path, region: str, name: str | None, node: str | None, hosts: tuple[str, ...], days: int, force: bool
+) -> None:
     """Issue a node's certificate.
 
-    The certificate authority in DIR signs it. Writes NODE.pem and NODE.key to DIR.
+    The certificate authority in DIR signs it. Writes NAME.pem and NAME.key to DIR.
     """
     from everwrite.server.common.settings.certs import DEFAULT_HOSTS, make_node
 
     made = make_node(
-        folder, region=region, node=node or f"{region}-0", hosts=hosts or DEFAULT_HOSTS, days=days, force=force
+        folder, region=region, node=name or node or f"{region}-0", hosts=hosts or DEFAULT_HOSTS, days=days, force=force
     )
     click.echo(made.cert)
     click.echo(made.key)

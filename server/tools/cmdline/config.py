@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from everwrite.errors import ConfigError, ServerError, UnreachableError
+from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS, rank
 from everwrite.server.tools.cmdline.exabgp import exabgp
 from everwrite.server.tools.cmdline.haproxy import haproxy
 from everwrite.server.tools.cmdline.node_api import call_node, node_option
@@ -37,7 +38,27 @@ force_option = click.option(
 )
 
 
-@click.group()
+class _ConfigGroup(click.Group):
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        _list_main_settings(formatter)
+
+
+class _SetCommand(click.Command):
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        _list_main_settings(formatter)
+
+
+def _list_main_settings(formatter: click.HelpFormatter) -> None:
+    from everwrite.server.common.settings.global_settings import KINDS, paths
+
+    kinds = dict(zip(paths(), KINDS.values(), strict=True))
+    with formatter.section("Main cluster settings"):
+        formatter.write_dl([(path, f"{kinds[path].meaning} [{kinds[path].allowed}]") for path in MAIN_CLUSTER_SETTINGS])
+    with formatter.section("Main node settings, which `everwrite serve --help` describes"):
+        formatter.write_text(", ".join(MAIN_NODE_SETTINGS))
+
+
+@click.group(cls=_ConfigGroup)
 def config() -> None:
     """Show and change cluster-wide settings.
 
@@ -56,7 +77,7 @@ config.add_command(haproxy)
 def get(paths: tuple[str, ...], address: str, output: str) -> None:
     """Show the current settings.
 
-    Shows all of them, or those at or below each PATH.
+    Shows all that are set, the main ones first, or those at or below each PATH.
     """
     found = call_node(address, "GET", "/v1/config")
     if output == "json" and not paths:
@@ -75,11 +96,11 @@ def get(paths: tuple[str, ...], address: str, output: str) -> None:
         return
     if not paths:
         _tell(found)
-    for path, value in sorted(chosen.items()):
-        echo_line(f"{path}={setting_text(value)}")
+    for path in sorted(chosen, key=lambda path: (rank(path), path)):
+        echo_line(f"{path}={setting_text(chosen[path])}")
 
 
-@config.command("set")
+@config.command("set", cls=_SetCommand)
 @click.argument("pairs", nargs=-1, metavar="[PATH=VALUE ...]")
 @click.option("--file", type=click.Path(path_type=Path), help="TOML, or JSON (.json), with the complete settings.")
 @dry_run_option

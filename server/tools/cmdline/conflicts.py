@@ -6,6 +6,7 @@ import base64
 import json
 import sys
 import time
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -20,12 +21,14 @@ from everwrite.crdt.database_keys import (
     without_generation,
 )
 from everwrite.errors import ConfigError, ServerError
+from everwrite.server.tools.cmdline.lane import expelled_options, recover
 from everwrite.server.tools.cmdline.node_api import call_node, node_option, redis_client, tls_prefix
-from everwrite.server.tools.cmdline.options import echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.options import echo_line, output_option, refuse_options, shown_time
 from everwrite.server.tools.cmdline.plans import (
     dry_run_option,
     review,
 )
+from everwrite.server.tools.cmdline.unreplicated import show_unreplicated
 from everwrite.util.choices import parse_choice
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
@@ -44,10 +47,10 @@ WHOLE_KEY_RULES = {"replace": "a replacement", **dict.fromkeys(VOID_RULES, "a ne
 
 @click.group()
 def bucket() -> None:
-    """Show and change conflict policies by key prefix."""
+    """Set conflict policies by key prefix."""
 
 
-@bucket.command("list")
+@bucket.command("list", hidden=True)
 @node_option
 @output_option
 def show_buckets(address: str, output: str) -> None:
@@ -111,7 +114,7 @@ def _tell_buckets(buckets: Any, output: str) -> None:
 
 @click.group()
 def conflicts() -> None:
-    """Inspect conflicts, and restore lost values."""
+    """List and restore writes that lost or were set aside."""
 
 
 def _filters(command: Any) -> Any:
@@ -140,12 +143,41 @@ def _find(address: str, **filters: Any) -> Any:
 
 @conflicts.command("list")
 @_filters
+@click.option("--unreplicated", is_flag=True, help="List the writes that failed regions had not replicated.")
+@expelled_options
 @node_option
 @output_option
-def show_conflicts(address: str, output: str, **filters: Any) -> None:
-    """List the newest conflicts on a node."""
+def show_conflicts(
+    address: str,
+    output: str,
+    unreplicated: bool,
+    expelled: tuple[Path, ...],
+    into: tuple[Path, ...],
+    incomplete: bool,
+    **filters: Any,
+) -> None:
+    """List the writes that lost, or were set aside.
+
+    By default, the newest entries of the node's conflict journal: writes that lost to a concurrent write, or that a new
+    leader discarded.
+
+    With --unreplicated, each region's last outage with the writes that arrived late, then all writes that a takeover
+    or the failover of a home has set aside. They are known once the failed region is back. With --output json, each
+    line is an object whose `kind` is `outage` or `set_aside`.
+
+    With --expelled and --into, the writes that only the data directories of an expelled region have. It needs no
+    running node, and shows each key's value now and with these writes.
+    """
     from everwrite.server.tools.labs.view import columns
 
+    if expelled or into or incomplete:
+        refuse_options("--expelled", *filters, "unreplicated", "address")
+        recover(expelled, into, output, replay=False, incomplete=incomplete)
+        return
+    if unreplicated:
+        refuse_options("--unreplicated", *filters.keys() - {"region", "prefix"})
+        show_unreplicated(address, output, region=filters["region"], prefix=filters["prefix"])
+        return
     found = _find(address, **filters)
     if output == "json":
         click.echo(json.dumps(found, indent=2))
@@ -180,13 +212,26 @@ def export(address: str, **filters: Any) -> None:
 
 
 @conflicts.command()
-@click.argument("names", nargs=-1, required=True, metavar="ID ...")
+@click.argument("names", nargs=-1, metavar="[ID ...]")
+@expelled_options
 @node_option
-def restore(names: tuple[str, ...], address: str) -> None:
+def restore(
+    names: tuple[str, ...], expelled: tuple[Path, ...], into: tuple[Path, ...], incomplete: bool, address: str
+) -> None:
     """Restore a losing value in all regions.
 
     It is written again, as an ordinary write.
+
+    With --expelled and --into instead of an ID, writes what `conflicts list` shows with these options. The writes
+    replicate when the node starts. Later writes win over older ones, and deletes are not undone. Use --incomplete only
+    if no other node has the missing updates: replayed as new writes, they would win over later ones.
     """
+    if expelled or into or incomplete:
+        refuse_options("--expelled", "names", "address")
+        recover(expelled, into, "text", replay=True, incomplete=incomplete)
+        return
+    if not names:
+        raise click.UsageError("give an ID from `everwrite conflicts list`, or --expelled")
     several = [call_node(address, "GET", f"/v1/conflicts/{quote(name, safe='')}") for name in names]
     # A set or a map may be there in several parts, of which the newest has to come first: it stays.
     several.sort(key=lambda found: "" if found["type"] == "string" else found["id"], reverse=True)

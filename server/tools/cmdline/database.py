@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from typing import Any
-from urllib.parse import urlencode
 
 import click
 
@@ -16,6 +15,7 @@ from everwrite.server.tools.cmdline.plans import (
     review,
     yes_option,
 )
+from everwrite.server.tools.cmdline.unreplicated import show_set_aside
 from everwrite.util.quantities import plural
 
 __all__ = ["database"]
@@ -36,10 +36,10 @@ def sealed_arguments(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.group()
 def database() -> None:
-    """Move regional databases, and inspect sealed writes."""
+    """Take over a lost region's databases, and hand them back."""
 
 
-@database.command("list")
+@database.command("list", hidden=True)
 @node_option
 @output_option
 def show(address: str, output: str) -> None:
@@ -78,7 +78,7 @@ def take_over(
     """Serve database NUMBER of a lost REGION elsewhere.
 
     The standby copy becomes the database --as of another region, where unchanged workers can drain it. Writes of
-    REGION that arrive later are kept apart: see `unreplicated`.
+    REGION that arrive later are set aside: see `everwrite conflicts list --unreplicated`.
     """
     body = {"database": number, "region": region, "alias": alias, "to": to, "force": force}
     review(address, {"take_over": body}, output, dry_run=dry_run, yes=yes)
@@ -87,21 +87,21 @@ def take_over(
 
 @database.command("hand-back")
 @instance_arguments
-@click.option("--force", is_flag=True, help="Also if the holder is unreachable, or its clients still use the database.")
+@click.option("--force", is_flag=True, help="Also if its present home is unreachable, or clients there use it.")
 @dry_run_option
 @yes_option
 def hand_back(number: int, region: str, address: str, output: str, force: bool, dry_run: bool, yes: bool) -> None:
     """Return database NUMBER to its REGION.
 
-    REGION continues with the keys as the holder has left them. If it was expelled, this frees the holder's number:
-    the database must be empty, or --force deletes its keys. The keys of a prefix that REGION keeps stay stored.
+    REGION becomes their home again, and continues with the keys as they are. If it was expelled, this frees the number
+    of --as: the database must be empty, or --force deletes its keys, except under a prefix whose `keeper` is REGION.
     """
     body = {"database": number, "region": region, "force": force}
     review(address, {"hand_back": body}, output, dry_run=dry_run, yes=yes)
     _tell_served(_post(address, "hand-back", **body), output)
 
 
-@database.command()
+@database.command(hidden=True)
 @sealed_arguments
 def unreplicated(number: int, region: str | None, address: str, output: str) -> None:
     """List the writes that a takeover has left out.
@@ -110,31 +110,17 @@ def unreplicated(number: int, region: str | None, address: str, output: str) -> 
     failover or sealed move of a home; NUMBER 0 then means all buckets. Each line has a key, and its values or elements
     that the takeover did not have. With --output json, each line is a JSON object.
     """
-    query: dict[str, Any] = {"database": number, "cursor": ""} | ({"region": region} if region else {})
-    count = 0
-    while query["cursor"] is not None:
-        page = await_order(address, "GET", f"/v1/databases/unreplicated?{urlencode(query)}")
-        query["cursor"], count = page["cursor"], count + len(page["writes"])
-        for each in page["writes"]:
-            if output == "json":
-                click.echo(json.dumps(each))
-            else:
-                elements = ("=".join(map(_text, element.values())) for element in each["elements"])
-                values = " ".join(elements) or "only removals"
-                echo_line(f"{_text(each['key'])} ({each['type']}{_where(each, number)}): {values}")
-                if applied := [_text(key["key"]) + _where(key, number) for key in each.get("applied_keys", ())]:
-                    echo_line(f"  its transactions did take effect on {', '.join(applied)}")
-    away = f"; more may arrive from {', '.join(page['unreachable'])}" if page["unreachable"] else ""
-    echo_line(f"{plural(count, 'key')} with unreplicated writes{away}", err=True)
+    show_set_aside(address, output, number, region)
 
 
 @database.command()
 @sealed_arguments
 @click.option("--force", is_flag=True, help="Also if more unreplicated writes may arrive.")
 def discard(number: int, region: str | None, address: str, output: str, force: bool) -> None:
-    """Delete the unreplicated writes that were kept.
+    """Delete the writes that were set aside.
 
-    The keys that clients see stay. NUMBER and REGION are as for `unreplicated`.
+    The keys that clients see stay. `everwrite conflicts list --unreplicated` shows the writes, with NUMBER and REGION.
+    REGION is needed for a regional database; without it, NUMBER 0 means all buckets.
     """
     found = _post(address, "discard", database=number, region=region, force=force)
     click.echo(json.dumps(found, indent=2) if output == "json" else f"deleted {plural(found['keys'], 'sealed key')}")
@@ -157,7 +143,7 @@ def _tell_served(found: Any, output: str) -> None:
     if found.get("merged"):
         echo_line(f"no other copy was reachable, so late writes of {found['served_by']} may take effect", err=True)
     if found["sealed"]:
-        echo_line(f"writes that had not replicated are kept: `everwrite database unreplicated {number} {region}`")
+        echo_line("writes that had not replicated are kept: `everwrite conflicts list --unreplicated`")
 
 
 def _row(instance: Any) -> tuple[str, ...]:
@@ -166,11 +152,3 @@ def _row(instance: Any) -> tuple[str, ...]:
     served += ", moving: writes wait" if instance["moving"] else ""
     sealed = ", ".join(shown_time(each["at_ms"]) for each in instance["sealed"])
     return str(instance["database"]), instance["region"] or "all", served, sealed or "-"
-
-
-def _where(key: Any, number: int) -> str:
-    return f" in database {key['database']}" if key.get("database", number) != number else ""
-
-
-def _text(shown: Any) -> str:
-    return json.dumps(shown["text"], ensure_ascii=False) if "text" in shown else f"base64:{shown['base64']}"

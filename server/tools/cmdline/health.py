@@ -19,7 +19,7 @@ EVENTS_SHOWN = 10
 HEARD_SECONDS = 1.0
 
 
-@click.command()
+@click.command(hidden=True)
 @node_option
 @output_option
 @click.option("--watch", is_flag=True, help="Keep running, and print each change.")

@@ -23,10 +23,10 @@ _database_option = click.option("--database", is_flag=True, help="PREFIX is the 
 
 @click.group()
 def home() -> None:
-    """Show and move the home regions of buckets and databases."""
+    """Set and move the home regions of buckets and databases."""
 
 
-@home.command("list")
+@home.command("list", hidden=True)
 @node_option
 @output_option
 def show(address: str, output: str) -> None:
@@ -44,7 +44,7 @@ def show(address: str, output: str) -> None:
 @click.option(
     "--seal",
     is_flag=True,
-    help="With --force: never merge the old home's late writes; see `everwrite database unreplicated`.",
+    help="With --force: set the old home's unreplicated writes aside, instead of merging them later.",
 )
 @click.option(
     "--failover",

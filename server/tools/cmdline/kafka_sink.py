@@ -11,6 +11,7 @@ import click
 
 from everwrite.server.tools.cmdline.login import current_login, login_options
 from everwrite.server.tools.cmdline.logs import log_to_stderr
+from everwrite.server.tools.cmdline.node_api import redis_node_option
 from everwrite.server.tools.cmdline.options import output_option, stop_on_signal
 from everwrite.server.tools.cmdline.progress import ProgressLine
 from everwrite.util.quantities import plural
@@ -43,6 +44,7 @@ __all__ = ["kafka_sink"]
 )  # fmt: skip
 @click.option("--omit-oversized", is_flag=True, help="Publish events that are too large for Kafka without content.")
 @click.option("--follow/--no-follow", default=True, show_default=True, help="Wait for more changes, or exit.")
+@redis_node_option("source")
 @login_options
 @output_option
 def kafka_sink(

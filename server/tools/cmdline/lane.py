@@ -1,9 +1,9 @@
-"""`everwrite lane`: what only the stores of an expelled region have, and how it is written anew."""
+"""The unreplicated writes of an expelled region: `conflicts list --expelled`, and its released name `lane`."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -17,12 +17,12 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.tools.lane import Addition, Part, Shown
 
-__all__ = ["lane"]
+__all__ = ["expelled_options", "lane", "recover"]
 
 _SHOWN_CHARACTERS: Final = 40
 
 
-@click.command()
+@click.command(hidden=True)
 @click.argument("expelled", metavar="EXPELLED...", type=click.Path(path_type=Path), nargs=-1, required=True)
 @click.option(
     "--into",
@@ -50,6 +50,41 @@ def lane(expelled: tuple[Path, ...], into: tuple[Path, ...], replay: bool, incom
     node that was removed or replaced. Use it only if no other node has those updates: they are replayed as new writes,
     and would win over later ones.
     """
+    recover(expelled, into, output, replay=replay, incomplete=incomplete, how="--replay")
+
+
+def expelled_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that `recover` takes."""
+    folders: dict[str, Any] = {"metavar": "DIR", "type": click.Path(path_type=Path), "multiple": True}
+    for option in (
+        click.option(
+            "--incomplete", is_flag=True, help="With --expelled: continue despite missing directories or updates."
+        ),
+        click.option(
+            "--into", **folders,
+            help="With --expelled: data directory of a stopped, up-to-date node; in a sharded region, of every node.",
+        ),
+        click.option("--expelled", **folders, help="Data directory of an expelled node; repeat it for each one."),
+    ):  # fmt: skip
+        command = option(command)
+    return command
+
+
+def recover(
+    expelled: Sequence[Path],
+    into: Sequence[Path],
+    output: str,
+    *,
+    replay: bool,
+    incomplete: bool,
+    how: str = "`everwrite conflicts restore`",
+) -> None:
+    """Print the writes that only the stores in `expelled` have, and with `replay` write them to those in `into`.
+
+    `how` names the way to replay them, for messages.
+    """
+    if not (expelled and into):
+        raise click.UsageError("give both --expelled and --into")
     import everwrite
     from everwrite.server.replication.protocol.residency import plan_in
     from everwrite.tools.lane import additions
@@ -60,7 +95,7 @@ def lane(expelled: tuple[Path, ...], into: tuple[Path, ...], replay: bool, incom
         stores = [stack.enter_context(everwrite.open(path, create=False)) for path in into]
         if replay and any(plan_in(store).active for store in (*others, *stores)):
             raise click.ClickException(
-                "--replay records key names in all regions, which would break the cluster's residency rules: list the "
+                f"{how} records key names in all regions, which would break the cluster's residency rules: list the "
                 "keys without it, and write them with a client"
             )
         for path, store in zip(into, stores, strict=True):
@@ -76,7 +111,7 @@ def lane(expelled: tuple[Path, ...], into: tuple[Path, ...], replay: bool, incom
             written += not addition.by_hand
             left += bool(addition.by_hand)
     click.echo(
-        f"{plural(written, 'key')} {'written' if replay else 'to write with --replay'}, {left} to resolve manually"
+        f"{plural(written, 'key')} {'written' if replay else f'to write with {how}'}, {left} to resolve manually"
     )
 
 

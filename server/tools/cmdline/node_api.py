@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 import time
@@ -14,7 +15,7 @@ import click
 from everwrite.errors import AuthenticationError, ConfigError, EverwriteError, ServerError, UnreachableError
 from everwrite.server.common.util.addresses import normalize_address, split_address
 from everwrite.server.tools.cmdline.login import LOGIN_HINT, current_login, login_options
-from everwrite.server.tools.cmdline.options import echo_line
+from everwrite.server.tools.cmdline.options import echo_line, refuse_options
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 
@@ -32,7 +33,9 @@ __all__ = [
     "node_option",
     "node_session",
     "poll_task",
+    "redis_address",
     "redis_client",
+    "redis_node_option",
     "stream_lines",
     "tls_prefix",
 ]
@@ -189,6 +192,31 @@ def _refusal(address: str, node: Endpoint, status: int, content: bytes) -> Everw
 
 def _foreign_answer(address: str, status: int, content: bytes) -> EverwriteError:
     return EverwriteError(f"{address} is not an Everwrite node: status {status}, {plural(len(content), 'byte')}")
+
+
+def redis_address(address: str) -> str:
+    """The Redis port of the node at an HTTP `address`, as a redis:// or rediss:// URL. Raises as `call_node`."""
+    port = call_node(address, "GET", "/v1/status")["ports"]["redis"]
+    return f"redis{'s' * bool(tls_prefix(address))}://{address.removeprefix('https://').rpartition(':')[0]}:{port}"
+
+
+def redis_node_option(name: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Add `--node` to a command that uses the Redis port. It sets the parameter `name` to that port's URL."""
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(command)
+        def run(address: str | None, **parameters: Any) -> None:
+            if address is not None:
+                refuse_options("--node", name)
+                parameters[name] = redis_address(address)
+            command(**parameters)
+
+        return click.option(
+            "--node", "address", type=NodeAddress(), metavar="HOST:PORT",
+            help="HTTP address of any node, or its http:// or https:// URL, instead of its Redis address.",
+        )(run)  # fmt: skip
+
+    return decorate
 
 
 def redis_client(address: str, database: int, *, tls: bool) -> Client:

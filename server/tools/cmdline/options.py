@@ -8,11 +8,12 @@ from datetime import UTC, datetime
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from everwrite.util.quantities import parse_duration
 from everwrite.util.terminal import escape
 
-__all__ = ["DRY_RUN_NOTE", "Seconds", "echo_line", "output_option", "shown_time", "stop_on_signal"]
+__all__ = ["DRY_RUN_NOTE", "Seconds", "echo_line", "output_option", "refuse_options", "shown_time", "stop_on_signal"]
 
 DRY_RUN_NOTE = "dry run: nothing was changed"
 
@@ -43,6 +44,15 @@ class Seconds(click.IntRange):
 def echo_line(text: str, *, err: bool = False) -> None:
     """Print one line that may contain users' text, with control characters escaped."""
     click.echo(escape(text), err=err)
+
+
+def refuse_options(beside: str, *names: str) -> None:
+    """Raise a usage error if the running command was given one of the parameters `names`, which `beside` excludes."""
+    context = click.get_current_context()
+    for each in context.command.params:
+        if each.name in names and context.get_parameter_source(each.name) is ParameterSource.COMMANDLINE:
+            shown = each.opts[0] if isinstance(each, click.Option) else "an argument"
+            raise click.UsageError(f"{beside} cannot be combined with {shown}")
 
 
 def stop_on_signal(stop: threading.Event) -> None:

@@ -53,7 +53,7 @@ def show(names: tuple[str, ...], output: str) -> None:
 
 @preset.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME|FILE[=PREFIX]...")
-@click.option("--keeper", metavar="REGION", help="The region that keeps existing keys that become regional.")
+@click.option("--keeper", metavar="REGION", help="The home of existing keys that become regional.")
 @click.option("--home", metavar="REGION", help="The home of keys that need one.  [default: the node's region]")
 @click.option(
     "--failover",

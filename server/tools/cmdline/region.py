@@ -21,20 +21,20 @@ from everwrite.server.tools.cmdline.plans import (
     preview,
     yes_option,
 )
+from everwrite.server.tools.cmdline.unreplicated import show_outage
 from everwrite.util.quantities import plural
 
 __all__ = ["region"]
 
 QUIET_SECONDS = 10.0  # before a verification shows its progress
-KEYS_SHOWN = 20
 
 
 @click.group()
 def region() -> None:
-    """List, drain, fail over and expel regions."""
+    """Drain, fail over and expel regions."""
 
 
-@region.command("list")
+@region.command("list", hidden=True)
 @node_option
 @output_option
 def show(address: str, output: str) -> None:
@@ -61,7 +61,7 @@ def drain(name: str, to: str, address: str, output: str, force: bool, dry_run: b
     approve(address, {"drain": {"region": name, "to": to}})
     again = f"`everwrite region drain {name} --to {to}` resumes it, `everwrite region restore {name}` undoes it"
     body = json.dumps({"region": name, "to": to, "force": force}).encode()
-    with _when_cut_short(f"the node continues the operation: `everwrite region list` shows if {name} is drained"):
+    with _when_cut_short(f"the node continues the operation: `everwrite status` shows if {name} is drained"):
         found = call_node(address, "POST", "/v1/regions/drain", body)
         while found["state"] == "running" and not found["drained"]:
             found = poll_task(address, "/v1/regions/drain", found)
@@ -157,7 +157,7 @@ def restore(name: str, address: str, output: str, force: bool, dry_run: bool) ->
             echo_line(f"warning: {warning}", err=True)
 
 
-@region.command()
+@region.command(hidden=True)
 @click.argument("name", metavar="REGION", required=False)
 @node_option
 @output_option
@@ -171,7 +171,7 @@ def missed(name: str | None, address: str, output: str) -> None:
         click.echo(json.dumps(found, indent=2))
         return
     for each in found:
-        _tell_missed(each)
+        show_outage(each)
     if not found:
         echo_line(f"this node has not seen {name or 'any region'} fail")
 
@@ -191,8 +191,8 @@ def expel(name: str, address: str, output: str, force: bool, dry_run: bool, yes:
     """Remove a permanently lost region.
 
     Tombstone garbage collection and majorities of regions no longer wait for it. Its stores are refused from then on;
-    it may rejoin with empty ones. Its unreplicated writes stay in its data directories, and `everwrite lane` recovers
-    them.
+    it may rejoin with empty ones. Its unreplicated writes stay in its data directories: see `everwrite conflicts list
+    --expelled`.
     """
     body = {"region": name, "force": force, "dry_run": dry_run}
     if not dry_run:
@@ -355,21 +355,3 @@ def _circumstances(found: Any) -> list[str]:
     if found["away"]:
         lines.append(f"unreachable in {name}: {', '.join(found['away'])}")
     return lines
-
-
-def _tell_missed(found: Any) -> None:
-    name, count, bound = found["region"], found["writes"], "" if found["exact"] else "at least "
-    writes_have = bound + plural(count, "unreplicated write has", "unreplicated writes have")
-    ended = f"{name} failed at {shown_time(found['ended_ms'])}"
-    state = {
-        "away": "its unreplicated writes will be known when it recovers",
-        "arriving": f"{writes_have} arrived so far, and more may follow",
-        "complete": f"{writes_have} now arrived" if count or bound else "all writes were replicated",
-        "given up": f"it was expelled; {bound}{plural(count, 'write')} had arrived late",
-    }[found["state"]]
-    echo_line(f"{ended}: {state}")
-    for each in found["keys"][:KEYS_SHOWN]:
-        key = each["key"].get("text", each["key"])
-        echo_line(f"  {shown_time(each['at_ms'])} {each['node']} {key}")
-    if found["writes"] > KEYS_SHOWN:
-        echo_line(f"  ... {found['writes'] - KEYS_SHOWN} more, of which --output json shows some")

@@ -10,12 +10,12 @@ __all__ = ["SECTIONS", "SectionedGroup"]
 
 SECTIONS: Final = {
     "Run": "lab serve cluster preset certs version",
-    "Monitor": "status health tail",
+    "Monitor": "status tail",
     "Operate": "config user ring region ownership operations database home repair upgrade",
     "Move and protect data": "import export backup backups restore erase erasures kafka-sink",
     "Conflicts": "why conflicts bucket resolver",
     "Route clients": "dns anycast share",
-    "Recover a stopped node": "doctor repair-clock lane",
+    "Recover a stopped node": "doctor repair-clock",
 }
 
 

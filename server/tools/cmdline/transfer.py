@@ -19,6 +19,7 @@ import click
 from everwrite.errors import ConfigError
 from everwrite.server.commands.auth.passwords import read_password_file
 from everwrite.server.tools.cmdline.login import LOGIN_HINT, Login, current_login, login_options
+from everwrite.server.tools.cmdline.node_api import redis_node_option
 from everwrite.server.tools.cmdline.options import echo_line, output_option, stop_on_signal
 from everwrite.server.tools.cmdline.progress import ProgressLine
 from everwrite.util.quantities import plural
@@ -92,6 +93,7 @@ def _redis(url: str, option: str, side: str, password_file: Path | None, login: 
 @click.option("--dry-run", is_flag=True, help="Check the rights, read the source and count its keys; write nothing.")
 @click.option("--allow-eviction", is_flag=True, help="Import a cache although the target's maxmemory evicts keys.")
 @source_options
+@redis_node_option("target")
 @login_options
 @output_option
 def import_(
@@ -166,6 +168,7 @@ def import_(
 )  # fmt: skip
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @partial(_redis_options, "target")
+@redis_node_option("source")
 @login_options
 @output_option
 def export(

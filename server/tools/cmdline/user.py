@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -13,7 +14,7 @@ import click
 from everwrite.errors import AuthenticationError, ProtocolError, ServerError
 from everwrite.server.commands.auth.passwords import digest_of, read_password_file
 from everwrite.server.tools.cmdline.login import LOGIN_HINT, current_login, login_options
-from everwrite.server.tools.cmdline.node_api import TIMEOUT_SECONDS, NodeAddress
+from everwrite.server.tools.cmdline.node_api import TIMEOUT_SECONDS, NodeAddress, endpoint_of, redis_address
 from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option
 
 __all__ = ["user"]
@@ -24,16 +25,23 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 LOGIN_SECONDS = 3.0
 
 
+class _EitherAddress(NodeAddress):
+    """A node's HTTP address, or its Redis address, which is all that releases before 0.5 took here."""
+
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        is_redis = value.strip().lower().startswith(("redis://", "rediss://"))
+        return (_RedisAddress() if is_redis else super()).convert(value, param, ctx)
+
+
 class _RedisAddress(NodeAddress):
     schemes: ClassVar[dict[str, int]] = {"redis": 7379, "rediss": 7379}
     tls_scheme = "rediss://"
-    other_scheme, other_hint = "http", "this command uses the node's Redis port, not its HTTP port"
 
 
 def _options(command: Command) -> Command:
     return click.option(
-        "--node", "address", type=_RedisAddress(), metavar="HOST:PORT", default="127.0.0.1:7379", show_default=True,
-        help="Redis address of any node, or its redis:// or rediss:// URL.",
+        "--node", "address", type=_EitherAddress(), metavar="HOST:PORT", default="127.0.0.1:7379", show_default=True,
+        help="HTTP address of any node, or its http:// or https:// URL. Its Redis address works too.",
     )(login_options(output_option(command)))  # fmt: skip
 
 
@@ -163,6 +171,8 @@ def _acl(address: str, *subcommands: tuple[str | bytes, ...]) -> list[Any]:
     """Run ACL subcommands at a node and return their replies."""
     from everwrite.client import Client
 
+    if address.startswith("https://") or (not address.startswith("rediss://") and _speaks_http(address)):
+        address = redis_address(address)
     login = current_login()
     username, password = login.credentials() or (None, None)
     tls = login.tls if address.startswith("rediss://") or login.implies_tls else None
@@ -174,9 +184,23 @@ def _acl(address: str, *subcommands: tuple[str | bytes, ...]) -> list[Any]:
                 problem = "invalid user or password" if username else "a password is required"
                 raise AuthenticationError(f"{address}: {problem}: {LOGIN_HINT}") from None
         except (ProtocolError, ConnectionError, TimeoutError) as error:
-            hint = "name a node's Redis address with --node, as rediss://HOST:PORT if it uses TLS"
+            hint = "name a node's HTTP address with --node, as https://HOST:PORT if it uses TLS"
             raise type(error)(f"{error}\n{hint}") from None
         return [client.execute("ACL", *words, timeout=TIMEOUT_SECONDS) for words in subcommands]
+
+
+def _speaks_http(address: str) -> bool:
+    """Whether a port answers a Redis command with an HTTP error. The opposite probe would look like an attack."""
+    node = endpoint_of(address)
+    try:
+        with (
+            socket.create_connection((node.host, node.port), LOGIN_SECONDS) as plain,
+            node.tls.wrap_socket(plain, server_hostname=node.host) if node.tls else plain as peer,
+        ):
+            peer.sendall(b"PING\r\n\r\n")
+            return peer.recv(1) == b"H"
+    except OSError:
+        return False  # the client reports the cause
 
 
 def _described(name: bytes, reply: dict[bytes, Any]) -> dict[str, Any]:

@@ -317,6 +317,8 @@ def test_an_instance_is_handed_back_while_one_of_its_nodes_is_down(tmp_path: Pat
         lambda: not any(row["fenced"] for row in json.loads(run(b, "ownership", "--output=json").stdout)), seconds=60
     )
     assert run(b, "database", "unreplicated", 1, "a").stdout == '"jobs" (list): "late"\n"lock" (string): "only here"\n'
+    assert 'discard 1 a`\n  "jobs" (list): "late"\n' in run(b, "conflicts", "list", "--unreplicated").stdout
+    assert "writes of a set aside at" in run(b, "ownership").stdout
     assert content_at(a, 1) == {b"jobs": ([b"first", b"second", b"third"], -1)}
     run(b, "region", "converged")
 

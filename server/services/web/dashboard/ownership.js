@@ -27,7 +27,7 @@ function cells(row) {
 async function refresh() {
   if (performance.now() < requestedAt + REFRESH_MS) return;
   requestedAt = performance.now();
-  const headings = ["Name", "Scope", "Owner", "Failover", "Policy", ">Keys", ">Size", ">Limit", ">Unreplicated keys"];
+  const headings = ["Name", "Scope", "Home", "Failover", "Policy", ">Keys", ">Size", ">Limit", ">Unreplicated keys"];
   const content = await request("v1/ownership").then((rows) => !rows.running && table(headings, rows.map(cells)), failure);
   if (content) render(byId("owners"), content);
 }

@@ -122,6 +122,17 @@ def test_users_are_managed(node, run, tmp_path):
     assert run("user", "show", "new", *at)[0] == 1
 
 
+@pytest.mark.parametrize("scheme", ["", "https://"])
+def test_commands_that_use_the_redis_port_take_the_http_address(node, run, tmp_path, scheme):
+    at = [f"--node={scheme}{node.http}", *node.flags]
+    assert run("user", "list", *at) == run("user", "list", f"--node={node.redis}", *node.flags)
+    assert "poller" in run("user", "list", *at)[1]
+    assert run("export", tmp_path / "dump.rdb", *at)[0] == 0
+    assert run("import", tmp_path / "dump.rdb", *at)[0] == 0
+    status, text = run("import", tmp_path / "dump.rdb", f"--to={node.redis}", *at)
+    assert (status, "--node cannot be combined with --to" in text) == (2, True)
+
+
 def test_generated_configurations_use_tls_and_hold_no_password(node, run, tmp_path):
     at = [f"--node={node.http}", *node.flags, f"--password-file={node.files.password}"]
     bgp = ["--neighbor=192.0.2.1", "--local-address=192.0.2.2", "--local-as=1", "--peer-as=2", "--prefix=192.0.2.9/32"]

@@ -373,8 +373,8 @@ async def slow_hand_over(_region: str, _note: Callable[[], object], wanted: Call
 @pytest.mark.parametrize(
     ("calls", "error", "status", "said"),
     [
-        (0, UnreachableError("no answer"), 1, "`everwrite region list` shows if apac is drained"),
-        (1, KeyboardInterrupt(), 130, "`everwrite region list` shows if apac is drained"),
+        (0, UnreachableError("no answer"), 1, "`everwrite status` shows if apac is drained"),
+        (1, KeyboardInterrupt(), 130, "`everwrite status` shows if apac is drained"),
         (3, KeyboardInterrupt(), 130, "apac is drained, and its nodes continue to transfer their rights"),
         (3, UnreachableError("no answer"), 1, "apac is drained, and its nodes continue to transfer their rights"),
         (6, KeyboardInterrupt(), 130, "apac is drained, but may still have unreplicated writes"),

@@ -23,6 +23,6 @@ def test_homes_drains_and_unfinished_changes_are_named():
     rules = rules_of("buckets.h.regions=a", homes={b"h": Home("a")}, drained={"c": "b"}, residency=())
     assert key_rules(rules, 3, b"h1", "b")[1:3] == [
         "stored in: a, b, c (the previous residency rules, until their change takes effect)",
-        "written by: a (the home of bucket h in `everwrite home list`)",
+        "written by: a (the home of bucket h in `everwrite ownership`)",
     ]
     assert key_rules(rules, 0, b"k", "b")[2] == "written by: a, b (`everwrite region drain c`)"

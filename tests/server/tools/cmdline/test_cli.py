@@ -16,6 +16,7 @@ import everwrite
 from everwrite.server.common.placement.file import RingFile, encode_rings
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.common.settings.config import SETTINGS
+from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS
 from everwrite.server.replication.protocol.expulsions import expel
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import announce_origin
@@ -103,6 +104,23 @@ def test_a_node_imports_the_libraries_for_peers_only_on_demand() -> None:
 def test_serve_lists_every_setting(ew: Command) -> None:
     text = ew.output("serve", "--help")
     assert [setting.flag for setting in SETTINGS if setting.flag + " " not in text] == []
+
+
+def test_the_main_settings_come_first(ew: Command) -> None:
+    assert len({*MAIN_NODE_SETTINGS, *MAIN_CLUSTER_SETTINGS}) == 20
+    first = ew.output("serve", "--help").partition("Main settings:")[2].partition("Other settings:")[0]
+    assert re.findall(r"^  --([\w-]+)", first, re.MULTILINE) == [each.replace("_", "-") for each in MAIN_NODE_SETTINGS]
+    shown = [line.partition(" ")[0] for line in ew.output("config", "show").splitlines()]
+    main = [each for each in MAIN_NODE_SETTINGS if each in shown]
+    assert shown[: len(main)] == main
+    text = ew.output("config", "set", "--help")
+    assert [each for each in MAIN_CLUSTER_SETTINGS + MAIN_NODE_SETTINGS if each not in text] == []
+
+
+@pytest.mark.parametrize("flag", ["--name", "--node"])
+def test_a_certificate_is_named(ew: Command, flag: str) -> None:
+    ew.output("certs", "init", "certs")
+    assert "eu-7.pem" in ew.output("certs", "node", "certs", "--region=eu", flag, "eu-7")
 
 
 def test_config_show_says_where_values_come_from(ew: Command, tmp_path: Path) -> None:
@@ -199,7 +217,13 @@ def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -
     shown = [json.loads(line) for line in ew.output("lane", "old", "--into=store", "--output=json").splitlines()]
     assert [(each["key"], each["then"]["value"]) for each in shown] == [("s", ["a", "b"]), ("seen", 1), ("\\xff", "\0")]
     assert ew.output("lane", "old", "--into=store").endswith("2 keys to write with --replay, 1 to resolve manually\n")
-    assert "s: nothing -> set of 2\n" in ew.output("lane", "old", "--into=store", "--replay")
+    both = "--expelled=old", "--into=store"
+    assert [*map(json.loads, ew.output("conflicts", "list", *both, "--output=json").splitlines())] == shown
+    assert "cannot be combined with --prefix" in ew.refusal(2, "conflicts", "list", *both, "--prefix=s")
+    assert "give both" in ew.refusal(2, "conflicts", "restore", both[0])
+    assert "cannot be combined with an argument" in ew.refusal(2, "conflicts", "restore", "ID", *both)
+    assert "give an ID" in ew.refusal(2, "conflicts", "restore")
+    assert "s: nothing -> set of 2\n" in ew.output("conflicts", "restore", *both)
     with everwrite.open(ew.folder / "store") as store:
         assert (set(store.set(b"s")), store[b"\xff"]) == ({b"a", b"b"}, b"\0")
         # As the node of a region with more nodes than replicas leaves it.

@@ -1,9 +1,12 @@
 """`--help` of every command group."""
 
+import re
+
 import click
 from click.testing import CliRunner
 
 from everwrite.server.tools.cmdline.cli import cli
+from tests.support import ROOT
 
 
 def groups(group, path=()):
@@ -32,3 +35,34 @@ def test_every_summary_is_a_whole_sentence_on_one_line():
             if not command.hidden and ([name, summary] not in lines or not summary.endswith(".")):
                 cut.append(f"{' '.join(path)} {name}: {summary}")
     assert not cut, "\n".join(cut)
+
+
+def commands():
+    return {" ".join([*path, name]): each for path, group in groups(cli) for name, each in group.commands.items()}
+
+
+def test_node_is_an_http_address_everywhere():
+    options = {
+        name: option
+        for name, command in commands().items()
+        for option in command.params
+        if "--node" in option.opts and not option.hidden
+        # There it is the setting with the node's own id.
+        if name not in ("serve", "config show")
+    }
+    assert {"status", "user list", "import", "export", "kafka-sink", "backup", "dns"} < options.keys()
+    for name, option in options.items():
+        for given, taken in ("db:1", "db:1"), ("http://[::1]:1/", "[::1]:1"), ("https://db:1", "https://db:1"):
+            assert option.type.convert(given, option, None) == taken, name
+        assert "HTTP" in option.help, name
+
+
+def test_the_reference_maps_every_hidden_command_and_no_message_names_one():
+    hidden = [name for name, command in commands().items() if command.hidden]
+    older = (ROOT / "docs/reference/cli.md").read_text().partition("## Older names")[2].partition("\n## ")[0]
+    assert {"health", "region list", "home list", "database unreplicated", "lane"} < {*hidden}
+    assert [name for name in hidden if f"`{name}`" not in older] == []
+    named = re.compile(rf"everwrite ({'|'.join(hidden)})\b")
+    # The first line of a module may name its own command.
+    sources = {path: path.read_text().partition("\n")[2] for path in ROOT.glob("server/**/*.py")}
+    assert [path.name for path, text in sources.items() if named.search(text)] == []

@@ -1,0 +1,94 @@
+"""`ownership` and `conflicts list --unreplicated` show all that the older commands show."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from everwrite.errors import ServerError
+from everwrite.server.tools.cmdline.cli import cli
+from tests.support.fake_node import FakeMissed
+from tests.support.node_calls import answer_with
+
+AT_MS, AT = 1_700_000_000_123, "2023-11-14 22:13:20.123+00:00"
+ROW = {
+    "database": None, "prefix": None, "scope": "global", "region": None, "owner": None, "failover": None,
+    "moving": False, "fenced": [], "policy": "lww", "keys": 1, "bytes": 9, "complete": True, "limit_bytes": None,
+    "unreplicated_keys": 0,
+}  # fmt: skip
+HOME = {"prefix": "o:", "database": 0, "region": "eu", "moved_ms": AT_MS, "moving": False, "failover": "automatic"}
+TAKEN = {
+    "database": 1, "region": "apac", "served_by": "eu", "served_as": 9, "moving": False,
+    "sealed": [{"written_by": "apac", "at_ms": AT_MS}],
+}  # fmt: skip
+
+
+def page(key, cursor):
+    write = {"written_by": "apac", "key": {"text": key}, "type": "list", "elements": [{"value": {"text": "late"}}]}
+    return {"writes": [write], "cursor": cursor, "unreachable": ["apac"]}
+
+
+@pytest.fixture
+def answers(monkeypatch):
+    found = {
+        "/v1/ownership": [ROW | {"database": 0}, ROW | {"database": 1, "region": "apac"}, ROW | {"prefix": "o:"}],
+        "/v1/homes": [HOME],
+        "/v1/databases": [TAKEN, TAKEN | {"region": "eu", "served_as": 1, "sealed": []}],
+        "/v1/buckets": [{"prefix": "o:", "policy": "custom", "resolver": "shop:merge"}],
+        "/v1/databases/unreplicated?database=1&cursor=&region=apac": page("jobs", "next"),
+        "/v1/databases/unreplicated?database=1&cursor=next&region=apac": page("mail", None),
+    }
+
+    def answer(_address, _method, path, _body=None):
+        if isinstance(found.get(path), Exception):
+            raise found[path]
+        return FakeMissed().shown() if path == "/v1/regions/missed" else found[path]
+
+    answer_with(monkeypatch, answer)
+    return found
+
+
+def run(line):
+    return CliRunner().invoke(cli, line.split())
+
+
+def test_ownership_has_moves_takeovers_and_resolvers(answers):
+    assert run("ownership").stdout.splitlines()[4:] == [
+        f"note: bucket o: home eu, automatic failover, since {AT}",
+        f"note: database 1 of apac: home eu, as database 9; writes of apac set aside at {AT}",
+        "note: bucket o: policy custom, resolver shop:merge",
+    ]
+    rows = json.loads(run("ownership --output=json").stdout)
+    details = [(row["home"], row["instance"], row["resolver"]) for row in rows]
+    assert details == [(None, None, None), (None, TAKEN, None), (HOME, None, "shop:merge")]
+
+
+def test_ownership_shows_the_homes_although_the_keys_cannot_be_counted(answers):
+    answers["/v1/ownership"] = refusal = ServerError("no quorum")
+    done = run("ownership")
+    assert done.exception is refusal
+    assert "home eu, automatic failover" in done.stdout
+    assert "database 1 of eu: home eu, as database 1" in done.stdout
+
+
+def test_unreplicated_writes_are_listed_without_naming_a_database(answers):
+    done = run("conflicts list --unreplicated")
+    assert done.stdout.splitlines() == [
+        *run("region missed").stdout.splitlines(),
+        "database 1 of apac: set aside from apac, until `everwrite database discard 1 apac`",
+        *(f"  {line}" for line in run("database unreplicated 1 apac").stdout.splitlines()),
+    ]
+    assert '  "mail" (list): "late"' in done.stdout
+    assert done.stderr == "2 keys with writes that were set aside; more may arrive from apac\n"
+
+
+def test_unreplicated_writes_are_filtered(answers):
+    outage, write = map(json.loads, run("conflicts list --unreplicated --prefix=j --output=json").stdout.splitlines())
+    assert (outage["kind"], outage["keys"], write["kind"], write["key"]) == (
+        "outage",
+        [],
+        "set_aside",
+        {"text": "jobs"},
+    )
+    assert run("conflicts list --unreplicated --region=eu").stdout == ""
+    assert "cannot be combined with --rule" in run("conflicts list --unreplicated --rule=lww").stderr
