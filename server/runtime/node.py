@@ -34,6 +34,7 @@ from everwrite.server.common.process.name_lookups import NameLookups
 from everwrite.server.common.process.ports import close_all, listen, listen_unix, trio_listeners
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.node_config import cluster_port
+from everwrite.server.common.settings.policies import Policies, configured_policies
 from everwrite.server.common.util.addresses import split_address
 from everwrite.server.common.util.cadence import next_beat, poll_interval
 from everwrite.server.common.util.native_loop import NativeLoop
@@ -43,12 +44,14 @@ from everwrite.server.control.healing.quarantine import Quarantine
 from everwrite.server.control.healing.scrubber import heal_state_files, refuse_newer_state_files
 from everwrite.server.control.region_health.agent_check import AgentCheck
 from everwrite.server.control.region_health.endpoints import own_listeners
+from everwrite.server.control.rings.auto_join import AutoJoin
 from everwrite.server.control.traffic.node_nameserver import NodeNames
+from everwrite.server.replication.protocol.ring_setup import own_ring_node
 from everwrite.server.replication.protocol.rollback_guard import check_folder
 from everwrite.server.replication.protocol.version_file import load_version
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
 from everwrite.server.runtime.subsystems.client_limits import descriptor_budget
-from everwrite.server.runtime.subsystems.conflicts import Conflicts
+from everwrite.server.runtime.subsystems.conflicts import Conflicts, open_journal
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.credentials import Credentials
 from everwrite.server.runtime.subsystems.deferred import assemble_intake
@@ -96,7 +99,16 @@ class Node:
         self.store = store
         self.state = "starting"
         self.ports: dict[str, int] = {}
-        self.core = core = Core(config, store, healing)
+        policies = Policies(store, configured_policies(config), config.resolvers)
+        journal = open_journal(config, store, policies)
+        try:
+            self._assemble(Core(config, store, policies, journal, healing), lab, load)
+        except BaseException:
+            journal.close()  # after a repair, the next node opens it again
+            raise
+
+    def _assemble(self, core: Core, lab: LabHost | None, load: Callable[[], NodeConfig] | None) -> None:
+        self.core, config = core, core.config
         budget = descriptor_budget(config)
         self.redis = redis = RedisServer(self, core, budget)
         self.messaging = messaging = Messaging(core, redis)
@@ -107,11 +119,11 @@ class Node:
         self.regions = regions = Regions(core, redis, messaging, routing, multi_node)
         self.conflicts = conflicts = Conflicts(core, redis, messaging, routing, regions)
         self.failover = failover = Failover(self, core, redis, messaging, routing, multi_node, regions)
-        conflicts.follow_policies()
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
+        conflicts.follow_policies()
         self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node)
         self.sessions = intake  # its name up to release 0.3
-        self.locator, scope = assemble_discovery(core, redis, messaging, routing, failover)
+        self.locator, scope = failover.locator, assemble_discovery(core, redis, messaging, routing, failover)
         self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope)
         self.eviction = assemble_eviction(
             core,
@@ -127,6 +139,11 @@ class Node:
             self, core, redis, messaging, routing, events, regions, conflicts, failover, intake,
             key_pages=self.scattering.key_pages, budget=budget, ports=self.ports, lab=lab,
         )  # fmt: skip
+        self._auto_join = None
+        if config.auto_join:
+            marker = RingFile(config.data, "joined")
+            self._auto_join = AutoJoin(routing.ring, own_ring_node(config), marker, self.web.multi_key_traffic)
+            failover.readiness.add(self._auto_join.ready_reasons)
         self.reloader = Reloader(load or (lambda: config), core, redis, self.credentials, failover, self.web)
         self._rebuild = RebuildGate(core, failover, self.web)
         self._connect_commands()
@@ -304,7 +321,7 @@ class Node:
             conflicts.resolvers, conflicts.journal, failover, failover.health, failover.failing.missed,
             credentials.tokens, coordination.gate, multi_node.orphan_waits,
             self.scattering.scatter.list_here, self.scattering.sweeps,
-            self.redis.access, self.messaging.pubsub, self.web.backups, failover.auto_join,
+            self.redis.access, self.messaging.pubsub, self.web.backups, self._auto_join,
             self.web.monitor, self.web.big_keys, self.web.address_lookup,
             self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
             self.core.healer, self.web.scrubber, self.web.repairs, conflicts.lost_overrides, failover.full_disks,

@@ -121,14 +121,7 @@ def test_native_functions_take_the_gil_only_where_they_say_so() -> None:
 
 
 # Left from before the rule; do not add to them.
-CALLBACK_SLOTS = {
-    "Filling.admits", "Gateways.overloaded", "HealthAgent.bootstrapping", "HealthAgent.rosters", "Leases.awaits_sync",
-    "LogDamage.is_dispensable", "Membership.awaits_repair", "Membership.config_voters", "Membership.holds_moves",
-    "Reconciliations.admit_states", "Reconciliations.covers", "Reconciliations.holds", "Reconciliations.known",
-    "Reconciliations.note_joined", "Reconciliations.unsealable", "Reconciliations.withheld",
-    "RefetchSource.is_damaged", "Report.lag", "Reporter.absent", "Reporter.may_omit", "StateGate.is_exempt",
-    "Survey.entries_fetched", "Tenures.leased", "VoidWrites.keep", "VoidWrites.refill",
-}  # fmt: skip
+CALLBACK_SLOTS = {"Leases.awaits_sync", "Membership.awaits_repair"}
 
 
 def callback_slots(modules: list[ast.Module]) -> set[str]:

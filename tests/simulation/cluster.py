@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 from everwrite.errors import Unavailable
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
+from everwrite.server.common.settings.policies import Policies, configured_policies
 from everwrite.server.control.config_sync import config_agent
 from everwrite.server.replication.protocol.effects import ForwardReceived
 from everwrite.server.replication.protocol.membership import RingSetup
@@ -45,6 +46,7 @@ class ClusterPath(RequestPath):
     def _assemble_regions(self, core: Any, messaging: Any) -> Any:
         node, routing, random = self._node, self.routing, Random(self._world.random.getrandbits(32))
         self.control = SimpleNamespace(add=bool, info_fields=defaultdict(list))
+        core.policies = Policies(core.store, configured_policies(core.config), ())
         self.multi_node = MultiNode(core, messaging, routing)
         with (
             patch.object(configuration, "RingFile", lambda _folder, name: node.files[name]),

@@ -22,9 +22,10 @@ from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.region_paths import MESH, Topology
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.control.region_health.alert_delivery import Alerts
-from everwrite.server.control.region_health.health import LOOK_SECONDS, State
+from everwrite.server.control.region_health.health import LOOK_SECONDS, Health, State
 from everwrite.server.control.region_health.health_agent import HealthAgent
 from everwrite.server.control.region_health.health_signals import LocalEvidence
+from everwrite.server.control.region_health.listeners import AddressBook
 from everwrite.server.replication.protocol.dialler import STAGGER_SECONDS_MAX
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.replication.protocol.membership import RingSetup
@@ -75,10 +76,11 @@ class CountingNode(Node):
     def begin(self) -> None:
         self.calls: dict[int, Callable[[Outcome], object]] = {}
         self.numbers = itertools.count(1)
+        place = self.identity.region, self.identity.node
         self.agent = agent = HealthAgent(
-            cluster=self.identity.cluster, region=self.identity.region, node=self.identity.node, data=Path(),
+            cluster=self.identity.cluster, health=Health(*place, self.world.now), addresses=AddressBook(*place),
             evidence=LocalEvidence(self.replica, self.replicator, self.catch_up), regions=self.reachable,
-            call=self.call, alerts=Alerts("", ""),
+            data=Path(), call=self.call, alerts=Alerts("", ""),
         )  # fmt: skip
         agent._nursery, plan = mock.Mock(), agent._polling.plan
         agent._polling.plan = lambda *args, troubled, idle: plan(*args, troubled=troubled or self.polls_all, idle=idle)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -128,6 +128,7 @@ class Node:
             ring=self.ring_setup(),
             topology=self.topology,
             clock=self.clock_watch(),
+            keep_void=self.keep_void,
         )
         self.begin()
         try:
@@ -151,6 +152,9 @@ class Node:
     def clock_watch(self) -> ClockWatch | None:
         """What guards the clock of a new process; None: the store follows every jump."""
         return None
+
+    def keep_void(self, rule: str, notes: Iterable[Any]) -> None:
+        """Take the writes that a seal voids."""
 
     def begin(self) -> None:
         """A new process knows nothing of what an earlier one was asked."""

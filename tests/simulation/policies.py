@@ -91,23 +91,25 @@ class PolicyNode(Node):
     policies: Policies
 
     def make_replica(self) -> Any:
-        self.policies = Policies(self.store.database, {b"s:": Policy("siblings")}, [HANDLER], self.told)
+        self.policies = Policies(self.store.database, {b"s:": Policy("siblings")}, [HANDLER])
+        self.follow_policies()
         replica = PolicyReplica(self.store, self.history, self.pulled)
         replica.restarted()
         return replica
 
-    def told(self) -> dict[bytes, Policy]:
-        """What the log says: it comes to each node when it comes."""
-        return {
+    def follow_policies(self) -> None:
+        """Go by what the log says: it comes to each node when it comes."""
+        told = {
             name.removeprefix(ENTRIES): msgspec.msgpack.decode(entry, type=Policy)
             for name, entry in self.store.database.system_items(ENTRIES)
         }
+        self.policies.follow(told)
 
     def set_policy(self, prefix: bytes, policy: Policy) -> None:
         """Have a policy hold everywhere."""
         self.store.database.system_set(ENTRIES + prefix, msgspec.msgpack.encode(policy))
         self.store.database.commit()
-        self.policies.refresh()
+        self.follow_policies()
 
     def change(self, what: str, operation: Callable[[], object]) -> None:
         """Run what may write, and send it off. Raises StorageError, and then the node is down."""
@@ -200,11 +202,11 @@ class PoliciesScenario(Scenario):
 
     def refresh(self, node: PolicyNode, _key: bytes) -> None:
         node.enter()
-        node.policies.refresh()
+        node.follow_policies()
 
     def check_keys(self, _applied: Vector, _now_ms: int) -> None:
         for node in self.nodes:
-            node.policies.refresh()
+            node.follow_policies()
             assert node.policies.shown() == self.nodes[0].policies.shown()
             for key in KEYS:
                 node.replica.check_last(key)

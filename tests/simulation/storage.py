@@ -110,7 +110,7 @@ class StorageNode(LeaseNode):
     def begin(self) -> None:
         super().begin()
         self._closed_since = None
-        self.tenures.void_writes.keep = self._keep
+        self.keep_notes = lambda _rule, notes: self.journal.extend(notes)
         self.world.count("damaged tails", self.store.damaged_origin == self.store.origin - 1)
         if self.rebuilding:
             self.replicator.leases.conditions.append(lambda: not self.rebuilding)
@@ -129,8 +129,8 @@ class StorageNode(LeaseNode):
     def expects(self, code: str) -> bool:
         return super().expects(code) or any(node.bad_disk for node in self.scenario.nodes)
 
-    def _keep(self, _rule: str, notes: Iterable[Discarded]) -> None:
-        self.journal += notes
+    def keep_void(self, rule: str, notes: Iterable[Discarded]) -> None:
+        self.keep_notes(rule, notes)
 
     def start(self) -> None:
         self.disk.may_be_damaged = True

@@ -295,7 +295,7 @@ def test_the_journal_gets_the_committed_value_and_a_node_that_cannot_keep_it_sto
     assert region.incr(leader) is None
     restore_snapshot(region, second, snapshot, third)
     if stops:
-        leader.tenures.void_writes.keep, leader.disk.next_crash = full_disk, "kill"
+        leader.keep_notes, leader.disk.next_crash = full_disk, "kill"
     assert_journalled(region, leader, [(ROLLBACK, b"4"), (LOST, b"3")])
     assert region.world.counts.get("failures", 0) == stops
 
@@ -363,7 +363,7 @@ def test_a_damaged_journal_does_not_hide_a_later_loss(tmp_path, pattern, fault):
     isolate(region, leader)
     restore_snapshot(region, second, snapshot, third)
     with journal() as kept:
-        leader.tenures.void_writes.keep = kept.keep_void
+        leader.keep_notes = kept.keep_void
         region.scenario.acknowledged.clear()
         region.scenario.settle()
         assert {each.key: each.loser_value for each in kept.find(rule=LOST)} == {KEY: b"3", UNTOUCHED: b"1"}
@@ -414,5 +414,5 @@ def test_the_positions_that_a_fill_is_told_survive_a_power_cut():
     _, source, *_ = started()
     source.enter()
     source.store.system_set(b"unsynced", b"", wait=False)
-    told = source.replicator.filling.reconciliations.known()
+    told = source.replicator.leases.durably_known()
     assert told == source.store.applied == source.store.durable_applied

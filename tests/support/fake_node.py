@@ -419,8 +419,8 @@ class FakeNode:
             self._measure,
         )
         self.configuration.before_change.append(self._check)
-        self.policies = Policies(open_store(1), {}, ("shop.carts:merge",), self.configuration.policies)
-        self.configuration.followers.append(lambda _settings: self.policies.refresh())
+        self.policies = Policies(open_store(1), {}, ("shop.carts:merge",))
+        self.configuration.followers.append(lambda _settings: self.policies.follow(self.configuration.policies()))
         self.journal = no_journal(open_store(2))
         self.sharing = FakeSharing()
         self.state = "ready"

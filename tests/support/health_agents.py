@@ -8,8 +8,9 @@ from pathlib import Path
 import trio
 
 from everwrite.server.control.region_health.alert_delivery import Alerts
+from everwrite.server.control.region_health.health import Health
 from everwrite.server.control.region_health.health_agent import DiskProbe, HealthAgent
-from everwrite.server.control.region_health.listeners import Listeners
+from everwrite.server.control.region_health.listeners import AddressBook, Listeners
 from everwrite.server.requests.quorum.rpc import Outcome
 
 __all__ = ["FakeEvidence", "agent"]
@@ -81,7 +82,8 @@ def agent(
         done(Outcome(answers.get(node)))
 
     made = HealthAgent(
-        cluster="shop", region="us", node="us-0", data=folder, evidence=evidence,
+        cluster="shop", health=Health("us", "us-0", trio.current_time()), addresses=AddressBook("us", "us-0"),
+        data=folder, evidence=evidence,
         regions=lambda: regions or {"us": [], "eu": ["eu/eu-0"]}, call=call, alerts=alerts,
     )  # fmt: skip
     made._disk = IdleDisk(folder, evidence.commit)

@@ -56,20 +56,14 @@ class Policies:
     """See the module. `resolvers`: those that may be chosen; a name that comes from elsewhere must not load anything
     else.
 
-    `told` gives what the configuration of all regions says. The `followers` are called after each change.
+    The `followers` are called after each change.
     """
 
-    def __init__(
-        self,
-        store: Database,
-        configured: Mapping[bytes, Policy],
-        resolvers: Collection[str],
-        told: Callable[[], Mapping[bytes, Policy]] = dict,
-    ) -> None:
+    def __init__(self, store: Database, configured: Mapping[bytes, Policy], resolvers: Collection[str]) -> None:
         self.followers: list[Callable[[], object]] = []
         # Whether handlers run; else what they would resolve is kept. Takes effect with `refresh`.
         self.handlers = True
-        self._told = told
+        self._told: Mapping[bytes, Policy] = {}
         self._store = store
         self.resolvers = allowed_resolvers(configured, resolvers)
         self._configured = dict(configured)
@@ -79,11 +73,16 @@ class Policies:
         self._prefixes: tuple[list[bytes], Buckets] = [b""], Buckets({})
         self.refresh()
 
+    def follow(self, told: Mapping[bytes, Policy]) -> None:
+        """Go by the policies of the cluster-wide configuration."""
+        self._told = dict(told)
+        self.refresh()
+
     def refresh(self) -> None:
-        """Go by what is told now."""
+        """Apply a change of `handlers`, or of the stored policies."""
         # What releases without a configuration of all regions have set holds until that says otherwise: as `lww` these
         # buckets would lose values.
-        told = stored_policies(self._store) | dict(self._told())
+        told = stored_policies(self._store) | dict(self._told)
         if (self.handlers, told) == self._last:
             return
         self._last = self.handlers, told

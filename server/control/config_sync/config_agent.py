@@ -213,15 +213,15 @@ class ConfigAgent:
         """Have these parts of a node go by the settings, now and whenever these change."""
 
         def follow(settings: Settings) -> None:
+            membership.config_voters = self._local_voters()
             policies.handlers = switched_on(settings, "resolvers")
-            policies.refresh()
+            policies.follow(policies_in(settings))
             coordination.set_buckets(levels_in(settings))
             coordination.set_max_ages(max_ages_in(settings))
             coordination.shedding.set_priorities(priorities_in(settings))
             health.alerts.on = switched_on(settings, "alerts")
             membership.topology = topology_in(settings)
 
-        membership.config_voters = self._local_voters
         self.followers.append(follow)
         follow(self.document.settings)
 

@@ -21,7 +21,7 @@ from everwrite.server.replication.replicator.refetch import held_leaves
 from everwrite.server.replication.replicator.replication import Replicator
 from everwrite.util.status import last_table_fault
 
-__all__ = ["Healer", "HealingRecord", "TableFaults"]
+__all__ = ["Healer", "HealingRecord", "TableDamage", "TableFaults"]
 
 CATCH_UP_SECONDS: Final = 0.5
 # Commands wait this long for a new leader, or for a second attempt, even if the repair stalls at once.
@@ -52,58 +52,83 @@ class TableFaults:
         return seen != self._seen and os.path.realpath(Path(path).parent) == self._folder
 
 
+class TableDamage:
+    """Whether the tables of the store in `directory` need a repair.
+
+    Attributes:
+        found: A table is, or seems to be, damaged.
+        since: Since when, in seconds of `time.monotonic`.
+        wake: Set when an attempt at a repair is due.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.found, self.since, self.wake = False, 0.0, trio.Event()
+        self._faults = TableFaults(directory)
+
+    def poll(self) -> bool:
+        """Call for a repair if a read has failed since the last call. Returns `found`."""
+        if self._faults.take():
+            self.note()
+        return self.found
+
+    def note(self) -> None:
+        """Call for a repair unless one is running."""
+        if not self.found:
+            self.found, self.since = True, time.monotonic()
+            self.wake.set()
+
+    def clear(self) -> None:
+        """A repair has ended."""
+        self._faults.take()  # those of the repair itself
+        self.found, self.wake = False, trio.Event()
+
+
 class Healer:
     """Repairs the tables of `store`. The `watchers` are called when `damaged` changes.
 
     Attributes:
-        damaged: Whether a table is, or seems to be, damaged. The node then avoids leading.
         stalled: Why the last attempt at a repair has failed, and what to do; empty if none has.
     """
 
-    def __init__(self, config: NodeConfig, store: Database, replicator: Replicator, record: HealingRecord) -> None:
-        self.damaged, self.stalled, self.record = False, "", record
+    def __init__(
+        self, config: NodeConfig, store: Database, replicator: Replicator, damage: TableDamage, record: HealingRecord
+    ) -> None:
+        self.stalled, self.record, self.poll = "", record, damage.poll
         self.watchers: list[Callable[[], object]] = []
-        self._config, self._store, self._replicator = config, store, replicator
-        self._false_alarm, self._since = False, 0.0
-        self._faults = TableFaults(config.data)
-        self._wake, self._attempted = trio.Event(), trio.Event()
-        replicator.refetches.is_damaged = self.poll
-        store.tolerate_damage(lambda: self.damaged)
+        self._config, self._store, self._replicator, self._damage = config, store, replicator, damage
+        self._false_alarm, self._attempted = False, trio.Event()
+        store.tolerate_damage(lambda: damage.found)
 
-    def poll(self) -> bool:
-        """Start a repair if a read has failed since the last call. Returns `damaged`."""
-        if self._faults.take():
-            self.suspect()
-        return self.damaged
+    @property
+    def damaged(self) -> bool:
+        """Whether a table is, or seems to be, damaged. The node then avoids leading."""
+        return self._damage.found
 
     def suspect(self) -> bool:
         """Start a repair unless one is running. Returns whether a command that has met damage should wait for it."""
-        if not self.damaged:
-            self.damaged, self._since = True, time.monotonic()
-            self._wake.set()
-        handing_over = time.monotonic() < self._since + HANDOVER_SECONDS
+        self._damage.note()
+        handing_over = time.monotonic() < self._damage.since + HANDOVER_SECONDS
         return (handing_over or not self.stalled) and not self._false_alarm
 
     async def attempt(self) -> None:
         """If tables are damaged, wait until a repair has succeeded or failed. A stalled one is retried at once."""
         self.poll()
         if self.damaged:
-            self._wake.set()
+            self._damage.wake.set()
             await self._attempted.wait()
 
     async def run(self) -> None:
         """Repair until cancelled."""
         await trio.to_thread.run_sync(remove_scratch, self._store.files, self._store.path)
         while True:
-            await self._wake.wait()
-            self._wake = trio.Event()
+            await self._damage.wake.wait()
+            self._damage.wake = trio.Event()
             for watcher in self.watchers:
                 watcher()
             repair = RepairRun(self._config, self._begin, self._sources, self._stall, self._catch_up, self._resume)
             repaired = await repair.run()
             self.record.repaired_files += len(repaired or ())
-            self._faults.take()  # those of the repair itself
-            self.damaged, self._wake = False, trio.Event()
+            self._damage.clear()
             self._report("")
             for watcher in self.watchers:
                 watcher()
@@ -135,10 +160,10 @@ class Healer:
         self.stalled = ""
 
     async def _stall(self, problem: str, seconds: float) -> bool:
-        self._wake = trio.Event()
+        self._damage.wake = trio.Event()
         self._report(problem)
         with trio.move_on_after(seconds):
-            await self._wake.wait()
+            await self._damage.wake.wait()
         return True
 
     async def _catch_up(self, positions: dict[int, int]) -> None:

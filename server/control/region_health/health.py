@@ -223,7 +223,7 @@ class Health:
     """See the module. Times are seconds of the caller's clock."""
 
     def __init__(self, region: str, node: str, now: float) -> None:
-        self._own = region, node
+        self.place = region, node
         self.multiplier = 1.0  # of all timeouts; see local_health.py
         self._looked = now
         # By region and node, these in the order of their names.
@@ -244,7 +244,7 @@ class Health:
         if report.node in nodes:
             nodes[report.node].renew(now, report)
         else:
-            nodes[report.node] = _Heard(now, report, far=report.region != self._own[0])
+            nodes[report.node] = _Heard(now, report, far=report.region != self.place[0])
             self._reports[report.region] = dict(sorted(nodes.items()))
 
     def traffic(self, now: float, region: str, node: str, at: float) -> None:
@@ -301,13 +301,13 @@ class Health:
 
     def recovering(self) -> tuple[str, ...]:
         """The other regions that count as recovering, or are about to, for this node's report."""
-        others = sorted((name, each) for name, each in self._standings.items() if name != self._own[0])
+        others = sorted((name, each) for name, each in self._standings.items() if name != self.place[0])
         return tuple(name for name, each in others if each.state is State.RECOVERING or each.signal is Signal.BACK)
 
     def is_awaited(self, now: float) -> bool:
         """Whether this node's region counts as recovering in another one, by the last word from there."""
         heard = (each for nodes in self._reports.values() for each in nodes.values())
-        return any(self._own[0] in each.report.recovering and now - each.at < AWAITED_SECONDS for each in heard)
+        return any(self.place[0] in each.report.recovering and now - each.at < AWAITED_SECONDS for each in heard)
 
     def _awaits(self, now: float, region: str) -> bool:
         return any(each.awaits for each in self.fresh(now, region))
@@ -317,7 +317,7 @@ class Health:
 
         Only regions that serve are believed: two that were cut off from each other mustn't both stand back.
         """
-        own, node = self._own
+        own, node = self.place
         if not self._awaits(now, own):
             self._away_too.clear()
             return False
@@ -332,7 +332,7 @@ class Health:
         return any(each.stores and own in each.returning for name in witnesses for each in self.fresh(now, name))
 
     def _of_others(self, find: Callable[[str], Finding | None]) -> dict[str, Finding]:
-        others = {region: find(region) for region in self._standings if region != self._own[0]}
+        others = {region: find(region) for region in self._standings if region != self.place[0]}
         return {region: found for region, found in others.items() if found is not None}
 
     def look(self, now: float, regions: Iterable[str], failed: Mapping[str, str] | None = None) -> list[Transition]:
@@ -357,7 +357,7 @@ class Health:
         elif self._held_until is not None and self._held_until <= now:
             self._held_until = None
         if was_held != (self._held_until is not None):
-            self._standings[self._own[0]].since = now
+            self._standings[self.place[0]].since = now
         bootstrapping = {region for region in wanted if self._all_bootstrap(now, region)}
         for region in (bootstrapping ^ self._bootstrapping) & wanted:
             self._standings[region].since = now
@@ -379,8 +379,8 @@ class Health:
     def states(self) -> dict[str, State]:
         """How each region counts of which anything is known."""
         states = {region: standing.state for region, standing in self._standings.items() if standing.known}
-        if self._held_until is not None and states.get(self._own[0]) is not State.UNHEALTHY:
-            states[self._own[0]] = State.RECOVERING
+        if self._held_until is not None and states.get(self.place[0]) is not State.UNHEALTHY:
+            states[self.place[0]] = State.RECOVERING
         for region in self._bootstrapping:
             if states.get(region) is not State.UNHEALTHY:
                 states[region] = State.RECOVERING
@@ -409,11 +409,11 @@ class Health:
         """
         reports = self.fresh(now, region) or [each.report for each in self._reports.get(region, {}).values()]
         found = {each.node: each.listeners.clients for each in reports if each.listeners and each.listeners.clients}
-        if found or region == self._own[0]:
+        if found or region == self.place[0]:
             return found
         # A node without data hears of other regions from its neighbours. Who doesn't hear the region itself, tells of
         # what was: that counts only when all do.
-        near = [report for report in self.fresh(now, self._own[0]) if report.elsewhere.get(region)]
+        near = [report for report in self.fresh(now, self.place[0]) if report.elsewhere.get(region)]
         told = [report for report in near if report.regions.get(region, Finding.DOWN) < Finding.DOWN] or near
         return {node: address for report in told for node, address in report.elsewhere[region].items()}
 
@@ -437,7 +437,7 @@ class Health:
 
         others = sorted(self._standings.keys() - {of}, key=order)
         places = [(region, each.node) for region in [*others, of] for each in self.fresh(now, region) if each.stores]
-        return places.index(self._own) if self._own in places else len(places)
+        return places.index(self.place) if self.place in places else len(places)
 
     def well(self, now: float, region: str) -> bool:
         """Whether nothing is wrong with a region at the moment."""
@@ -489,11 +489,11 @@ class Health:
 
     def _finding(self, now: float, region: str) -> Finding | None:
         """How a region is by what all say; None: it can't be told."""
-        if region == self._own[0]:
+        if region == self.place[0]:
             # What others don't hear may be their links' fault, and by that alone nobody may give up himself.
             return self._sight(now, region)
-        near = self.fresh(now, self._own[0])
-        if any(report.node == self._own[1] and not report.stores for report in near):
+        near = self.fresh(now, self.place[0])
+        if any(report.node == self.place[1] and not report.stores for report in near):
             # A node without data has no links with other regions: its neighbours tell.
             verdicts = [report.verdicts[region] for report in near if report.stores and region in report.verdicts]
             return min(verdicts, default=None)

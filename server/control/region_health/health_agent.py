@@ -236,6 +236,7 @@ class HealthAgent:
     `regions`: the nodes that can be asked, by region, those of this one besides; `call` asks one, as `Remote.call`.
     `declared` gives the failures that operators have declared, and `drained` the stand-in of each drained region.
     `shedding` refuses requests sooner while the region is degraded. `unwell` is told whether it is not healthy.
+    `bootstrapping(now)` and `rosters(elsewhere)` give these fields of the report; `elsewhere`: with other regions.
 
     Attributes:
         failure_followers: Each is told the name of a region that has just become unhealthy.
@@ -245,8 +246,8 @@ class HealthAgent:
         self,
         *,
         cluster: str,
-        region: str,
-        node: str,
+        health: Health,
+        addresses: AddressBook,
         data: Path,
         evidence: Evidence,
         regions: Callable[[], Mapping[str, Sequence[str]]],
@@ -257,7 +258,10 @@ class HealthAgent:
         drained: Callable[[], Mapping[str, str]] = dict,
         shedding: Shedding | None = None,
         unwell: Callable[[bool], object] = bool,
+        bootstrapping: Callable[[float], bool] = lambda _now: False,
+        rosters: Callable[[bool], dict[str, Roster]] = lambda _elsewhere: {},
     ) -> None:
+        region, node = health.place
         self._cluster, self._region, self._node = cluster, region, node
         self._evidence = evidence
         self._regions = regions
@@ -268,11 +272,8 @@ class HealthAgent:
         self.slow_disk = SlowDisk()
         self.declared, self.drained, self.shedding, self.unwell = declared, drained, shedding, unwell
         self.failure_followers: list[Callable[[str], object]] = []
-        self.bootstrapping: Callable[[float], bool] = lambda _now: False
-        # Gives `Report.rosters`; its argument says whether to include the other regions.
-        self.rosters: Callable[[bool], dict[str, Roster]] = lambda _elsewhere: {}
-        self.health = Health(region, node, trio.current_time())
-        self.addresses = AddressBook(region, node)
+        self._bootstrapping, self._rosters = bootstrapping, rosters
+        self.health, self.addresses = health, addresses
         self.share = 1.0  # what part of its clients its operator lets the node have, until it is started again
         self.found = Finding.WELL, tuple[str, ...]()  # how this node was when it looked last, and why
         self.events: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
@@ -338,7 +339,7 @@ class HealthAgent:
         return min(own, median([own, *(report.overload for _, report in self._known.values())]))
 
     def _inputs_changed(self) -> bool:
-        published = self._made[1] is not None and self._made[1].rosters == self.rosters(False)
+        published = self._made[1] is not None and self._made[1].rosters == self._rosters(False)
         return not published or self.declared() != self._declared or self._regions() != self._reachable
 
     def _is_sound(self) -> bool:
@@ -428,8 +429,8 @@ class HealthAgent:
             max(finding, Finding.PARTIAL if reasons else Finding.WELL), tuple(reasons), self._evidence.lag_seconds(),
             self.health.sees(now), self.health.verdicts(now), self.addresses.own, behind,
             self._evidence.away(), {}, self._lacks,
-            self.health.returning(now), self.health.recovering(), self._comparing, self.bootstrapping(now),
-            self._disk.fsync_seconds(), self.rosters(False), overload=math.ceil(self._local.multiplier),
+            self.health.returning(now), self.health.recovering(), self._comparing, self._bootstrapping(now),
+            self._disk.fsync_seconds(), self._rosters(False), overload=math.ceil(self._local.multiplier),
         )  # fmt: skip
 
     def _far(self, now: float, behind: Mapping[str, tuple[float, int]]) -> list[str]:
@@ -510,7 +511,7 @@ class HealthAgent:
             report = self._report(now)
             self._made, self._answers = (now, report), {}
         if not asking.stores:
-            return msgspec.msgpack.encode(replace(report, elsewhere=self._elsewhere(now), rosters=self.rosters(True)))
+            return msgspec.msgpack.encode(replace(report, elsewhere=self._elsewhere(now), rosters=self._rosters(True)))
         if (near := asking.region == self._region) not in self._answers:
             # It changes all the time, and only this region uses it.
             answer = msgspec.msgpack.encode(report if near else replace(report, fsync_seconds=None))

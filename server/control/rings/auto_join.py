@@ -28,14 +28,11 @@ class AutoJoin:
 
     A data directory joins only once, so that a node that an operator has removed stays out after a restart.
 
-    While the region runs commands whose keys the new ring would separate, the node waits for an operator to add it.
-    Set `traffic` before calling `run`.
+    While `traffic` shows commands whose keys the new ring would separate, the node waits for an operator to add it.
     """
 
-    traffic: Traffic
-
-    def __init__(self, host: RingHost, node: RingNode, marker: RingStorage) -> None:
-        self._host, self._node, self._marker = host, node, marker
+    def __init__(self, host: RingHost, node: RingNode, marker: RingStorage, traffic: Traffic) -> None:
+        self._host, self._node, self._marker, self._traffic = host, node, marker, traffic
         self._joined = marker.load() is not None
         self._failure = ""
         self._asked_again = self._needs_operator = False
@@ -67,7 +64,7 @@ class AutoJoin:
                 return True
         except ValueError:
             return True  # the proposal is refused, and says why
-        traffic = await self.traffic()
+        traffic = await self._traffic()
         if items := traffic["items"]:
             # For good: the traffic is not gone just because the node that counted it restarts.
             self._needs_operator = True

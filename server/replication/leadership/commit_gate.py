@@ -57,6 +57,7 @@ class CommitGate:
     def __init__(
         self,
         writes: OrderedWrites,
+        log_damage: LogDamage,
         emit: Callable[[Effect], None],
         *,
         refresh: Callable[[float], None],
@@ -65,7 +66,7 @@ class CommitGate:
         close: Callable[[float, Link], None],
     ) -> None:
         self.uncommitted: list[Writes] = []
-        self.log_damage = LogDamage(writes)
+        self.log_damage = log_damage
         self.due_at = math.inf
         self.refresh, self._refreshed_at = refresh, -math.inf
         self._writes, self._emit, self._ask, self._wake, self._close = writes, emit, ask, wake, close

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
+from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.leadership.replica_sets import Members, ReplicaSets, majority, unanimous
 
 __all__ = ["Holder", "Vote"]
@@ -66,7 +67,7 @@ class Holder:
         self.until = 0.0
         self.ceiling = self.floor = 0
         self._node, self._duration = node, duration
-        self._sets: ReplicaSets | None = None
+        self.sets: ReplicaSets | None = None
         self._dropped: list[tuple[float, Members, int]] = []  # sets of earlier rings, and until when they count
         self._quarantined_until = -math.inf
         self._rounds: dict[int, _Round] = {}
@@ -74,9 +75,14 @@ class Holder:
         # Of restarted grantors, while the last vote of the earlier process still counts.
         self._standby: dict[str, Vote] = {}
 
+    def valid_at(self, now: float, wall_ms: int, ring: Ring | None) -> int:
+        """The partitions with a valid lease under the current `ring`. The wall clock shows a pause since `now`."""
+        live = now < self.until and wall_ms << 16 < self.ceiling
+        return self.valid if live and self.sets is not None and self.sets.ring is ring else 0
+
     def follow(self, now: float, sets: ReplicaSets) -> None:
         """Go by another ring. A node that still uses an older one may hold a lease from its sets."""
-        before, self._sets = self._sets, sets
+        before, self.sets = self.sets, sets
         for sent in self._rounds.values():
             sent.own = 0
         for vote in self._votes.values():
@@ -125,8 +131,8 @@ class Holder:
         vote.until, vote.ceiling = sent.until, sent.ceiling
         if node == self._node and not (vote.probation or self._dropped) and now >= self._quarantined_until:
             sent.own = vote.granted & ~self.tenure
-        elif sent.own and not vote.probation and self._sets is not None:
-            vote.decisive = majority(self._sets.writes, {self._node: sent.own, node: vote.granted}, sent.own)
+        elif sent.own and not vote.probation and self.sets is not None:
+            vote.decisive = majority(self.sets.writes, {self._node: sent.own, node: vote.granted}, sent.own)
         # On a new connection an answer that told of a break may have been lost.
         if before is not None and before.connection == vote.connection:
             vote.steady = before.steady & vote.granted & ~vote.fresh
@@ -171,8 +177,8 @@ class Holder:
     def _lowest_floor(self, live: dict[str, Vote], partitions: int) -> int:
         """Any quorum meets that of each earlier leader, so the one with the lowest floors will do."""
         floors = []
-        assert self._sets is not None, "follow comes first"
-        if _unanimous(self._sets, {node: vote.granted for node, vote in live.items()}, partitions) == partitions:
+        assert self.sets is not None, "follow comes first"
+        if _unanimous(self.sets, {node: vote.granted for node, vote in live.items()}, partitions) == partitions:
             floors.append(max(vote.floor for vote in live.values()))
         for bound in {vote.bound for vote in live.values()}:
             below = {node: vote for node, vote in live.items() if vote.bound <= bound}
@@ -195,9 +201,9 @@ class Holder:
 
     def _quorum(self, votes: dict[str, Vote], *, steady: bool = False) -> int:
         """What a quorum of `votes` has granted, or with `steady` has promised without a break."""
-        assert self._sets is not None, "follow comes first"
+        assert self.sets is not None, "follow comes first"
         ballots = [(node, vote.steady if steady else vote.granted, vote.probation) for node, vote in votes.items()]
-        return _tally(self._sets, tuple(self._dropped), tuple(ballots))
+        return _tally(self.sets, tuple(self._dropped), tuple(ballots))
 
 
 # Every renewal counts the same few votes again.

@@ -7,11 +7,12 @@ committed states, which come from a replay of that log. The node then stops, so 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Final
 
 from everwrite.errors import LogCutError, StorageError
 from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.server.replication.protocol.membership import Membership
+from everwrite.server.replication.protocol.redundancy import is_dispensable
 from everwrite.wal.damage import LogDamageError
 
 __all__ = ["STOP_AFTER_SECONDS", "LogDamage"]
@@ -23,13 +24,12 @@ STOP_AFTER_SECONDS: Final = 5.0
 class LogDamage:
     """The last damage that senders have met in the log.
 
-    The node sets `is_dispensable(now)`: whether the other replicas have every acknowledged write. Until then the
-    memtables may be the last copy of some, so the node keeps running.
+    Until the other replicas have every acknowledged write, the memtables may be the last copy of some, so the node
+    keeps running.
     """
 
-    def __init__(self, writes: OrderedWrites) -> None:
-        self.is_dispensable: Callable[[float], bool] = lambda now: False
-        self._writes = writes
+    def __init__(self, writes: OrderedWrites, membership: Membership) -> None:
+        self._writes, self._membership = writes, membership
         self._error: LogDamageError | None = None
         self._stop_at = math.inf
 
@@ -46,7 +46,7 @@ class LogDamage:
 
     def check(self, now: float) -> None:
         """Call it periodically. Raises StorageError when the node has to stop."""
-        stuck = self.blocks_replay() and self._writes.flush_waits and self.is_dispensable(now)
+        stuck = self.blocks_replay() and self._writes.flush_waits and is_dispensable(self._membership, now)
         self._stop_at = min(self._stop_at, now + STOP_AFTER_SECONDS) if stuck else math.inf
         if self._error is not None and self._stop_at <= now:
             text = f"damage to the log keeps its last writes from being committed: {self._error.__cause__}"

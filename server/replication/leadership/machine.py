@@ -68,6 +68,7 @@ class Leases:
         settings: ReplicationSettings,
         emit: Callable[[Effect], None],
         rng: random.Random,
+        holder: Holder,
         *,
         alive: Callable[[float, Peer], bool | None],
         complete: Callable[[], bool],
@@ -84,7 +85,7 @@ class Leases:
         self._duration, self._interval = settings.lease_duration, settings.lease_renewal
         # An earlier process of this node may have led; its writes that survive are in this store.
         self._grantor = Grantor(self._duration, floor=max(store.applied.values(), default=0))
-        self._holder = Holder(self._node, self._duration)
+        self._holder = holder
         self._takeover, self._claims = Takeover(), Claims(self._duration)
         self._election = Election(self._node, self._duration, rng, settings.busy_timeout)
         self.positions = Positions(store, membership.identity.region, committed)
@@ -112,8 +113,6 @@ class Leases:
         self._tenures = tenures
         self._tails: list[Tail] = []
         self._voted_with: dict[str, Report] = {}  # by node: the positions in its last grant
-        if tenures is not None:
-            tenures.leased = self._leased
 
     # -- events ------------------------------------------------------------------------------------
 
@@ -378,19 +377,16 @@ class Leases:
     def _seal(self, now: float, sets: ReplicaSets, tenures: Tenures) -> int:
         """Go on sealing the previous tenures. Returns the partitions in which that is done."""
         sealing, holder, start = tenures.sealing, self._holder, self._timestamp()
-        leased, late = self._leased(now)[1], now >= self._changed_at + self._interval
+        leased, late = self._leased(now), now >= self._changed_at + self._interval
         if start < holder.ceiling:
             tenures.propose(now, sets, self._takeover.reports, leased, holder.floor, start, late=late)
-        if sealing.choose(sets, self._leased(now)[1]):
+        if sealing.choose(sets, self._leased(now)):
             tenures.publish(now, accepted=False)
         ready = sealing.chosen & self._takeover.unconfirmed and tenures.applied and tenures.follow_predecessors(now)
         return sealing.chosen if ready else 0
 
-    def _leased(self, now: float) -> tuple[ReplicaSets | None, int]:
-        """The replica sets, and the partitions with a valid lease. The wall clock shows a pause since `now`."""
-        holder, sets = self._holder, self._sets
-        live = now < holder.until and self._store.now_ms() << 16 < holder.ceiling
-        return sets, holder.valid if live and sets is not None and sets.ring is self._membership.ring else 0
+    def _leased(self, now: float) -> int:
+        return self._holder.valid_at(now, self._store.now_ms(), self._membership.ring)
 
     def _begin_handover(self, now: float, sets: ReplicaSets, alive: set[str]) -> None:
         """Stop running commands on the partitions that another node should lead."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -19,13 +19,15 @@ from everwrite.replica.ordered_writes import OrderedWrites
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, CommitGate
+from everwrite.server.replication.leadership.holder import Holder
 from everwrite.server.replication.leadership.ledger import Ledger, majority_position, write_ranges
+from everwrite.server.replication.leadership.log_damage import LogDamage
 from everwrite.server.replication.leadership.remote_losses import RemoteLosses
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.tails import Tail, minority_tails
 from everwrite.server.replication.leadership.takeover import Report
-from everwrite.server.replication.leadership.void_writes import VoidWrites
+from everwrite.server.replication.leadership.void_writes import KeepVoid, VoidWrites
 from everwrite.server.replication.protocol.ack_record import AckRecord
 from everwrite.server.replication.protocol.committed_states import REBALANCE_REPLAY_BYTES, CommittedStates
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
@@ -61,14 +63,12 @@ class Host(Protocol):
     def guarded(self, now: float, action: Callable[..., Any], *arguments: Any) -> Any: ...
     def close_link(self, now: float, link: Link, cause: str, message: str) -> None: ...
     def request_backfill(self, positions: Mapping[int, int]) -> None: ...
+    def refill(self, now: float, partitions: Set[int]) -> None: ...
     def review_by(self, at: float) -> None: ...
 
 
 class Tenures:
-    """The tenures of this node's region.
-
-    The lease machine sets `leased(now)`, which gives the replica sets and the partitions with a valid lease.
-    """
+    """The tenures of this node's region. `holder` has this node's lease, and `keep_void` journals void writes."""
 
     def __init__(
         self,
@@ -78,19 +78,22 @@ class Tenures:
         settings: ReplicationSettings,
         emit: Callable[[Effect], None],
         host: Host,
+        holder: Holder,
+        keep_void: KeepVoid,
     ) -> None:
         self.ledger, self.writes = Ledger(), OrderedWrites(database)
         self.sealing = Sealing(self.ledger, membership.identity.node, database.origin)
         self.replies = ReplyLog(database, settings.request_timeout + settings.lease_duration)
         self.gate = CommitGate(
             self.writes,
+            LogDamage(self.writes, membership),
             emit,
             refresh=self._commit,
             ask=self._ask,
             wake=host.review_by,
             close=self._close,
         )
-        self.leased: Callable[[float], tuple[ReplicaSets | None, int]] = lambda now: (None, 0)
+        self._holder = holder
         self.newest: tuple[tuple[str, int, int], ...] = ()  # (node, origin, start) of each leader's newest tenure
         self.applied = False  # the store has rolled back all that the ledger voids
         self.uncommitted = False  # the stored ledger waits for a commit
@@ -113,7 +116,9 @@ class Tenures:
                 self.ledger.merge(news)
                 self.ledger.merge_commits(commits.positions)
         self.acks = AckRecord(database, {origin for origin, _, _ in self.ledger.unsealed()})
-        self.void_writes = VoidWrites(database, self.writes, self.ledger, self.acks, membership.identity.node, emit)
+        self.void_writes = VoidWrites(
+            database, self.writes, self.ledger, self.acks, membership.identity.node, emit, keep_void, host.refill
+        )
         self.remote_losses = RemoteLosses(database, self.writes, self.void_writes, membership.ring_of)
         self._show_uncommitted()
 
@@ -437,7 +442,7 @@ class Tenures:
 
     def _commit(self, now: float) -> None:
         """Raise this node's commit positions. Acknowledgements count only while the lease is valid."""
-        sets, partitions = self.leased(now)
+        sets, partitions = self._holder.sets, self._holder.valid_at(now, self._database.now_ms(), self._membership.ring)
         if sets is None or not (partitions := partitions & self.sealing.chosen):
             return
         origin = self._database.origin

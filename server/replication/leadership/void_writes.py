@@ -8,7 +8,7 @@ out. docs/internals/protocols/tenures.md has the rules.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from typing import Final
 
 import msgspec
@@ -29,19 +29,20 @@ from everwrite.server.replication.protocol.effects import Effect, Log
 from everwrite.server.replication.protocol.messages import LogPrefixes
 from everwrite.util.quantities import plural
 
-__all__ = ["VoidWrites"]
+__all__ = ["KeepVoid", "VoidWrites"]
 
 # The content of a larger collection is left out, because reading it blocks the node.
 ELEMENTS_MAX: Final = {ROLLBACK: 10_000, DOUBTFUL: 1_000_000, LOST: 1_000_000}
 
 # For each key, the timestamp of its last void write, and the range of that.
 _Written = dict[bytes, tuple[int, Writes]]
+KeepVoid = Callable[[str, Iterable[Discarded]], object]
 
 
 class VoidWrites:
     """Reviews the seals that `ledger` gains from now on.
 
-    The node sets `keep(rule, notes)`, which stores notes durably, and `refill(now, partitions)`.
+    `keep(rule, notes)` stores notes durably. `refill(now, partitions)` has partitions bootstrapped again.
     """
 
     def __init__(
@@ -52,9 +53,10 @@ class VoidWrites:
         acks: AckRecord,
         node: str,
         emit: Callable[[Effect], None],
+        keep: KeepVoid,
+        refill: Callable[[float, Set[int]], None],
     ) -> None:
-        self.keep: Callable[[str, Iterable[Discarded]], None] = lambda _rule, _notes: None
-        self.refill: Callable[[float, Collection[int]], None]
+        self._keep, self._refill = keep, refill
         # The void ranges that wait for `preserve`, each with the position up to which it was committed.
         self.pending: list[tuple[Writes, int]] = []
         self._acks, self._node = acks, node
@@ -123,7 +125,7 @@ class VoidWrites:
             self._writes.roll_back(write_ranges(uncommitted, bits), bits)
         self.journal(LOST, lost)
         if purged:
-            self.refill(now, {self._database.placement.partition_of(key, bits) for key in purged})
+            self._refill(now, {self._database.placement.partition_of(key, bits) for key in purged})
         if lost or purged:
             self._writes.roll_back(write_ranges(committed, bits), bits, purged)
         self.pending = []
@@ -180,7 +182,7 @@ class VoidWrites:
         if not written:
             return
         try:
-            self.keep(rule, (self._note(rule, key, at, writes) for key, (at, writes) in written.items()))
+            self._keep(rule, (self._note(rule, key, at, writes) for key, (at, writes) in written.items()))
         except StorageError as error:
             # This stops the node, where the new leader's writes would overwrite the only copy.
             raise StorageError(f"cannot keep lost writes in the conflict journal: {error}") from error

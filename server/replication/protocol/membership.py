@@ -153,10 +153,8 @@ class Membership:
         votes = setup.votes.load() if setup.votes is not None else None
         self._register = Register(identity.node, votes, self.vote_saves.save, self._send_vote, self._chosen, rng)
         self._driver = Driver(identity.node, self._register.propose, setup.moves_at_once)
-        # Whether, at this time, a ring change must not move partitions. Call `link_changed` when that ends.
-        self.holds_moves: Callable[[float], bool] = lambda _now: False
         # The nodes of this region that vote on the cluster configuration.
-        self.config_voters: Callable[[], Collection[str]] = tuple
+        self.config_voters: Collection[str] = ()
         self._wake = True
 
     # -- what others ask --------------------------------------------------------------------------
@@ -386,9 +384,10 @@ class Membership:
         one, other = self._register.next_time(), self._driver.next_time()
         return other if one is None else one if other is None else min(one, other)
 
-    def note_changes(self, now: float) -> bool:
+    def note_changes(self, now: float, holds_moves: Callable[[float], bool]) -> bool:
         """At the end of an event: say what has changed, and drive a change of the ring on.
 
+        `holds_moves(now)`: whether that change must not move partitions yet. Call `link_changed` when this ends.
         Whether the ring is another one now than the last time. Raises what saving it raises.
         """
         if self._unsaid and self._followed is not None:
@@ -399,7 +398,7 @@ class Membership:
             states = self.states
             filled = {name: state.filled for name, state in states.items()}
             adopted = {name: state.epoch for name, state in states.items()}
-            held, voters = self.holds_moves(now), self.config_voters()
+            held, voters = holds_moves(now), self.config_voters
             self._driver.step(now, self.ring, filled, adopted, self.heard(), held=held, config_voters=voters)
         seen, self._seen = self._seen, self.ring
         return seen is not self.ring

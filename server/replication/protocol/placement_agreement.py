@@ -89,6 +89,10 @@ class PlacementAgreement:
         """Whether this node would still adopt the rule of a peer."""
         return self._store is not None and self._store.identity.placement_state is PlacementState.PROVISIONAL
 
+    def holds_moves(self, now: float) -> bool:
+        """Whether a rebalance has to wait until all nodes have added the ordered pins."""
+        return self.pins is not None and self.pins.holds_moves(now)
+
     def greeting(self) -> tuple[bytes, bool, int]:
         """`Hello.placement`, `Hello.provisional` and `Hello.ordered_pins`."""
         return self._membership.placement.encode(), self.provisional, self.pins.mask() if self.pins is not None else 0

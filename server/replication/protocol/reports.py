@@ -82,16 +82,25 @@ class Reporter:
     A node whose earlier incarnations may have lost a tail stays silent until every configured peer has said how far it
     holds them and that much is back and durable; before that, its vector would let others collect what it has yet to
     relearn. Meanwhile it reports without the rings of the unheard regions, if it `may_omit` these for some keys.
+    While any node waits for reports, they also name the `absent` nodes; see replicator/absence.py.
     """
 
-    def __init__(self, store: ReplicatedStore, interval: float, rings: Callable[[], dict[str, int]]) -> None:
+    def __init__(
+        self,
+        store: ReplicatedStore,
+        interval: float,
+        rings: Callable[[], dict[str, int]],
+        *,
+        may_omit: Callable[[set[str]], bool],
+        absent: Callable[[], dict[str, int]],
+    ) -> None:
         self.recovered = False
         self.paused = False  # what the vector claims isn't all here yet: see replicator/bootstrap.py
         self.uncommitted = False  # it waits for a commit, which must not block the caller
         self.clock_ms = 0  # the wall clock in the newest report
         self.wanted_ms = 0  # the clock that this node asks the others to report
-        self.absent: Callable[[], dict[str, int]] = dict
-        self.may_omit: Callable[[set[str]], bool] = lambda _unheard: False
+        self.others_ask = False  # the report of another node has a `wanted_ms`
+        self._may_omit, self._absent = may_omit, absent
         self._unheard: set[str] | None = None  # the regions that its reports do not count for; None: it writes none
         self.routine_delay = 0.0  # seconds on top of `interval` for a report that nobody has asked for
         self._clock_owed = self._requested = False
@@ -158,7 +167,7 @@ class Reporter:
             if held is None or any(durable.get(origin, 0) < timestamp for origin, timestamp in held.items())
         }
         self.recovered = not unheard
-        self._unheard = unheard if self.recovered or self.may_omit(unheard) else None
+        self._unheard = unheard if self.recovered or self._may_omit(unheard) else None
 
     def tick(self, now: float, committed: Mapping[int, int]) -> bool:
         """Write the report if it is due; True when something was written.
@@ -177,9 +186,8 @@ class Reporter:
         name = report_name(store.store_id)
         old = store.system_get(name)
         unsynced = {origin: stamp for origin, stamp in store.applied.items() if stamp > durable.get(origin, 0)}
-        report = ReportEntry(
-            durable, self._rings(), unsynced, store.now_ms(), self.wanted_ms, self.absent() or msgspec.UNSET
-        )
+        absent = self._absent() if self.wanted_ms or self.others_ask else {}
+        report = ReportEntry(durable, self._rings(), unsynced, store.now_ms(), self.wanted_ms, absent or msgspec.UNSET)
         before = None if old is None else msgspec.msgpack.decode(old, type=ReportEntry)
         written = before is None or self._clock_owed or (before.applied, before.rings) != (durable, report.rings)
         if written:

@@ -36,6 +36,7 @@ from everwrite.server.replication.replicator.reconciliations import Reconciliati
 from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.repairs import Repairs
 from everwrite.server.replication.replicator.scheduler import Scheduler, holdings_by_node
+from everwrite.server.replication.replicator.state_gate import StateGate
 from everwrite.server.replication.replicator.survey import Survey
 from everwrite.util.quantities import plural
 
@@ -63,12 +64,13 @@ class Filling:
         region: Region,
         reporter: Reporter,
         reconciliations: Reconciliations,
+        state_gate: StateGate,
         horizon: FillHorizon,
         settings: ReplicationSettings,
         rng: random.Random,
     ) -> None:
         self.reconciliations = reconciliations
-        self.admits: Callable[[float, Mapping[int, int]], bool] = lambda _now, _positions: True  # see `StateGate`
+        self._state_gate = state_gate
         self._store = store
         self._own = membership.identity
         self._membership = membership
@@ -93,8 +95,6 @@ class Filling:
             membership, reconciliations, [self._fills, self._hand_off, *queues], settings.reconcile_retry,
             self._wake_up, horizon, self._filled,
         )  # fmt: skip
-        reconciliations.covers, reconciliations.holds = self._fills.is_caught_up, self._holds
-        reconciliations.withheld = membership.residency.withheld
         self._look_at = float("-inf")
         self._blocked_until = float("-inf")
         self._wake = True
@@ -159,6 +159,7 @@ class Filling:
             if has_kept_log(self._store, entry.origin):
                 self._filled.update(partitions_in(entry.filled))
             self._hand_off.start(partitions_in(entry.leaving), partitions_in(entry.purging))
+            self._show_leaving()
         elif ring is not None and self._region.completeness.complete:
             # While the applied vector told what is here nothing was written down but that.
             self._filled.update(self._membership.holdings())
@@ -224,7 +225,7 @@ class Filling:
             return False
         self._wake = False
         self._hand_off.look(now)
-        self._fill(self._fills.complete(now, self.reconciliations.ahead, self.admits))
+        self._fill(self._fills.complete(now, self.reconciliations.ahead, self._state_gate.admits))
         if not (self._fills or self._hand_off):
             self.reconciliations.ahead = {}
         if self._survey.look(now, restricted=self._restricted, filled=not (self._fills or self._hand_off)):
@@ -285,7 +286,7 @@ class Filling:
 
     def watch_entries(self, fetched: Callable[[], object]) -> None:
         """Call `fetched` whenever a survey has brought system entries."""
-        self._survey.entries_fetched = fetched
+        self._survey.entry_watchers.append(fetched)
 
     def survey_left(self) -> int | None:
         """The partitions that the survey has yet to compare, summed over the peers; None if none is due."""
@@ -365,7 +366,7 @@ class Filling:
         before, self._ring, self._restricted = self._ring, ring, restricted
         self._vectors = self._may_go_by_vectors()
         self._hand_off.ring_changed(now, had)
-        self.reconciliations.drop_unheld()
+        self._show_leaving()
         self._filled.intersection_update(kept)
         self._membership.unverified &= holdings
         self._fills.follow(ring, () if self._vectors else holdings - kept)
@@ -376,6 +377,10 @@ class Filling:
                 self._membership.send(peer.receiver, peer.receiver.want(wanted))
         self._comparisons.ring_changed(now, before)
         self._tell()
+
+    def _show_leaving(self) -> None:
+        self._membership.leaving = self._hand_off.whole
+        self.reconciliations.drop_unheld()
 
     def is_settled(self, epoch: int) -> bool:
         """Whether the store has exactly the node's partitions of that ring: none to fill, survey or purge."""
@@ -444,15 +449,9 @@ class Filling:
         if not ready:
             return False
         if self._hand_off.begin_purge(ready):
-            self.reconciliations.drop_unheld()
+            self._show_leaving()
             self._tell()
         return self._hand_off.purge(ready)
-
-    def _holds(self, partitions: bytes) -> bool:
-        """Whether this node may be asked about partitions (a bitmap; empty: all): else it would get what it purges."""
-        ring = self._membership.ring
-        asked = partitions_in(partitions) if partitions else frozenset[int]()
-        return ring is None or asked <= self._membership.holdings() | self._hand_off.whole
 
 
 def _joins(assignment: Assignment, node: str, epoch: int) -> bool:

@@ -59,7 +59,6 @@ class Expiry:
         self._unseen: Unseen | None = None
         self._unseen_cursor = b""
         self._restricted: dict[bytes, tuple[KeyFilter, ExpiryBound, bytes]] = {}  # with cursors, by encoded filter
-        reporter.absent = self._absent_to_report
         self._interval = interval
         self._next_at = self._rewind_at = -math.inf
         self._read_for: dict[int, int] = {}
@@ -149,13 +148,6 @@ class Expiry:
             clocks[node] = 0 if report is None else report.clock_ms
         return clocks
 
-    def _absent_to_report(self) -> dict[str, int]:
-        return (
-            self._absence.current()
-            if self._reporter.wanted_ms or any(each.wanted_ms for each in self._reports.values())
-            else {}
-        )
-
     def _follow_absence(self, database: Database) -> None:
         self._absence.observe(database)
         overdue = (database.next_expiry_ms(0) or math.inf) <= database.wall_ms()
@@ -181,6 +173,7 @@ class Expiry:
         written = {store: database.system_write(report_name(store)) for store in stores}
         decoded = {store: _decode_clocks(report[2]) for store, report in written.items() if report is not None}
         self._reports = {store: report for store, report in decoded.items() if report is not None}
+        self._reporter.others_ask = any(report.wanted_ms for report in self._reports.values())
         # Its cost is quadratic in the number of nodes.
         needed = members is not None and (not members or due or database.may_have_ttls)
         self._bound = expiry_bound(database.origin, applied, database.wall_ms(), written) if needed else None

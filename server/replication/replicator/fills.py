@@ -217,23 +217,6 @@ class Fills:
         self._waits_until = math.inf
         return True
 
-    def is_caught_up(self, after: Mapping[int, int]) -> bool:
-        """Whether this node, as a source, has applied `after`; of other regions, as far as they can still send it."""
-        applied = self._store.applied
-        behind = [origin for origin, wanted in after.items() if applied.get(origin, 0) < wanted]
-        if not behind:
-            return True
-        far = {p.origin >> 16: p for p in self._peers if p.region != self._own.region and p.origin is not None}
-        for origin in behind:
-            peer = far.get(origin >> 16)
-            if peer is None:
-                return False
-            # The peer may have lost the end of an earlier incarnation's log.
-            held = after[origin] if peer.origin == origin else min(after[origin], peer.acked.get(origin, 0))
-            if peer.receiver is not None and applied.get(origin, 0) < held:
-                return False
-        return True
-
     # -- as a caller of the scheduler -------------------------------------------------------------
 
     def due(self, now: float, name: str) -> Set[int]:

@@ -8,7 +8,7 @@ region whose keys are spread over its nodes; there a gateway passes on what it r
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from everwrite.errors import PeerError
@@ -25,6 +25,7 @@ from everwrite.server.replication.protocol.replicated_store import ReplicatedSto
 from everwrite.server.replication.protocol.reports import Reporter, origin_names
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.replicator.region import Region
+from everwrite.server.replication.replicator.rests import Rests
 
 __all__ = ["STANDBY", "Gateways"]
 
@@ -53,6 +54,7 @@ class Gateways:
         reporter: Reporter,
         region: Region,
         membership: Membership,
+        rests: Rests,
         topology: Topology = MESH,
     ) -> None:
         self._topology = self._configured = topology
@@ -95,7 +97,7 @@ class Gateways:
         self._late: list[str] = []
         self.lagging = False  # one of them may become or cease to be far behind within a second
         self._linked: set[str] = set()
-        self.overloaded: Callable[[], bool] = lambda: False  # only then is damping worth a later failover
+        self._rests = rests
         self._pace, self._paced_until = PACE_SECONDS, -math.inf
         self._news = False  # a heartbeat has told something new, or the log may have
         self._shares: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
@@ -181,7 +183,8 @@ class Gateways:
             brought = self._note_brought()
         renewed = (stirred or brought != self._view.brought) and self._renew_view(brought)
         if renewed and self._peers.many:
-            flapping = self.overloaded() and now < self._paced_until + self._pace
+            # Only under overload is damping worth a later failover.
+            flapping = self._rests.is_overloaded() and now < self._paced_until + self._pace
             self._pace = min(2 * self._pace, PACE_SECONDS_MAX) if flapping else PACE_SECONDS
             self._paced_until = now + self._pace
         return renewed or anew

@@ -19,23 +19,23 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from everwrite.api.reconciled import Reconciled
 from everwrite.crdt.clock import merge
-from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError, ReadOnlyError, StorageError
-from everwrite.replica.store import Store
+from everwrite.server.common.placement.ring import partitions_in
 from everwrite.server.common.util.lazy_module import LazyModule
-from everwrite.server.replication.leadership.commit_gate import HOLD_SECONDS, Awaited, CommitGate
-from everwrite.server.replication.leadership.positions import Positions
+from everwrite.server.replication.leadership.commit_gate import HOLD_SECONDS, Awaited
+from everwrite.server.replication.leadership.machine import Leases
 from everwrite.server.replication.leadership.replica_sets import encode_mask
+from everwrite.server.replication.leadership.tenures import Tenures
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
+from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.messages import LogPrefixes, Reconcile, Reconciling
-from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.sender import REPAIRS_SHARE, Sender
@@ -107,31 +107,19 @@ class _Waiting:
 class Reconciliations:
     """See the module.
 
-    `store` None: this node can't reconcile. `guard` runs an action that concerns a link, which its errors end. What is
-    told to `done`: what a reconciliation came to, None when it wasn't finished.
+    A node without a database cannot reconcile. `guard` runs an action whose errors end a link. `done` gets the result
+    of a reconciliation, or None if it was not finished.
     """
 
     def __init__(
         self,
-        store: Store | None,
-        peers: Iterable[Peer],
+        membership: Membership,
+        leases: Leases,
+        tenures: Tenures | None,
         settings: ReplicationSettings,
         emit: Callable[[Effect], None],
         guard: Callable[[float, Receiver | Sender, Callable[[], None]], None],
     ) -> None:
-        # Whether this node has come as far as a peer's question takes for granted.
-        self.covers: Callable[[Mapping[int, int]], bool] = lambda after: True
-        # Whether this node may be asked about some partitions.
-        self.holds: Callable[[bytes], bool] = lambda partitions: True
-        # The keys that are not exchanged with a region.
-        self.withheld: Callable[[str], KeyFilter] = lambda region: NO_KEYS
-        # A fill brings states ahead of their logs, which a new leader must learn of: see `Leases.known`.
-        self.known: Callable[[], dict[int, int]] = dict
-        self.note_joined: Callable[[Mapping[int, int]], object] = lambda known: None
-        self.positions: Positions | None = None
-        self.gate: CommitGate | None = None
-        self.unsealable: Callable[[Receiver | Sender], int] = lambda link: 0
-        self.admit_states: Callable[[LogPrefixes], bool] = lambda uncommitted: True
         self.pace = RepairPace()
         self.finished = 0
         self.unfinished = 0
@@ -141,8 +129,8 @@ class Reconciliations:
         self.keys = 0
         self.uncommitted = False  # something was joined that no commit covers yet
         self.ahead: dict[int, int] = {}  # the transaction positions of the states that have bypassed the `StateGate`
-        self._store = store
-        self._peers = peers
+        self._membership, self._store, self._peers = membership, membership.database, membership.peers
+        self._leases, self._tenures = leases, tenures
         self._settings = settings
         self._emit = emit
         self._guard = guard
@@ -227,15 +215,17 @@ class Reconciliations:
         if asking.ahead:
             self.ahead = merge(self.ahead, message.transactions)
         if asking.thorough and message.known:
-            self.note_joined(message.known)
+            # A fill brings states ahead of their logs, which a new leader must learn of.
+            self._leases.note_joined(message.known)
             asking.prefixes = message.prefixes or []
         question = yield from asking.initiator.portions(message.payload)
-        if question is None and asking.prefixes and self.positions is not None:
-            self.positions.note_filled(asking.prefixes, asking.partitions)
+        if question is None and asking.prefixes:
+            self._leases.positions.note_filled(asking.prefixes, asking.partitions)
         return question
 
     def _admit(self, message: Reconcile | Reconciling) -> None:
-        if message.uncommitted and not self.admit_states(message.uncommitted):
+        tenures = self._tenures
+        if message.uncommitted and tenures is not None and not tenures.void_writes.admit_states(message.uncommitted):
             raise PeerError("its key states have writes that were not committed", cause="uncommitted")
 
     def _respond(self, answering: _Answering, question: Reconcile) -> Generator[None, None, bytes | None]:
@@ -266,14 +256,14 @@ class Reconciliations:
         self._waiting.pop(connection, None)
         if self._store is None:
             self._queue(now, link, Reconciling(question.number, b""))
-        elif self.covers(question.after):
+        elif self._has_applied(question.after):
             self._answer(now, link, question)
         else:
             self._waiting[connection] = _Waiting(link, question, now + self._settings.reconcile_wait)
 
     def drop_unheld(self) -> None:
-        """Abort the conversations about partitions that fail `holds` by now; their initiators may start again."""
-        unheld = {connection for connection, each in self._answering.items() if not self.holds(each.partitions)}
+        """Abort the conversations about partitions that this node no longer holds; their initiators may start again."""
+        unheld = {connection for connection, each in self._answering.items() if not self._holds(each.partitions)}
         for connection in unheld:
             del self._answering[connection]
         for work in [work for work in self._working if work.link.session.connection in unheld]:
@@ -295,8 +285,8 @@ class Reconciliations:
 
     def go_on(self, now: float) -> None:
         """Do what has become possible or is due."""
-        if self._uncommitted and self.gate is not None and self._look_at <= now:
-            self._finish_committed(now, self.gate)
+        if self._uncommitted and self._tenures is not None and self._look_at <= now:
+            self._finish_committed(now, self._tenures)
         if not (self._working or self._waiting or self._asking or self._outgoing):
             return
         if self._working and self._work_at <= now:
@@ -304,7 +294,7 @@ class Reconciliations:
             self._pause(now)
             self._guard(now, work.link, partial(self._resume, now, work))
         for connection, waiting in list(self._waiting.items()):
-            if self.covers(waiting.question.after):
+            if self._has_applied(waiting.question.after):
                 del self._waiting[connection]
                 self._guard(now, waiting.link, partial(self._answer, now, waiting.link, waiting.question))
             elif waiting.deadline <= now:
@@ -330,6 +320,30 @@ class Reconciliations:
 
     # -- within -----------------------------------------------------------------------------------
 
+    def _has_applied(self, after: Mapping[int, int]) -> bool:
+        """Whether this node, as a source, has applied `after`; of other regions, as far as they can still send it."""
+        assert self._store is not None
+        applied = self._store.applied
+        behind = [origin for origin, wanted in after.items() if applied.get(origin, 0) < wanted]
+        if not behind:
+            return True
+        own = self._membership.identity.region
+        far = {p.origin >> 16: p for p in self._peers if p.region != own and p.origin is not None}
+        for origin in behind:
+            peer = far.get(origin >> 16)
+            if peer is None:
+                return False
+            # The peer may have lost the end of an earlier incarnation's log.
+            held = after[origin] if peer.origin == origin else min(after[origin], peer.acked.get(origin, 0))
+            if peer.receiver is not None and applied.get(origin, 0) < held:
+                return False
+        return True
+
+    def _holds(self, partitions: bytes) -> bool:
+        """Whether this node may be asked about partitions (a bitmap; empty: all): else it would get what it purges."""
+        asked = partitions_in(partitions) if partitions else frozenset[int]()
+        return self._membership.ring is None or asked <= self._membership.holdings() | self._membership.leaving
+
     def _answer(self, now: float, link: Sender, question: Reconcile) -> None:
         assert self._store is not None, "what can't reconcile was about to answer"
         connection = link.session.connection
@@ -340,15 +354,17 @@ class Reconciliations:
             first = reconcile_messages.decode_message(question.payload)
             if isinstance(first, reconcile_messages.Entries):
                 first = reconcile_messages.Root(b"")  # every node holds them
-            if not isinstance(first, reconcile_messages.Root) or not self.holds(first.partitions):
+            if not isinstance(first, reconcile_messages.Root) or not self._holds(first.partitions):
                 self.refused += 1
                 self._queue(now, link, Reconciling(question.number, b""))
                 return
-            known = {} if first.horizon is None else self.known()  # it may sync, and only thorough askers use it
-            prefixes = self.positions.prefixes() if self.positions is not None else None
+            # It may sync, and only thorough askers use it.
+            known = {} if first.horizon is None else self._leases.durably_known()
+            prefixes = self._leases.positions.prefixes()
             assert link.session.identity is not None
             received = next((peer.transfers.received for peer in self._peers if peer.sender is link), None)
-            responder = reconcile.Responder(self._store, self.withheld(link.session.identity.region), received)
+            withheld = self._membership.residency.withheld(link.session.identity.region)
+            responder = reconcile.Responder(self._store, withheld, received)
             answering = _Answering(question.number, first.partitions, responder)
             self._answering[connection] = answering
         # Whoever asks anew before it has its answer doesn't want that any more.
@@ -409,20 +425,20 @@ class Reconciliations:
         else:
             self._working.append(work)
             return
-        if payload and self.gate is not None and (awaited := self.gate.exported(now, work.began)).writes:
+        if payload and self._tenures is not None and (awaited := self._tenures.gate.exported(now, work.began)).writes:
             self._uncommitted.append((work, payload, awaited))
             self._look_at = now
         else:
             work.done(now, payload, worked, [])
 
-    def _finish_committed(self, now: float, gate: CommitGate) -> None:
+    def _finish_committed(self, now: float, tenures: Tenures) -> None:
         """Pass on the results whose key states are committed. A rollback, or a long wait, aborts the conversation."""
         waiting, self._uncommitted = self._uncommitted, []
         self._look_at = now + COMMIT_INTERVAL
         for work, payload, awaited in waiting:
             # The seal has to wait for this bootstrap. The peer purges these writes if its cut does not cover them.
-            exempt = self.unsealable(work.link) if now >= work.began + UNSEALABLE_SECONDS else 0
-            outcome = gate.pursue(now, awaited)
+            exempt = tenures.unsealable(work.link) if now >= work.began + UNSEALABLE_SECONDS else 0
+            outcome = tenures.gate.pursue(now, awaited)
             if outcome is None and not any(mask & ~exempt for _, _, mask in awaited.writes):
                 outcome = True
             if outcome is None and now < work.began + HOLD_SECONDS:

@@ -18,10 +18,11 @@ from everwrite.crdt.horizons import Horizon
 from everwrite.errors import LogCutError, PeerError, ProtocolError, StorageError, TooLargeError
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
 from everwrite.server.common.placement.residency import name_keys
-from everwrite.server.common.placement.ring import Ring, quorum_of
+from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.messages import Goodbye, Message, Refetch, Refetched
 from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.redundancy import need_for
 from everwrite.server.replication.protocol.session import Session
 
 __all__ = ["DAMAGED_TOO", "LOG_TOO_SHORT", "RefetchSource", "ask_to_rebuild", "held_leaves", "refetch"]
@@ -111,10 +112,13 @@ class _Transfer:
 
 
 class RefetchSource:
-    """Answers `Refetch` messages from a committed view of this node's store."""
+    """Answers `Refetch` messages from a committed view of this node's store.
 
-    def __init__(self, membership: Membership) -> None:
-        self.is_damaged: Callable[[], bool] = lambda: False
+    `is_damaged()`: whether this node has a damaged table itself.
+    """
+
+    def __init__(self, membership: Membership, is_damaged: Callable[[], bool]) -> None:
+        self.is_damaged = is_damaged
         self._membership = membership
         self._transfers: dict[Identity, _Transfer] = {}
 
@@ -152,11 +156,6 @@ class RefetchSource:
             reason = _TOO_LARGE if isinstance(error, TooLargeError) else str(error).partition(";")[0][:900]
             return Refetched(False, refused=f"it cannot read them either ({reason})")
 
-    def is_dispensable(self, now: float) -> bool:
-        """Whether the region can do without this node's own store."""
-        ring = self._membership.ring
-        return ring is not None and not self._need_for(now, self._membership.identity, ring)
-
     def _need_for(self, now: float, peer: Identity, ring: Ring) -> str:
         """Why the region may need the store of `peer`. Empty if every quorum has a complete replica that is up."""
         membership = self._membership
@@ -164,19 +163,7 @@ class RefetchSource:
             return "it is in another region"
         if peer != membership.identity and self.is_damaged():
             return DAMAGED_TOO
-        # A link stays open for seconds after its peer has fallen silent.
-        silent = {
-            each.node for each in membership.members() if each.receiver and each.receiver.failure.suspected_at() <= now
-        }
-        heard = membership.heard() - silent - {peer.node}
-        filled = {node: state.filled for node, state in membership.states.items() if node in heard}
-        for partition in ring.holdings(peer.node):
-            replicas = ring.read_set(partition)
-            lacking = {node for node in replicas if partition not in filled.get(node, ())}
-            if peer.node in replicas and len(lacking) >= quorum_of(len(replicas)):
-                others = ", ".join(sorted(lacking - {peer.node}))
-                return f"down or catching up: {others}"[:1000] if others else "some partitions have no other replica"
-        return ""
+        return need_for(membership, now, peer.node, ring)
 
     def _begin(self, view: CommittedView, peer: Identity, ring: Ring) -> _Transfer:
         membership, rings = self._membership, self._membership.rings()

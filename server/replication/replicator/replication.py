@@ -17,15 +17,17 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any, Final, Protocol
 
 from everwrite.errors import EverwriteError, StorageError
 from everwrite.server.common.placement.driver import Request
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.region_paths import MESH, Topology
+from everwrite.server.replication.leadership.holder import Holder
 from everwrite.server.replication.leadership.machine import Leases
 from everwrite.server.replication.leadership.tenures import Tenures
+from everwrite.server.replication.leadership.void_writes import KeepVoid
 from everwrite.server.replication.protocol.causes import cause_of
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.server.replication.protocol.cluster_version import ClusterVersion
@@ -127,7 +129,10 @@ class PubSubRouter(Protocol):
 
 
 class Replicator:
-    """Hands each event to the parts of replication. `peers` are dialled; others may connect with a certificate."""
+    """Hands each event to the parts of replication. `peers` are dialled; others may connect with a certificate.
+
+    `is_damaged()`: whether the store has a damaged table. `keep_void` journals writes before they are rolled back.
+    """
 
     def __init__(
         self,
@@ -141,6 +146,8 @@ class Replicator:
         ring: RingSetup | None = None,
         topology: Topology = MESH,
         clock: ClockWatch | None = None,
+        is_damaged: Callable[[], bool] = bool,
+        keep_void: KeepVoid = lambda _rule, _notes: None,
     ) -> None:
         self.identity, self.settings = identity, settings or ReplicationSettings()
         self.peers = PeerTable(identity.region, peers)
@@ -154,54 +161,56 @@ class Replicator:
         self.membership = Membership(identity, setup, self.peers, path.links, self._emit, rng)
         self._placement = PlacementAgreement(self.membership, self._emit)
         self.pins = self._placement.pins
-        if self.pins is not None:
-            self.membership.holds_moves = self.pins.holds_moves
         self._own_log = OwnLog(store, setup.database, self._emit)
         self.membership.start()
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
-        self._reporter = Reporter(store, self.settings.report_interval * (1 + self.peers.many), self._collection.epochs)
+        self._absence = Absence(self.membership, self.peers)
+        self._reporter = Reporter(
+            store, self.settings.report_interval * (1 + self.peers.many), self._collection.epochs,
+            may_omit=self._collection.has_keys_outside, absent=self._absence.current,
+        )  # fmt: skip
         # The total cost of reports is cubic in the number of nodes.
         self._reporter.routine_delay = 0.8 * self.settings.collection_interval * self.peers.many
-        self._reporter.may_omit = self._collection.has_keys_outside
-        self._absence = Absence(self.membership, self.peers)
         self.expiry = Expiry(self._reporter, self._collection, self._absence, self.settings.report_interval / 4)
         self.forwards = Forwards(identity.region, self.peers, path.links, self._emit)
         self.watching = Watching(self.membership, self.peers, path.links, self._emit)
         self.waits = RegionWaits(lambda: self.region_positions(store.origin), self._emit)
         self.report_soon = self._reporter.report_soon
         self.region = Region(store, self.membership, self.settings, self._emit)
-        self._gateways = Gateways(store, identity, self.peers, self._reporter, self.region, self.membership, topology)
+        self.rests = Rests(store, identity.region)
+        self._gateways = Gateways(
+            store, identity, self.peers, self._reporter, self.region, self.membership, self.rests, topology
+        )
         self.hub_routes: Gateways | None = None  # for the data path, while changes pass through other regions
         self._backfills = Backfills(self._gateways, path.send)
         self._log_order = LogOrder(store, self._backfills, self._emit, self._unsteady)
-        self._state_gate = StateGate(store, self.membership, self.region, self._backfills)
         self._fill_horizon = FillHorizon(store)
-        self.refetches = RefetchSource(self.membership)
+        self.refetches = RefetchSource(self.membership, is_damaged)
         self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region, self._fill_horizon)
-        reconciliations = Reconciliations(setup.database, self.peers, self.settings, self._emit, self._guard)
-        self.filling = Filling(
-            store, self.membership, self.region, self._reporter, reconciliations, self._fill_horizon, self.settings, rng
-        )
-        self._state_gate.is_exempt, self.filling.admits = reconciliations.joins_ahead, self._state_gate.admits
         self.version = ClusterVersion(
             self.membership, setup.version, path.links, self._emit, self.close_link,
             is_new=not origin_names(store), joins=setup.joins,
         )  # fmt: skip
         self.tenures: Tenures | None = None
+        holder = Holder(identity.node, self.settings.lease_duration)
         if setup.version is not None and setup.database is not None:
-            self.tenures = Tenures(setup.database, self.membership, path.links, self.settings, self._emit, self)
-            path.replies, reconciliations.gate = self.tenures.replies, self.tenures.gate
-            reconciliations.unsealable = self.tenures.unsealable
-            reconciliations.admit_states = self.tenures.void_writes.admit_states
-            self.tenures.void_writes.refill = self.filling.refill
-            self.tenures.gate.log_damage.is_dispensable = self.refetches.is_dispensable
+            self.tenures = Tenures(
+                setup.database, self.membership, path.links, self.settings, self._emit, self, holder, keep_void
+            )
+            path.replies = self.tenures.replies
         self.leases = Leases(
-            store, self.membership, self.settings, self._emit, rng,
+            store, self.membership, self.settings, self._emit, rng, holder,
             alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: path.committed,
             tenures=self.tenures,
         )  # fmt: skip
-        reconciliations.known, reconciliations.note_joined = self.leases.durably_known, self.leases.note_joined
-        reconciliations.positions = self.leases.positions
+        reconciliations = Reconciliations(
+            self.membership, self.leases, self.tenures, self.settings, self._emit, self._guard
+        )
+        self._state_gate = StateGate(store, self.membership, self.region, self._backfills, reconciliations)
+        self.filling = Filling(
+            store, self.membership, self.region, self._reporter, reconciliations, self._state_gate,
+            self._fill_horizon, self.settings, rng,
+        )  # fmt: skip
         parts = (
             self._gateways, self._relays, self.leases, self.filling, self.membership, self.watching,
             self.membership.residency,
@@ -223,8 +232,6 @@ class Replicator:
             store, identity, self.settings, path, self.peers, peer_of, self._dialler, self.region, self.forwards,
             self._link_lost,
         )  # fmt: skip
-        self.rests = Rests(store, identity.region)
-        self._gateways.overloaded = self.rests.is_overloaded
         self.driver = LinkDriver(
             self.settings, path, self.links, self.region, self._gateways, self._backfills, self._relays, self.rests,
             self.tenures, clock, self._guard,
@@ -515,6 +522,10 @@ class Replicator:
             if peer.receiver is not None and peer.origin not in positions:
                 self._backfills.request(peer.receiver, positions)
 
+    def refill(self, now: float, partitions: Set[int]) -> None:
+        """Bootstrap these partitions again; see `Filling.refill`."""
+        self.filling.refill(now, partitions)
+
     def review_by(self, at: float) -> None:
         """Have `review` called at this time or earlier."""
         self.path.housekeeping_at = min(self.path.housekeeping_at, at)
@@ -698,7 +709,7 @@ class Replicator:
         while not self.path.failed:
             if self._guard(now, None, self.filling.note_changes, now):
                 self.driver.announce_complete(now)
-            if not self._guard(now, None, self.membership.note_changes, now):
+            if not self._guard(now, None, self.membership.note_changes, now, self._placement.holds_moves):
                 break
             self._stirred = True
             self.region.set_members(now, self.membership.members())

@@ -7,7 +7,7 @@ has applied these positions, and requests backfills if they do not arrive.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,6 +19,7 @@ from everwrite.server.replication.protocol.replicated_store import ReplicatedSto
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.replicator.backfills import Backfills
+from everwrite.server.replication.replicator.reconciliations import Reconciliations
 from everwrite.server.replication.replicator.region import Region
 
 __all__ = ["StateGate"]
@@ -46,10 +47,17 @@ class _Stall:
 class StateGate:
     """Tells when states may be joined, and defers the peer messages that carry some."""
 
-    def __init__(self, store: ReplicatedStore, membership: Membership, region: Region, backfills: Backfills) -> None:
+    def __init__(
+        self,
+        store: ReplicatedStore,
+        membership: Membership,
+        region: Region,
+        backfills: Backfills,
+        reconciliations: Reconciliations,
+    ) -> None:
         self.enabled = False
         self.waivers = 0
-        self.is_exempt: Callable[[Reconciling], bool] = lambda _message: False
+        self._reconciliations = reconciliations
         self._store, self._membership, self._region, self._backfills = store, membership, region, backfills
         self._stalls: dict[int, _Stall] = {}
         # By link, and by the number of an `Answer`; a link has one reconciliation at a time.
@@ -105,7 +113,7 @@ class StateGate:
         positions = message.transactions
         if not self.enabled or lack_of(self._store.applied, positions) is None:
             return True
-        if isinstance(message, Reconciling) and self.is_exempt(message):
+        if isinstance(message, Reconciling) and self._reconciliations.joins_ahead(message):
             return True
         if isinstance(message, Answer) and isinstance(link, Receiver):
             if not self._region.awaits(link, message):

@@ -37,7 +37,7 @@ class Survey:
     """See the module.
 
     `patched`: whether something was filled since the last survey. `claims`: once everybody was asked, what may be taken
-    for applied. `patience`: seconds for which logs may yet bring what others have more. `entries_fetched` is called
+    for applied. `patience`: seconds for which logs may yet bring what others have more. `entry_watchers` are called
     when system entries have arrived, without the others of their atomic groups.
 
     `is_overdue`: `patched` has lasted for `patience`, and no region is rebalancing.
@@ -48,7 +48,7 @@ class Survey:
     def __init__(self, store: ReplicatedStore, membership: Membership, patience: float) -> None:
         self.patched = self.is_overdue = False
         self.claims: Mapping[int, int] = {}
-        self.entries_fetched: Callable[[], object] = lambda: None
+        self.entry_watchers: list[Callable[[], object]] = []
         self._store = store
         self._membership = membership
         self._patience = patience
@@ -129,7 +129,8 @@ class Survey:
 
     def _compared(self, name: str, partitions: frozenset[int], result: Reconciled) -> None:
         if SYSTEM in partitions and result.joined:
-            self.entries_fetched()
+            for watcher in self.entry_watchers:
+                watcher()
         if result.refused:
             self._repeats[name] = result.refused.union(self._repeats.get(name, ()))
             self._may_claim &= not result.unapplied

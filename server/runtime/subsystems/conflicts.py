@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
+from everwrite.api.database import Database
+from everwrite.server.common.settings.config import NodeConfig
+from everwrite.server.common.settings.policies import Policies
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.healing.lost_overrides import LostOverrides
+from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.server.requests.conflicts.resolvers import Resolvers
 from everwrite.server.runtime.subsystems.core import Core
@@ -14,7 +20,19 @@ from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.routing import Routing
 
-__all__ = ["Conflicts"]
+__all__ = ["Conflicts", "open_journal"]
+
+
+def open_journal(config: NodeConfig, store: Database, policies: Policies) -> Journal:
+    """Open the node's conflict journal. The caller has to close it."""
+    return Journal(
+        store,
+        config.data / "conflicts",
+        keep_seconds=config.conflicts_keep_seconds,
+        keep_bytes=config.conflicts_keep_bytes,
+        bucket_of=policies.bucket_of,
+        names=partial(origin_names, store),
+    )
 
 
 class Conflicts:
@@ -34,18 +52,10 @@ class Conflicts:
             timeout_seconds=config.resolver_timeout_ms / 1000,
             replicas=routing.replicas,
         )
-        self.journal = Journal(
-            store,
-            config.data / "conflicts",
-            keep_seconds=config.conflicts_keep_seconds,
-            keep_bytes=config.conflicts_keep_bytes,
-            bucket_of=self.policies.bucket_of,
-            names=core.origin_names,
-        )
+        self.journal = core.journal
         regions.residency.shredding.followers.append(lambda chosen: trio.to_thread.run_sync(self.journal.shred, chosen))
         self.lost_overrides = None
         if (tenures := core.replicator.tenures) is not None:
-            tenures.void_writes.keep = self.journal.keep_void
             jobs = KeyJobs(store, routing.coordination, routing.remote, messaging.arrivals)
             self.lost_overrides = LostOverrides(
                 store, tenures.remote_losses, routing.remote, messaging.arrivals,

@@ -9,9 +9,10 @@ import everwrite
 from everwrite.replica.store import clock_of
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.settings.config import NodeConfig
+from everwrite.server.common.settings.policies import Policies
 from everwrite.server.common.settings.version import Release, software_version
 from everwrite.server.common.util.fair_shares import Overuse
-from everwrite.server.control.healing.healer import Healer, HealingRecord
+from everwrite.server.control.healing.healer import Healer, HealingRecord, TableDamage
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.server.replication.protocol.peer import PeerAddress
 from everwrite.server.replication.protocol.placement_agreement import choose_placement
@@ -20,6 +21,7 @@ from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.ring_setup import announced_address, ring_setup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.replication import Replicator
+from everwrite.server.requests.conflicts.journal import Journal
 
 __all__ = ["Core"]
 
@@ -27,9 +29,16 @@ __all__ = ["Core"]
 class Core:
     """A node's settings, store and sans-I/O replication state."""
 
-    def __init__(self, config: NodeConfig, store: everwrite.Database, healing: HealingRecord | None = None) -> None:
-        self.config = config
-        self.store = store
+    def __init__(
+        self,
+        config: NodeConfig,
+        store: everwrite.Database,
+        policies: Policies,
+        journal: Journal,
+        healing: HealingRecord | None = None,
+    ) -> None:
+        self.config, self.store, self.policies, self.journal = config, store, policies, journal
+        damage = TableDamage(config.data)
         self.overuse = Overuse()
         self.identity = Identity(config.cluster, config.region, config.node)
         choose_placement(config, store)
@@ -51,12 +60,14 @@ class Core:
             ring=ring_setup(config, store),
             topology=Topology.parse(config.topology),
             clock=self.clock,
+            is_damaged=damage.poll,
+            keep_void=journal.keep_void,
         )
         self.replicator.peers.own_address = announced_address(config)
         self.clock.check()
         self.replicator.version.once_at(Release(0, 5), store.enable_splitting)
         self.membership = self.replicator.membership
-        self.healer = Healer(config, store, self.replicator, healing or HealingRecord())
+        self.healer = Healer(config, store, self.replicator, damage, healing or HealingRecord())
 
     def reachable(self) -> dict[str, list[str]]:
         """The reachable nodes of each other region."""

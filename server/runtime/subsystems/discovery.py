@@ -13,7 +13,6 @@ from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.services.discovery.cluster import RedisCluster
 from everwrite.server.services.discovery.dismissals import Dismissals
-from everwrite.server.services.discovery.locator import Locator
 from everwrite.server.services.discovery.ports import Ports
 from everwrite.server.services.discovery.roles import Roles
 from everwrite.server.services.discovery.sentinel import Sentinel
@@ -24,22 +23,9 @@ __all__ = ["assemble_discovery"]
 
 def assemble_discovery(
     core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, failover: Failover
-) -> tuple[Locator, Callable[[Client], frozenset[int] | None]]:
-    """Register the discovery commands that the settings enable.
-
-    Returns the locator, which the node has to run, and the scope of each client's listings.
-    """
-    config, control = core.config, redis.control
-    locator = Locator(
-        config,
-        core.membership,
-        routing.coordination,
-        failover.health,
-        redis.access.later,
-        redis.frontend.level_of_client,
-    )
-    if config.sentinel_region_failover:
-        failover.health.rosters = locator.rosters
+) -> Callable[[Client], frozenset[int] | None]:
+    """Register the discovery commands that the settings enable. Returns the scope of each client's listings."""
+    config, control, locator = core.config, redis.control, failover.locator
     ports = Ports(config)
     sentinel = Sentinel(config, locator, messaging.pubsub.announce)
     control.add(ports.for_sentinels(sentinel.handlers()))
@@ -58,4 +44,4 @@ def assemble_discovery(
     control.port_fields.append(ports.info_fields)
     # Last, so that a subscriber gets the events before it is disconnected.
     locator.watchers.append(Dismissals(config.region, locator, redis.frontend).review)
-    return locator, (lambda _client: None) if slot_map is None else slot_map.scope
+    return (lambda _client: None) if slot_map is None else slot_map.scope

@@ -14,16 +14,16 @@ from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.alerting import StoredNotices
 from everwrite.server.control.region_health.failed_regions import failures
 from everwrite.server.control.region_health.full_disks import FullDisks
+from everwrite.server.control.region_health.health import Health
 from everwrite.server.control.region_health.health_agent import HealthAgent
 from everwrite.server.control.region_health.health_signals import LocalEvidence
 from everwrite.server.control.region_health.initial_sync import InitialSync
+from everwrite.server.control.region_health.listeners import AddressBook
 from everwrite.server.control.region_health.loading_gate import LoadingGate
 from everwrite.server.control.region_health.manual_failover import Failing
 from everwrite.server.control.region_health.readiness import Readiness, ReplicaCheck
 from everwrite.server.control.region_health.rejoin import Rejoin
-from everwrite.server.control.rings.auto_join import AutoJoin
 from everwrite.server.replication.protocol.request_kinds import HEALTH
-from everwrite.server.replication.protocol.ring_setup import own_ring_node
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.runtime.subsystems.messaging import Messaging
@@ -31,6 +31,7 @@ from everwrite.server.runtime.subsystems.multi_node import MultiNode
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.routing import Routing
+from everwrite.server.services.discovery.locator import Locator
 
 __all__ = ["Failover"]
 
@@ -55,10 +56,35 @@ class Failover:
         self.loading, self._first_settings = LoadingGate(redis.frontend), regions.first_settings
         config, store, replicator, membership = core.config, core.store, core.replicator, core.membership
         transport, coordination, remote = messaging.transport, routing.coordination, routing.remote
+        health = Health(config.region, config.node, trio.current_time())
+        addresses = AddressBook(config.region, config.node)
+        replicas = ReplicaCheck(coordination, membership, Level.parse(config.consistency))
+        self._rejoin = Rejoin(
+            store,
+            membership,
+            replicator.settings,
+            is_quorum=replicas.is_quorum,
+            is_complete=lambda: replicator.region.complete,
+        )
+        self.initial_sync = sync = InitialSync(
+            store,
+            membership,
+            health,
+            RingFile(config.data, "bootstrap"),
+            replicator.filling,
+            joins=config.join,
+            awaits_cluster=lambda: regions.first_settings.joins,
+            has_copied_region=self._rejoin.has_copied,
+        )
+        self.loading.update(trio.current_time(), closed=not sync.done)
+        self.locator = Locator(
+            config, membership, coordination, health, addresses, regions.homes.drained, redis.access.later,
+            redis.frontend.level_of_client,
+        )  # fmt: skip
         self.health = HealthAgent(
             cluster=config.cluster,
-            region=config.region,
-            node=config.node,
+            health=health,
+            addresses=addresses,
             data=config.data,
             evidence=LocalEvidence(store, replicator, transport.catch_up, core.clock.health_reasons),
             regions=lambda: {
@@ -73,28 +99,10 @@ class Failover:
             drained=regions.homes.drained,
             shedding=coordination.shedding,
             unwell=lambda unwell: coordination.keep_answers(unwell=unwell),
+            bootstrapping=sync.is_copying,
+            rosters=self.locator.rosters if config.sentinel_region_failover else lambda _elsewhere: {},
         )
         remote.instant_servers[HEALTH] = self.health.serve
-        replicas = ReplicaCheck(coordination, membership, Level.parse(config.consistency))
-        self._rejoin = Rejoin(
-            store,
-            membership,
-            replicator.settings,
-            is_quorum=replicas.is_quorum,
-            is_complete=lambda: replicator.region.complete,
-        )
-        self.initial_sync = sync = InitialSync(
-            store,
-            membership,
-            self.health.health,
-            RingFile(config.data, "bootstrap"),
-            replicator.filling,
-            joins=config.join,
-            awaits_cluster=lambda: regions.first_settings.joins,
-            has_copied_region=self._rejoin.has_copied,
-        )
-        self.loading.update(trio.current_time(), closed=not sync.done)
-        self.health.bootstrapping = sync.is_copying
         self.readiness = Readiness(
             core.clock.ready_reasons,
             replicas,
@@ -103,10 +111,6 @@ class Failover:
             self.health.disk_failures,
             regions.move_sync.ready_reasons,
         )
-        self.auto_join: AutoJoin | None = None
-        if config.auto_join:
-            self.auto_join = AutoJoin(routing.ring, own_ring_node(config), RingFile(config.data, "joined"))
-            self.readiness.add(self.auto_join.ready_reasons)
         replicator.leases.conditions.extend([self._may_lead, routing.fence_guard.may_lead])
         core.healer.watchers.append(transport.review_leases)
         self.full_disks = FullDisks(store, membership, transport.local_write, transport.review_leases)

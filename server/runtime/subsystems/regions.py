@@ -9,7 +9,6 @@ import trio
 from everwrite.crdt.clock import covers
 from everwrite.crdt.database_keys import ALL_REGIONS
 from everwrite.server.common.settings.instance_settings import instance_in
-from everwrite.server.common.settings.policies import Policies, configured_policies
 from everwrite.server.control.config_sync.config_agent import Proposal
 from everwrite.server.control.config_sync.preset_agent import PresetAgent
 from everwrite.server.control.database_moves.early_states import EarlyStates
@@ -63,7 +62,7 @@ class Regions:
         transport, coordination, remote = messaging.transport, routing.coordination, routing.remote
         place, self.homes = (config.region, config.node), routing.homes
         self.configuration = configuration = assemble_configuration(core, messaging, routing)
-        self.policies = Policies(store, configured_policies(config), config.resolvers, configuration.policies)
+        self.policies = core.policies
         self.convergence = Convergence(
             store,
             region=config.region,

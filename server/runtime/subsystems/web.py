@@ -131,8 +131,6 @@ class Web:
         self.pinning = Pinning(core.replicator, messaging.transport, self.inspector, regions.configuration)
         self.pin = self.pinning.pin
         self.operations = Operations(*regions.operations.runners, self.pinning)
-        if failover.auto_join is not None:
-            failover.auto_join.traffic = self.multi_key_traffic
         self.address_lookup = AddressLookup(core.replicator.peers, self.inspector)
         self.key_pages = key_pages
         self.backups = BackupSource(

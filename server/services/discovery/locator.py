@@ -6,7 +6,7 @@ forwards the commands for other leaders, so a client that sends it everything st
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Literal
@@ -23,7 +23,8 @@ from everwrite.util.host_port import split_host_port
 
 if TYPE_CHECKING:
     from everwrite.server.common.settings.node_config import NodeConfig
-    from everwrite.server.control.region_health.health_agent import HealthAgent
+    from everwrite.server.control.region_health.health import Health
+    from everwrite.server.control.region_health.listeners import AddressBook
     from everwrite.server.replication.protocol.membership import Membership
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.quorum.coordinator import Coordination
@@ -62,12 +63,14 @@ class Locator:
         config: NodeConfig,
         membership: Membership,
         coordination: Coordination,
-        health: HealthAgent,
+        health: Health,
+        addresses: AddressBook,
+        drained: Callable[[], Mapping[str, str]],
         later: Later,
         level_of: Callable[[Client], int],
     ) -> None:
         self._config, self._membership, self._coordination, self._health = config, membership, coordination, health
-        self._later, self._level_of = later, level_of
+        self._addresses, self._drained, self._later, self._level_of = addresses, drained, later, level_of
         self.cut_off = self.stranded = False
         self._stranding = Persisting(STRANDED_SECONDS)
         self.leaders: dict[str, str] = {}
@@ -97,15 +100,15 @@ class Locator:
 
     def regions(self) -> list[str]:
         """The tracked regions: this one, and with region failover all."""
-        return self._health.health.regions() if self._config.sentinel_region_failover else [self._config.region]
+        return self._health.regions() if self._config.sentinel_region_failover else [self._config.region]
 
     def serving_region(self, home: str) -> str:
         """The region to which the clients of `home` are sent."""
         if not self._config.sentinel_region_failover:
             return home
-        states = self._health.health.states()
+        states = self._health.states()
         located = {name: state for name, state in states.items() if name == home or name in self._last}
-        return serving_region(home, located, self._health.drained())
+        return serving_region(home, located, self._drained())
 
     def update(self) -> None:
         """Bring `leaders` up to date. A leader counts once its client address is known."""
@@ -183,7 +186,7 @@ class Locator:
     def _announced(self, kind: Literal["cluster", "sentinel"], region: str, node: str) -> str:
         if kind == "sentinel" and region in self._remote:
             return self._remote[region].sentinels.get(node, "")
-        return getattr(self._health.addresses.of(region, node), kind, "")
+        return getattr(self._addresses.of(region, node), kind, "")
 
     def rosters(self, elsewhere: bool) -> dict[str, Roster]:
         """This region for the health report. A node has links to only some nodes of another region, or to none.
@@ -225,7 +228,7 @@ class Locator:
 
     def _remote_leader(self, region: str) -> str:
         source = region if self._membership.stores else self._config.region
-        roster = reported_roster(region, self._health.health.fresh(trio.current_time(), source))
+        roster = reported_roster(region, self._health.fresh(trio.current_time(), source))
         if roster is None and region in self._remote:
             last = self._remote[region]
             nodes = {node: (host, port, False) for node, (host, port, _) in last.nodes.items()}
@@ -255,7 +258,7 @@ class Locator:
         host, port, _ = self._remote.get(region, _UNKNOWN).nodes.get(node, ("", 0, False))
         if host:
             return host, port
-        config, listeners = self._config, self._health.addresses.of(region, node)
+        config, listeners = self._config, self._addresses.of(region, node)
         if listeners is None:
             raise ValueError(f"{region}/{node} has not announced an address")
         if listeners.clients or not listeners.redis.startswith(":"):

@@ -36,7 +36,7 @@ from everwrite.server.tools.transfer.preflight import (
     check_writable,
 )
 from everwrite.server.tools.transfer.replica import PsyncRefused, ReplicaLink
-from everwrite.server.tools.transfer.report import Report
+from everwrite.server.tools.transfer.report import Lag, Report
 from everwrite.server.tools.transfer.scanner import Scanner
 from everwrite.server.tools.transfer.scope import EVERYTHING, Scope, own_slots
 from everwrite.server.tools.transfer.source_coverage import await_coverage
@@ -295,8 +295,8 @@ class _ServerImport:
         if not self._options.dry_run:
             self._checkpoint.save(position)
 
-    def _begin_following(self) -> None:
-        self._report.begin("following")
+    def _begin_following(self, lag: Lag) -> None:
+        self._report.begin("following", lag=lag)
         self._report.notify("following the source; Ctrl-C catches up and stops, a second one stops at once")
         self._source.connection.patience_seconds = self._target.connection.patience_seconds = math.inf
         self._options.on_following()
@@ -343,15 +343,14 @@ class _ServerImport:
         from everwrite.server.tools.transfer.follower import Follower
 
         follower = Follower(link, self._source, self._target, self._checkpoint, position, report)
-        report.lag = follower.lag
         if self._options.follow:
-            self._begin_following()
+            self._begin_following(follower.lag)
             while not self._options.stop.is_set():
                 check_at = time.monotonic() + _EVICTION_CHECK_SECONDS
                 while time.monotonic() < check_at and not self._options.stop.is_set():
                     follower.advance()
                 self._report_evictions(position)
-        report.begin("catching up")
+        report.begin("catching up", lag=follower.lag)
         follower.catch_up()
         self._report_last_evictions(position)
         position.skipped = report.skipped
@@ -432,14 +431,17 @@ class _ServerImport:
             position.state = "scan"
         if options.dry_run or not (options.follow or report.resumed):
             return position
-        # The target has all changes from before the start of the last complete pass.
-        report.lag = lambda: (None, time.time() - started)
+
+        def lag() -> tuple[None, float]:
+            # The target has all changes from before the start of the last complete pass.
+            return None, time.time() - started
+
         if options.follow:
             self._checkpoint.save(position)
-            self._begin_following()
+            self._begin_following(lag)
             while not options.stop.wait(_PASS_PAUSE_SECONDS):
                 started = self._repair(position)
-        report.begin("catching up")
+        report.begin("catching up", lag=lag)
         started = self._repair(position)
         self._report_last_evictions(position)
         return position

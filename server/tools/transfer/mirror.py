@@ -206,7 +206,8 @@ class Mirror:
             position.as_of_ms = as_of_ms
         report.keys += sum(event.snapshot and event.op == "set" for event in feed.events.values())
         report.commands += sum(len(commands[key]) for key, event in feed.events.items() if not event.snapshot)
-        report.begin("following" if position.consistent else "copying" if feed.in_snapshot else "catching up")
+        phase = "following" if position.consistent else "copying" if feed.in_snapshot else "catching up"
+        report.begin(phase, lag=self.lag)
         feed.clear()
 
     def _save(self, commands: dict[bytes, list[Command]], as_of_ms: int = 0) -> None:

@@ -86,7 +86,7 @@ class _ServerExport:
             check_no_import(self._source)
         mirror = Mirror(self._source, self._target, index, report)
         mirror.start(flush=options.flush)
-        report.lag, earlier_skipped = mirror.lag, mirror.position.skipped
+        earlier_skipped = mirror.position.skipped
         if options.follow:
             self._follow(mirror)
             mirror.await_source()

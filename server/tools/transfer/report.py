@@ -9,10 +9,18 @@ from typing import Any, Final
 from everwrite.server.commands.rdb.files import describe
 from everwrite.server.commands.rdb.values import Entry
 
-__all__ = ["Report"]
+__all__ = ["Lag", "Report"]
 
 _LISTED_MAX: Final = 100
 _REMEMBERED_MAX: Final = 20_000
+
+# How far a phase is, from 0 to 1, and the lag in bytes and seconds. Each returns None if it is unknown.
+Fraction = Callable[[], float | None]
+Lag = Callable[[], tuple[int | None, float] | None]
+
+
+def _unknown() -> None:
+    return None
 
 
 class Report:
@@ -30,9 +38,8 @@ class Report:
         self.verified = self.different = self.only_in_target = 0
         # The keys of the target that a dry run with --flush would delete.
         self.would_delete = 0
-        # How far the phase is, from 0 to 1, and the lag in bytes and seconds; each returns None if it is unknown.
-        self.fraction: Callable[[], float | None] = lambda: None
-        self.lag: Callable[[], tuple[int | None, float] | None] = lambda: None
+        self._fraction: Fraction = _unknown
+        self._lag: Lag = _unknown
         self.problems: list[dict[str, Any]] = []
         self.warnings: list[str] = []
         # The `Gap`s of an Everwrite source, as JSON objects.
@@ -41,9 +48,9 @@ class Report:
         self._seen: set[int] = set()
         self._started = time.monotonic()
 
-    def begin(self, phase: str, fraction: Callable[[], float | None] = lambda: None) -> None:
-        """Enter a phase."""
-        self.phase, self.fraction = phase, fraction
+    def begin(self, phase: str, fraction: Fraction = _unknown, *, lag: Lag | None = None) -> None:
+        """Enter a phase, with the gauges of its progress. Without `lag`, that of the last phase stays."""
+        self.phase, self._fraction, self._lag = phase, fraction, lag or self._lag
 
     def skip(self, entry: Entry | None, reason: str) -> None:
         """Report a key, or without one a function or a command, that was not transferred."""
@@ -94,9 +101,9 @@ class Report:
         names = (
             "phase method resumed keys expired functions skipped commands recopied verified different only_in_target"
         )
-        lag_bytes, lag_seconds = self.lag() or (None, None)
+        lag_bytes, lag_seconds = self._lag() or (None, None)
         return {name: getattr(self, name) for name in names.split()} | {
-            "fraction": self.fraction(),
+            "fraction": self._fraction(),
             "lag_bytes": lag_bytes,
             "lag_seconds": lag_seconds and round(lag_seconds, 3),
             "seconds": round(time.monotonic() - self._started, 3),

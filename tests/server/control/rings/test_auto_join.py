@@ -13,7 +13,6 @@ from everwrite.server.control.rings import auto_join
 @pytest.mark.parametrize(("alive", "proposes"), [("abcd", False), ("bcd", True)])
 def test_only_a_node_that_is_down_may_be_missing(monkeypatch, alive, proposes):
     host = SimpleNamespace(ring=initial_ring("eu", map(RingNode, "abc"), 16), states=lambda: ({}, set(alive)))
-    joining = auto_join.AutoJoin(host, RingNode("d"), SimpleNamespace(load=lambda: None))
     proposed = []
 
     async def traffic():
@@ -27,7 +26,7 @@ def test_only_a_node_that_is_down_may_be_missing(monkeypatch, alive, proposes):
         with trio.move_on_after(600):
             await joining.run()
 
-    joining.traffic = traffic
+    joining = auto_join.AutoJoin(host, RingNode("d"), SimpleNamespace(load=lambda: None), traffic)
     monkeypatch.setattr(auto_join, "carry_out", carry_out)
     trio.run(run, clock=MockClock(autojump_threshold=0))
     assert len(proposed) == proposes

@@ -86,7 +86,7 @@ def test_only_keys_that_the_absent_node_never_had_are_freed():
 def test_nothing_is_freed_without_proof(reason):
     network, a, b, *away = region(4 if reason == "not a minority" else 3)
     if reason == "an older release":
-        b.replicator._reporter.absent = dict
+        b.replicator._reporter._absent = dict
     for node in away:
         cut(network, node, *([a] if reason == "linked to another node" else [a, b]))
     if reason == "a restart":

@@ -73,7 +73,7 @@ def test_many_keys_are_looked_at_in_portions(stops: bool) -> None:
         if stops and events == 3:
             # It has to begin again: what was asked isn't held any more.
             reconciliations = other.replicator.filling.reconciliations
-            with mock.patch.object(reconciliations, "holds", return_value=False):
+            with mock.patch.object(reconciliations, "_holds", return_value=False):
                 reconciliations.drop_unheld()
             other.call("timer")
             events += 1

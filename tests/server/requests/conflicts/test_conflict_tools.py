@@ -104,19 +104,19 @@ def test_a_policy_holds_for_the_longest_prefix_until_another_one_is_told() -> No
     changes: list[int] = []
     told: dict[bytes, Policy] = {}
     configured = {b"a": Policy("siblings"), b"ab": Policy("custom", "shop:merge")}
-    policies = Policies(open_store(1), configured, ["shop:other"], lambda: dict(told))
+    policies = Policies(open_store(1), configured, ["shop:other"])
     policies.followers.append(lambda: changes.append(1))
     assert [policies.policy_of(key).name for key in (b"", b"a1", b"ab1")] == ["lww", "siblings", "custom"]
     assert policies.resolves
     told |= {b"ab": Policy("lww"), b"c": Policy("custom", "shop:other"), b"d": Policy("custom", "os:system")}
-    policies.refresh()
+    policies.follow(told)
     assert [policies.bucket_of(key) for key in (b"ab1", b"c", b"e")] == [b"ab", b"c", b""]
     assert [policies.policy_of(key).name for key in (b"c", b"d")] == ["custom", "siblings"]
     policies.handlers = False
     policies.refresh()
     assert (policies.policy_of(b"c").name, policies.resolves) == ("siblings", False)
     told[b"ab"] = told[b"c"] = told[b"d"] = Policy("")
-    policies.refresh()
+    policies.follow(told)
     policies.refresh()
     assert [each["prefix"] for each in policies.shown()] == ["a"]
     assert len(changes) == 3
@@ -361,7 +361,8 @@ def test_a_counter_that_is_hidden_comes_back_as_its_value(stores: tuple[Database
 
 
 def test_a_policy_that_nobody_understands_keeps_everything() -> None:
-    policies = Policies(open_store(1), {}, [], lambda: {b"a": Policy("newest")})
+    policies = Policies(open_store(1), {}, [])
+    policies.follow({b"a": Policy("newest")})
     assert [each["policy"] for each in policies.shown()] == ["siblings"]
 
 
@@ -369,10 +370,10 @@ def test_what_an_earlier_release_has_set_holds_until_it_is_set_anew() -> None:
     store, told = open_store(1), dict[bytes, Policy]()
     store.system_set(b"bucket/cart:", msgspec.msgpack.encode(Policy("siblings")))
     store.system_set(b"bucket/odd:", b"\xff")
-    policies = Policies(store, {b"cart:": Policy("lww")}, [], lambda: dict(told))
+    policies = Policies(store, {b"cart:": Policy("lww")}, [])
     assert [policies.policy_of(key).name for key in (b"cart:1", b"odd:1", b"x")] == ["siblings", "siblings", "lww"]
     told[b"cart:"] = Policy("")
-    policies.refresh()
+    policies.follow(told)
     assert policies.policy_of(b"cart:1").name == "lww"
 
 
