@@ -21,7 +21,7 @@ SERVER = {
     "control": "operations healing region_health config_sync database_moves residency planning erasure rings traffic",
     "services": "feed inspection admin discovery backup web",
     "runtime": "subsystems node",
-    "tools": "transfer sink labs cmdline",
+    "tools": "transfer assessment deployment sink labs cmdline",
 }
 LAYERS = [
     *(f"everwrite.{name}" for name in ENGINE.split()),

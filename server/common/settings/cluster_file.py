@@ -13,6 +13,7 @@ from typing import Any, Final
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.certs import RESERVED_NODES
 from everwrite.server.common.settings.config import NodeConfig, checked_config, file_values, parse_toml, suggestion
+from everwrite.server.common.settings.deployment_settings import Resources, read_table
 from everwrite.server.common.settings.node_config import Peer
 from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN, is_host, is_loopback
 from everwrite.util.host_port import is_ip, join_host_port, split_host_port
@@ -31,7 +32,7 @@ SHARED_HOST_BLOCK_CACHE_BYTES: Final = 256 << 20
 _PORTS: Final = ("redis_port", "http_port", "peer_port")
 _ALL_PORTS: Final = (*_PORTS, "redis_cluster_port", "sentinel_port")
 _ADDRESSES: Final = ("peer_address", "client_address", "redis_cluster_address", "sentinel_address", "agent_check")
-_KEYS: Final = ["cluster", "client_names", "client_tls", "nodes_per_host", "settings", "regions"]
+_KEYS: Final = ["cluster", "client_names", "client_tls", "nodes_per_host", "settings", "resources", "regions"]
 _GENERATED: Final = ("cluster", "region", "node", "peers", "join", "auto_join", "certs", "token_keys", "password_file")
 _DEFAULTS: Final = NodeConfig()
 _CERTIFICATE_NAME: Final = re.compile(r"(\*\.)?[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
@@ -79,6 +80,7 @@ class Cluster:
     members: tuple[Member, ...]
     client_names: tuple[str, ...]
     client_tls: bool
+    resources: Resources
 
     def config_of(
         self, member: Member, peers: tuple[Peer, ...], *, joins: bool, added: bool = False
@@ -124,11 +126,12 @@ def parse_cluster(text: str, source: str) -> Cluster:
     elif count > 1 and not problems:
         members = tuple(node for member in members for node in _nodes_of_host(member, count))
         problems += dict.fromkeys(f"{source}: nodes_per_host: {problem}" for problem in _host_problems(members))
+    resources = read_table(table, "resources", Resources, source, problems) or Resources()
     if not problems:
         problems += (f"{source}: {problem}" for problem in _conflicts(members, tls))
     if problems:
         raise ConfigError("\n".join(problems))
-    return Cluster(source, str(name), members, tuple(names), tls)
+    return Cluster(source, str(name), members, tuple(names), tls, resources)
 
 
 def _is_name(value: object) -> bool:

@@ -26,6 +26,7 @@ import click
 from everwrite.errors import ConfigError, EverwriteError, LockedError, NotRunningError, PortInUseError, first_of
 from everwrite.server.common.settings.main_settings import MAIN_NODE_SETTINGS
 from everwrite.server.tools.cmdline.anycast import anycast
+from everwrite.server.tools.cmdline.assess import assess
 from everwrite.server.tools.cmdline.backup import backup, backups, restore
 from everwrite.server.tools.cmdline.cluster import cluster
 from everwrite.server.tools.cmdline.config import config
@@ -156,6 +157,7 @@ def cli() -> None:
 
 
 cli.add_command(anycast)
+cli.add_command(assess)
 cli.add_command(backup)
 cli.add_command(backups)
 cli.add_command(bucket)

@@ -9,7 +9,7 @@ import click
 __all__ = ["SECTIONS", "SectionedGroup"]
 
 SECTIONS: Final = {
-    "Run": "lab serve cluster preset certs version",
+    "Run": "assess lab serve cluster preset certs version",
     "Monitor": "status tail",
     "Operate": "config user ring region ownership operations database home repair upgrade",
     "Move and protect data": "import export backup backups restore erase erasures kafka-sink",

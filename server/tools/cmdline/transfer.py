@@ -292,7 +292,7 @@ def _status_line(state: dict[str, Any]) -> str:
 
 
 @contextmanager
-def reporting(output: str) -> Iterator[Report]:
+def reporting(output: str, *, quiet: bool = False) -> Iterator[Report]:
     """A report whose messages and state appear on standard error. SIGTERM interrupts as Ctrl-C does."""
     from everwrite.server.tools.transfer.report import Report
 
@@ -312,7 +312,7 @@ def reporting(output: str) -> Iterator[Report]:
                 else:
                     line.show(_status_line(state))
 
-    report = Report(notify)
+    report = Report(notify, quiet=quiet)
     # A batch is thousands of small objects without cycles.
     gc.set_threshold(200_000)
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -97,6 +97,7 @@ class Connection:
         self._refused: dict[int, str] = {}
         self.patience_seconds = patience_seconds
         self.failure = ""
+        self.received_bytes = 0
         self._connects = 0
         self._process = 0, ("", 0)
         self._socket: socket.socket | None = None
@@ -181,6 +182,7 @@ class Connection:
         with suppress(*_WOULD_BLOCK):
             if not (data := sock.recv(_IO_BYTES)):
                 raise ConnectionResetError("the server closed the connection")
+            self.received_bytes += len(data)
             self._reader.feed(data)
 
     def send(self, data: bytes) -> None:

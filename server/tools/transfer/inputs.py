@@ -17,7 +17,7 @@ import zstandard
 
 from everwrite.errors import ConfigError, FormatError, StorageError
 from everwrite.server.commands.rdb.append_only import manifest_files, read_commands
-from everwrite.server.commands.rdb.files import FileReader, check_preamble
+from everwrite.server.commands.rdb.files import FileReader, Problems, check_preamble
 from everwrite.server.commands.rdb.values import RdbError
 from everwrite.server.tools.transfer.report import Report
 
@@ -54,11 +54,11 @@ def reading(name: str) -> Iterator[None]:
         raise StorageError(f"{name}: {error.strerror}; temporary files are in {tempfile.gettempdir()}") from None
 
 
-def open_reader(file: BinaryIO, phase: str, report: Report) -> FileReader:
-    """A reader from the start of an RDB file, whose progress `report` shows as `phase`."""
+def open_reader(file: BinaryIO, phase: str, report: Report, problems: Problems | None = None) -> FileReader:
+    """A reader from the start of an RDB file. `report` shows its progress as `phase`, and by default its problems."""
     size = file.seek(0, os.SEEK_END)
     file.seek(0)
-    reader = FileReader(file, report)
+    reader = FileReader(file, problems or report)
     report.begin(phase, lambda: reader.cursor.offset / size)
     return reader
 

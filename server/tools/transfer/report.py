@@ -24,9 +24,13 @@ def _unknown() -> None:
 
 
 class Report:
-    """Counters that a progress display may read from another thread. Messages go to `notify` as they occur."""
+    """Counters that a progress display may read from another thread. Messages go to `notify` as they occur.
 
-    def __init__(self, notify: Callable[[str], None]) -> None:
+    With `quiet`, warnings are only collected.
+    """
+
+    def __init__(self, notify: Callable[[str], None], *, quiet: bool = False) -> None:
+        self._quiet = quiet
         self.notify = notify
         self.phase = "connecting"
         # "file", "psync", "scan" or "feed".
@@ -80,7 +84,8 @@ class Report:
         """Report, once, something that is no failure."""
         if text not in self.warnings and len(self.warnings) < _LISTED_MAX:
             self.warnings.append(text)
-            self.notify(f"warning: {text}")
+            if not self._quiet:
+                self.notify(f"warning: {text}")
 
     def _list(self, kind: str, entry: Entry | None, reason: str) -> None:
         self.notify(f"{kind}: {describe(entry)}: {reason}" if entry else f"{kind}: {reason}")

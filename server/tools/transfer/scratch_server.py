@@ -1,4 +1,4 @@
-"""A temporary store in this process that runs Redis's data commands. Its clock stands in 1970, so nothing expires."""
+"""A temporary store in this process that runs Redis's data commands. Its clock stands still."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from everwrite.server.tools.transfer.connection import Connection, Endpoint
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
 
-__all__ = ["scratch_server"]
+__all__ = ["scratch_server", "scratch_store"]
 
 _NOW_MS: Final = 1000
 _CACHE_BYTES: Final = 32 << 20
@@ -67,10 +67,17 @@ def _serve(frontend: Frontend, stop: threading.Event) -> None:
 
 @contextmanager
 def scratch_server(notify: Callable[[str], None]) -> Iterator[Connection]:
-    """A connection to an empty store, on a Unix socket in a private directory that is deleted afterwards."""
+    """A connection to an empty store in which nothing expires."""
+    with scratch_store(notify, _NOW_MS) as (_, connection):
+        yield connection
+
+
+@contextmanager
+def scratch_store(notify: Callable[[str], None], now_ms: int) -> Iterator[tuple[Database, Connection]]:
+    """An empty store whose clock stands at `now_ms`, and a connection to it. Its directory is deleted afterwards."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="everwrite-")))
-        store = Database(directory / "data", "os", now_ms=_NOW_MS, block_cache_bytes=_CACHE_BYTES, mapped_reads=False)
+        store = Database(directory / "data", "os", now_ms=now_ms, block_cache_bytes=_CACHE_BYTES, mapped_reads=False)
         frontend = Frontend(stack.enter_context(store), _control)
         # Redis logs only the additions that raise one of its registers.
         allow_redis_hash(store, by_default=True)
@@ -83,4 +90,4 @@ def scratch_server(notify: Callable[[str], None]) -> Iterator[Connection]:
         stop = threading.Event()
         stack.callback(stack.enter_context(ThreadPoolExecutor(1)).submit(_serve, frontend, stop).result)
         stack.callback(stop.set)
-        yield stack.enter_context(_ScratchConnection(path, notify))
+        yield store, stack.enter_context(_ScratchConnection(path, notify))

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from everwrite.server.common.settings.presets.catalog import Preset, catalog
 
-__all__ = ["NAME_BYTES_MAX", "Sample", "Suggestion", "suggest"]
+__all__ = ["NAME_BYTES_MAX", "Sample", "Suggestion", "prefix_of", "suggest"]
 
 # Longer names may be cut to this.
 NAME_BYTES_MAX: Final = 256
@@ -82,5 +82,10 @@ def _is_typable(prefix: str) -> bool:
     return prefix.isprintable() and not {*prefix} & {",", "\\"}
 
 
+def prefix_of(name: str) -> str:
+    """The prefix under which `Suggestion.unknown` counts a name."""
+    return match[0] if (match := _PREFIX.match(name)) else ""
+
+
 def _by_prefix(texts: Iterable[str]) -> dict[str, int]:
-    return dict(Counter(match[0] for match in map(_PREFIX.match, texts) if match).most_common())
+    return dict(Counter(map(prefix_of, texts)).most_common())

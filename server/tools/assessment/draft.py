@@ -1,0 +1,43 @@
+"""The cluster file for an assessment."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from everwrite.server.common.settings.cluster_file import parse_cluster
+from everwrite.server.tools.assessment.sizing import GIB, MIB, Machines
+
+__all__ = ["draft_cluster_file"]
+
+
+def draft_cluster_file(
+    name: str, regions: Sequence[str], domain: str, machines: Machines, settings: Mapping[str, Any]
+) -> str:
+    """The text of a cluster file whose nodes are at `NODE.domain`. The names must be valid."""
+    lines = [
+        "# Written by `everwrite assess`. Check the addresses, and run `everwrite cluster init` on this file.",
+        f"cluster = {_quoted(name)}",
+        "",
+        "[settings]",
+        f'block_cache_bytes = "{machines.block_cache_bytes // MIB}MiB"',
+        *(f"{setting} = {_quoted(value)}" for setting, value in settings.items()),
+        "",
+        "# Of each node.",
+        "[resources]",
+        f"cpu = {machines.cpu_cores}",
+        f'memory = "{machines.memory_bytes // GIB}GiB"',
+        f'disk = "{machines.disk_bytes // GIB}GiB"',
+    ]
+    for region in regions:
+        nodes = (f"{region}-{number}" for number in range(machines.nodes))
+        lines += ["", f"[regions.{region}]", *(f"{node} = {_quoted(f'{node}.{domain}')}" for node in nodes)]
+    text = "\n".join(lines) + "\n"
+    parse_cluster(text, "the cluster file")
+    return text
+
+
+def _quoted(value: object) -> str:
+    # JSON's escapes are TOML's too, except for surrogate pairs.
+    return json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,196 @@
+"""Compares what a source uses with what Everwrite offers."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, Literal, NamedTuple
+
+from everwrite.server.commands.auth.rules import RuleError, User, apply_rules
+from everwrite.server.commands.handlers.command_table import BY_NAME
+from everwrite.server.commands.handlers.merges import Outcome
+from everwrite.server.commands.table.claims import CLAIMS
+from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, prefix_of
+from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
+from everwrite.server.tools.assessment.census import Census
+from everwrite.server.tools.assessment.usage import Usage
+from everwrite.util.quantities import plural
+
+__all__ = ["Finding", "Prefix", "of_commands", "of_keys", "of_settings", "of_users", "prefixes_to_decide"]
+
+CLIENTS_MAX: Final = 10_000
+# Redis's replicas and Sentinels send these, and Everwrite replaces both.
+_OWN_REPLICATION: Final = ("psync", "sync", "replconf", "replicaof", "slaveof")
+_REDIS_JSON: Final = ("ReJSON", "json")
+# By parameter: the node setting, Redis's default, and the highest value.
+_NUMBERS: Final = {
+    "timeout": ("idle_timeout_seconds", 0, (1 << 31) - 1),
+    "lua-time-limit": ("busy_reply_threshold_ms", 5000, 10**9),
+    "tracking-table-max-keys": ("tracking_table_max_keys", 1_000_000, 1 << 40),
+}
+_PUBSUB_LIMITS: Final = (
+    ("pubsub_buffer_bytes", 32 << 20, 1 << 40),
+    ("pubsub_soft_buffer_bytes", 8 << 20, 1 << 40),
+    ("pubsub_soft_buffer_seconds", 60, 10**9),
+)
+_QUEUE: Final = "If it is a queue, two regions can take the same item: give it a regional scope or a home."
+_QUESTIONS: Final = {
+    "list": _QUEUE,
+    "stream": _QUEUE,
+    "zset": "If it schedules jobs, two regions can take the same one: give it a regional scope or a home.",
+}
+_NAME_QUESTIONS: Final = {
+    "lock|mutex|lease|leader|semaphore": "If it is a lock, two regions can hold it at once: give it a home.",
+    "seq|next|ids?|counter": "If it issues numbers, two regions can get the same one: give it a home.",
+    "sess|session|login|token|auth": "If a delete must win over a concurrent write, set the policy delete-wins.",
+    "stock|inventory|balance|credit|quota": "If it must not fall below a bound, give it a home.",
+}
+
+
+class Finding(NamedTuple):
+    """Something in use. `race`: it works, but concurrent use of one key in two regions needs a decision."""
+
+    area: Literal["command", "data", "setting", "user"]
+    status: Literal["missing", "differs", "race"]
+    name: str
+    text: str
+
+
+class Prefix(NamedTuple):
+    """A prefix that no preset covers, with the number of its sampled `names`. Without `advice`, its types merge."""
+
+    prefix: str
+    names: int
+    types: list[str]
+    advice: str
+
+
+def of_commands(usage: Usage) -> Iterator[Finding]:
+    """The commands that were called, the most frequent first."""
+    for name, calls in usage.calls.most_common():
+        shown, row, counted = name.upper().replace("|", " "), BY_NAME.get(name), plural(calls, "call")
+        if name in _OWN_REPLICATION:
+            continue
+        if row is None:
+            yield Finding("command", "missing", shown, f"There is no such command ({counted}).")
+        elif row.summary.startswith("Not supported"):
+            yield Finding("command", "missing", shown, f"{row.summary} ({counted}).")
+        else:
+            if row.differs:
+                yield Finding("command", "differs", shown, row.differs)
+            if not (merge := row.merge):
+                continue
+            if merge.outcome is Outcome.RACE or any(claim.kind == "id" for claim in CLAIMS.get(name, ())):
+                yield Finding("command", "race", shown, merge.text)
+            elif options := " ".join(names for names, rule in merge.options if rule.outcome is Outcome.RACE):
+                yield Finding("command", "race", shown, f"Only with {options.replace(' ', ', ')}.")
+    for module in usage.modules:
+        if module not in _REDIS_JSON:
+            yield Finding("command", "missing", f"module {module}", "Modules cannot be loaded; only JSON is built in.")
+
+
+def of_keys(census: Census) -> Iterator[Finding]:
+    """The keys that an import would leave out, and the types that behave differently."""
+    for reason, (count, example) in census.skipped.items():
+        text = f"{plural(round(count), 'key')} would be left out, such as {example}: {reason}."
+        yield Finding("data", "missing", "keys", text)
+    values = (piece.entry.value for each in census.strata.values() for piece in each.pieces if piece.entry)
+    if any(isinstance(value, bytes) and value.startswith(b"HYLL") for value in values):
+        yield Finding("data", "differs", "HyperLogLog", "It is a type of its own: TYPE answers hyperloglog.")
+    if "stream" in census.types:
+        yield Finding("data", "differs", "stream", "Entries of another region can arrive behind a reader's position.")
+
+
+def of_settings(usage: Usage, *, uses_tls: bool) -> tuple[list[Finding], dict[str, Any]]:
+    """The parameters that matter, and the node settings that carry some of them over."""
+    given, findings, settings = usage.parameters, list[Finding](), dict[str, Any]()
+
+    def note(name: str, text: str, status: Literal["missing", "differs"] = "differs") -> None:
+        findings.append(Finding("setting", status, f"{name} {given.get(name, '')}".strip(), text))
+
+    def number(name: str) -> int:
+        return int(text) if (text := given.get(name, "")).isdecimal() else 0
+
+    limits = re.search(r"pubsub (\d+) (\d+) (\d+)", given.get("client-output-buffer-limit", ""))
+    numbers = [(rule, number(name)) for name, rule in _NUMBERS.items() if name in given]
+    numbers += zip(_PUBSUB_LIMITS, map(int, limits.groups()), strict=True) if limits else ()
+    settings |= {setting: min(value, most) for (setting, default, most), value in numbers if value != default}
+    if events := given.get("notify-keyspace-events"):
+        try:
+            settings["notify_keyspace_events"] = normalize_keyspace_events(events)
+        except ValueError:
+            note("notify-keyspace-events", "Only the classes KEAg$lshzxetdmn exist.", "missing")
+    if usage.is_cluster:
+        settings["redis_cluster"] = True
+    policy = given.get("maxmemory-policy", "noeviction")
+    if number("maxmemory") and policy == "noeviction":
+        note("maxmemory", "Not carried over: data is on disk, and needs no limit.")
+    elif number("maxmemory"):
+        limit = f"memory.maxmemory={number('maxmemory') * usage.shards} memory.maxmemory-policy={policy}"
+        note("maxmemory", f"It is a cluster setting: after the start, run `everwrite config set {limit}`.")
+    if given.get("appendonly") == "no" or given.get("appendfsync", "always") != "always":
+        name = "appendonly" if given.get("appendonly") == "no" else "appendfsync"
+        note(name, "Each write waits for an fsync on a majority of nodes, unless `durability` is interval.")
+    if given.get("save"):
+        note("save", "No RDB files are written: add [backup] to the cluster file.")
+    if number("min-slaves-to-write"):
+        note("min-slaves-to-write", "The consistency level replaces it: a write needs a majority of the region.")
+    if number("proto-max-bulk-len") not in (0, 512 << 20) and number("proto-max-bulk-len") > 64 << 20:
+        note("proto-max-bulk-len", "A value has at most 64 MiB.", "missing")
+    if usage.clients > CLIENTS_MAX * usage.shards:
+        note("maxclients", f"A node accepts {CLIENTS_MAX:,} clients; spread the {usage.clients:,} over the nodes.")
+    if given.get("unixsocket"):
+        note("unixsocket", "Not carried over: set `redis_socket` for clients on a node's host.")
+    if number("tls-port") and given.get("tls-auth-clients") == "yes":
+        note("tls-auth-clients", "Not carried over: set `tls.ca` to require client certificates.")
+    if not uses_tls:
+        note("TLS", "Clients need rediss:// and the cluster's ca.pem, unless the file sets client_tls = false.")
+    return findings, settings
+
+
+def of_users(usage: Usage) -> Iterator[Finding]:
+    """Each user, and the rules that cannot be copied. No password or hash is shown."""
+    for line in usage.users:
+        _, raw_name, *rules = line.split() or [b"", b""]
+        name = raw_name.decode(errors="backslashreplace")
+        if refused := [rule.decode(errors="backslashreplace") for rule in _unknown_rules(rules)]:
+            yield Finding("user", "missing", name, f"These rules do not exist: {' '.join(refused)}")
+        if name != "default":
+            yield Finding("user", "differs", name, "An import copies no users: create it with `everwrite user set`.")
+        elif b"on" in rules:
+            text = "It has no password now, and will need one." if b"nopass" in rules else "It gets a new password."
+            yield Finding("user", "differs", name, f"{text} `cluster init` writes that to the file `password`.")
+
+
+def _unknown_rules(rules: list[bytes]) -> Iterator[bytes]:
+    for word in rules:
+        rule = word.removeprefix(b"(").removesuffix(b")")
+        try:
+            # Hashing a password takes long.
+            apply_rules(User(b""), [] if rule[:1] in b"#>" else [rule])
+        except RuleError:
+            yield rule
+
+
+def prefixes_to_decide(sample: Sample, found: Suggestion) -> list[Prefix]:
+    """The prefixes that no preset knows: first those with advice, and then by their number of names."""
+    types: dict[str, Counter[str]] = {prefix: Counter() for prefix in found.unknown}
+    for fact in sample.facts:
+        name, _, kind = fact.decode(errors="backslashreplace").rpartition("\0")
+        if " " not in kind and (prefix := prefix_of(name)) in types:
+            types[prefix][kind] += 1
+    prefixes = [
+        Prefix(prefix, count, sorted(types[prefix]), _advice(prefix, types[prefix], found.captured))
+        for prefix, count in found.unknown.items()
+    ]
+    return sorted(prefixes, key=lambda each: not each.advice)
+
+
+def _advice(prefix: str, types: Counter[str], captured: Mapping[str, int]) -> str:
+    if prefix in captured:
+        return "A preset would apply to these keys too: rename them if that is wrong."
+    for words, question in _NAME_QUESTIONS.items():
+        if re.search(rf"(?i)(?<![a-z])({words})s?(?![a-z])", prefix):
+            return question
+    return next((question for kind, question in _QUESTIONS.items() if kind in types), "")

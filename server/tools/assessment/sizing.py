@@ -1,0 +1,90 @@
+"""The machines for measured volumes and load. docs/reference/assess.md explains the model."""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+from everwrite.server.tools.assessment.trial import Volumes
+from everwrite.server.tools.assessment.usage import Load
+
+__all__ = ["Machines", "Sizes", "batch_changes", "size_cluster"]
+
+MIB: Final = 1 << 20
+GIB: Final = 1 << 30
+REPLICAS: Final = 3
+_IDLE_BYTES: Final = 105 * MIB
+_MEMTABLE_BYTES: Final = 256 * MIB
+# One that is being flushed, and most of the next.
+_MEMTABLES_OF_IMPORT: Final = 1.75
+_LOG_KEPT_BYTES: Final = GIB
+_DISK_RESERVE_BYTES: Final = GIB
+# A node's replacement is filled in about 9 hours at the default `fill_bytes_per_second`.
+_NODE_BYTES_MAX: Final = 500 * GIB
+_BLOCK_CACHE_BYTES_MAX: Final = 24 * GIB
+# The leader's CPU for one command without a pipeline, beyond twice the time of Redis's handler.
+_READ_SECONDS: Final = 14e-6
+_WRITE_SECONDS: Final = 32e-6
+_IDLE_CORES: Final = 0.03
+# Commands run on one core, which needs room for peaks.
+_LOOP_CORES_MAX: Final = 0.6
+_BATCHES_PER_SECOND: Final = 100
+_BATCH_FRAME_BYTES: Final = 30
+
+
+class Sizes(NamedTuple):
+    """Estimates for one copy of the data on one node, after an import. None: the load is unknown."""
+
+    live_bytes: int
+    table_bytes: int
+    log_bytes: int
+    memory_bytes: int
+    import_traffic_bytes: int
+    traffic_bytes_per_second: int | None
+    cpu_cores: float | None
+
+
+class Machines(NamedTuple):
+    """The nodes of each region, and what each of them should get."""
+
+    nodes: int
+    cpu_cores: int
+    memory_bytes: int
+    disk_bytes: int
+    block_cache_bytes: int
+
+
+def batch_changes(load: Load | None) -> int:
+    """How many writes would share a batch to another region."""
+    return min(max(round((load.writes if load else 0) / _BATCHES_PER_SECOND), 1), 100)
+
+
+def size_cluster(data: Volumes, load: Load | None) -> tuple[Sizes, Machines]:
+    """Size each region for all data and the whole load, which it gets when the others have failed."""
+    cores = traffic = None
+    if load:
+        cores = _IDLE_CORES + load.reads * _READ_SECONDS + load.writes * _WRITE_SECONDS + 2 * load.command_seconds
+        written = load.writes * data.requests / (data.commands or 1) if load.write_bytes is None else load.write_bytes
+        frames = min(load.writes, _BATCHES_PER_SECOND) * _BATCH_FRAME_BYTES
+        traffic = round(written * (data.trickled / data.requests if data.requests else 1) + frames)
+    sizes = Sizes(
+        round(data.live),
+        round(data.tables),
+        round(min(data.log, _LOG_KEPT_BYTES)),
+        round(_IDLE_BYTES + min(data.memtables, _MEMTABLES_OF_IMPORT * _MEMTABLE_BYTES)),
+        round(data.replicated),
+        traffic,
+        cores and round(cores, 2),
+    )
+    # Three nodes have one leader. In a larger region each node leads a share.
+    leaders = math.ceil((cores or 0) / _LOOP_CORES_MAX)
+    groups = max(math.ceil(data.tables / _NODE_BYTES_MAX), 1 if leaders <= 1 else max(math.ceil(leaders / 2), 2))
+    # With room to double, as far as the cache can hold the data at all.
+    cache = _round_up(min(2 * max(data.live, data.tables) / groups, _BLOCK_CACHE_BYTES_MAX), 256 * MIB)
+    memory = max(_round_up(1.25 * cache + 2 * GIB, GIB), 4 * GIB)
+    disk = _round_up(3 * data.tables / groups + _LOG_KEPT_BYTES + _DISK_RESERVE_BYTES, 10 * GIB)
+    return sizes, Machines(REPLICAS * groups, 2, memory, disk, cache)
+
+
+def _round_up(size: float, step: int) -> int:
+    return max(math.ceil(size / step), 1) * step
