@@ -26,6 +26,10 @@ _BLOCK_CACHE_BYTES_MAX: Final = 24 * GIB
 _READ_SECONDS: Final = 14e-6
 _WRITE_SECONDS: Final = 32e-6
 _IDLE_CORES: Final = 0.03
+# Of a commit and of a batch to another region. Writes share them as the load grows, so they never shard a region.
+_COMMIT_SECONDS: Final = 150e-6
+_COMMITS_PER_SECOND: Final = 1000
+_BATCH_SECONDS: Final = 900e-6
 # Commands run on one core, which needs room for peaks.
 _LOOP_CORES_MAX: Final = 0.6
 _BATCHES_PER_SECOND: Final = 100
@@ -61,11 +65,13 @@ def batch_changes(load: Load | None) -> int:
 
 def size_cluster(data: Volumes, load: Load | None) -> tuple[Sizes, Machines]:
     """Size each region for all data and the whole load, which it gets when the others have failed."""
-    cores = traffic = None
+    cores, traffic, command_cores = None, None, 0.0
     if load:
-        cores = _IDLE_CORES + load.reads * _READ_SECONDS + load.writes * _WRITE_SECONDS + 2 * load.command_seconds
+        batches, commits = min(load.writes, _BATCHES_PER_SECOND), min(load.writes, _COMMITS_PER_SECOND)
+        command_cores = load.reads * _READ_SECONDS + load.writes * _WRITE_SECONDS + 2 * load.command_seconds
+        cores = _IDLE_CORES + command_cores + commits * _COMMIT_SECONDS + batches * _BATCH_SECONDS
         written = load.writes * data.requests / (data.commands or 1) if load.write_bytes is None else load.write_bytes
-        frames = min(load.writes, _BATCHES_PER_SECOND) * _BATCH_FRAME_BYTES
+        frames = batches * _BATCH_FRAME_BYTES
         traffic = round(written * (data.trickled / data.requests if data.requests else 1) + frames)
     sizes = Sizes(
         round(data.live),
@@ -77,7 +83,7 @@ def size_cluster(data: Volumes, load: Load | None) -> tuple[Sizes, Machines]:
         cores and round(cores, 2),
     )
     # Three nodes have one leader. In a larger region each node leads a share.
-    leaders = math.ceil((cores or 0) / _LOOP_CORES_MAX)
+    leaders = math.ceil(command_cores / _LOOP_CORES_MAX)
     groups = max(math.ceil(data.tables / _NODE_BYTES_MAX), 1 if leaders <= 1 else max(math.ceil(leaders / 2), 2))
     # With room to double, as far as the cache can hold the data at all.
     cache = _round_up(min(2 * max(data.live, data.tables) / groups, _BLOCK_CACHE_BYTES_MAX), 256 * MIB)

@@ -126,12 +126,12 @@ def _requests(entries: Sequence[Entry]) -> Volumes:
 
 
 def _bytes_per_change(store: Database, batch_changes: int) -> float:
-    stream, size, changes = store.open_stream({}), 0, 0
+    stream, size = store.open_stream({}), 0
     try:
         for _ in range(_BATCHES_MEASURED):
             if (batch := stream.next_batch(batch_changes)) is None:
                 break
-            size, changes = size + len(batch), changes + stream.changes
+            size += len(batch)
+        return size / (stream.changes or 1)
     finally:
         stream.close()
-    return size / (changes or 1)

@@ -125,7 +125,8 @@ def test_a_sample_gives_the_sizes_of_all_keys(tmp_path, monkeypatch):
     entries = [Entry(0, b"k:%d" % number, rng.randbytes(100)) for number in range(3000)]
     entries.insert(1000, Entry(0, b"large", List([rng.randbytes(100) for _ in range(6000)])))
     monkeypatch.setattr(census, "STRATUM_BYTES", 30_000)
-    sizes = assessed(rdb(tmp_path / "dump.rdb", entries)).sizes
+    sizes = assessed(rdb(tmp_path / "dump.rdb", entries), writes=1000).sizes
+    assert sizes.traffic_bytes_per_second > 100 * 1000, "random bytes do not compress"
     assert 900_000 < sizes.table_bytes < 1_500_000
     assert 900_000 < sizes.import_traffic_bytes < 1_200_000
 
