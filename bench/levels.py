@@ -97,7 +97,7 @@ def measure_levels(lab: Lab, samples: int) -> list[dict[str, Any]]:
         client = Client(lab.port(HERE))
         client.call(b"EW.CONSISTENCY", level.encode())
         key = level.lower().encode() + b":"
-        # The first use of a key may cost more: see docs/concepts/consistency.md.
+        # The first use of a key may cost more: see docs/reference/requests.md.
         timed(client, KEYS, b"SET", key, VALUE)
         timed(client, KEYS, b"GET", key)
         for operation, command in (("SET", (b"SET", key, VALUE)), ("GET", (b"GET", key))):

@@ -1,5 +1,5 @@
 """A consumer of the change feed that keeps a copy of the database in SQLite, by the rules of
-docs/guides/change-feed.md."""
+docs/reference/feed.md."""
 
 import json
 import sqlite3

@@ -281,10 +281,8 @@ def _advice(path: str) -> str:
     name, _, last = rest.rpartition(".")
     word = (last or first).lower().replace("_", "-")
     known = {
-        ".".join(filter(None, (section, section in NAMED and (name or NAMED[section]), setting))): setting.replace(
-            "_", "-"
-        )
-        for (section, setting), kind in KINDS.items()
+        each.replace(NAMED[section], name) if name and section in NAMED else each: setting.replace("_", "-")
+        for each, ((section, setting), kind) in zip(paths(), KINDS.items(), strict=True)
         if kind.default != "read-only"
     }
     if not rest and word not in known.values() and word.replace("-", "_") in NodeConfig.__struct_fields__:

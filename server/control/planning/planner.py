@@ -1,4 +1,4 @@
-"""The gate that every change of the effective rules passes; docs/guides/changes.md describes it."""
+"""The gate that every change of the effective rules passes; see docs/reference/configuration.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps all nodes of a cluster on one placement rule; see docs/guides/ring.md. Sans-I/O.
+"""Keeps all nodes of a cluster on one placement rule; see docs/reference/sharding.md. Sans-I/O.
 
 A new node cannot tell whether it founds a cluster or joins one. It starts with hash tags *provisionally* and adopts the
 rule of the first peer whose rule is final, as that of a store from 0.1 is. A node that expects cluster clients

@@ -1,4 +1,4 @@
-"""Moves a stopped cluster to another placement rule; see docs/guides/ring.md.
+"""Moves a stopped cluster to another placement rule; see docs/reference/sharding.md.
 
 Every data node first *exports* the full states, tombstones and floors included, of its keys that change partition.
 Once the exports of all data nodes of all regions are present, each node *imports* the states that it will hold and

@@ -29,8 +29,9 @@ class _EitherAddress(NodeAddress):
     """A node's HTTP address, or its Redis address, which is all that releases before 0.5 took here."""
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        is_redis = value.strip().lower().startswith(("redis://", "rediss://"))
-        return (_RedisAddress() if is_redis else super()).convert(value, param, ctx)
+        if value.strip().lower().startswith(("redis://", "rediss://")):
+            return _RedisAddress().convert(value, param, ctx)
+        return super().convert(value, param, ctx)
 
 
 class _RedisAddress(NodeAddress):

@@ -1,4 +1,4 @@
-"""The formats of the sink's records. docs/guides/kafka-sink.md shows their fields."""
+"""The formats of the sink's records. docs/reference/feed.md shows their fields."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ def data(reply: DNSRecord) -> list[str]:
 
 @contextmanager
 def powerdns(folder: Path, path: Path, backends: str) -> Iterator[int]:
-    """PowerDNS with the settings of docs/guides/dns.md; its port.
+    """PowerDNS with the settings of docs/reference/routing.md; its port.
 
     The bind backend, if launched, has the parent zone.
     """

@@ -1,4 +1,4 @@
-"""Reads and writes users' own preset files (docs/guides/applications.md)."""
+"""Reads and writes users' own preset files (docs/reference/presets.md)."""
 
 from __future__ import annotations
 

@@ -117,7 +117,7 @@ def test_verdicts_equal_those_of_redis(secured, reference, rules):
                 different.append((row.name, mine, expected))
         # Other tests list the users of this Redis.
         assert theirs.ask("ACL", "DELUSER", "compared") == b":1\r\n"
-    # These need more rights here than in Redis: see docs/guides/security.md.
+    # These need more rights here than in Redis: see docs/reference/security.md.
     stricter = SHOW_ALL_KEYS | {"bitfield"}
     assert [each for each in different if each[0] not in stricter or each[1] == b"OK"] == []
 

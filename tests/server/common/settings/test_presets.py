@@ -20,7 +20,7 @@ def test_all_presets_are_valid_together_and_a_second_run_changes_nothing():
 
 
 def test_the_guide_lists_every_preset():
-    guide = (ROOT / "docs" / "guides" / "applications.md").read_text()
+    guide = (ROOT / "docs" / "reference" / "presets.md").read_text()
     assert [name for name in catalog() if f"| `{name}` |" not in guide] == []
 
 

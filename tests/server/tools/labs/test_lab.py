@@ -564,7 +564,7 @@ def test_columns_are_aligned() -> None:
 
 @pytest.mark.parametrize("struct", [LabStatus, RegionStatus, NodeStatus, LinkStatus])
 def test_the_page_of_the_lab_names_every_field_of_the_status(struct: type[msgspec.Struct]) -> None:
-    page = (ROOT / "docs" / "guides" / "lab.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "lab.md").read_text(encoding="utf-8")
     assert [name for name in struct.__struct_encode_fields__ if f"`{name}`" not in page] == []
 
 

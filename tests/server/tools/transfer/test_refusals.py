@@ -18,7 +18,7 @@ from tests.support.differential import decode, redis_program, redis_server
 
 pytestmark = pytest.mark.slow
 
-# As in docs/guides/import.md.
+# As in docs/reference/transfer.md.
 READER = "-@all +@read +select +info +function|list"
 FOLLOWER = f"{READER} +psync +replconf +multi +exec +command|getkeys"
 
