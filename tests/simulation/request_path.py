@@ -342,6 +342,9 @@ class RequestPath:
             self._outputs.append(partial(self._release, replies))
         self.perform(self._replicator.forwards.answer(connection, number, replies, more, refused))
 
+    def unsent(self, connection: int) -> int:
+        return 0
+
     def refuse(self, connection: int, reason: str) -> None:
         raise AssertionError(reason)
 

@@ -38,3 +38,6 @@ class Links:
 
     def refuse(self, connection: int, reason: str) -> None:
         raise AssertionError(reason)
+
+    def unsent(self, connection: int) -> int:
+        return 0

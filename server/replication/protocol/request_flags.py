@@ -1,4 +1,4 @@
-"""Options of forwarded commands: the bits of `Forward.flags`, and the refusal that asks for other options."""
+"""Options of forwarded commands: the bits of `Forward.flags`, and the refusals that ask for other options."""
 
 from typing import Final
 
@@ -18,6 +18,16 @@ RECORD_READS: Final = 32
 CALL: Final = 64
 # That call must not be repeated once it may have been executed.
 CALL_WRITES: Final = 128
+# The target may return commands with REPLIES_FULL or REPLY_WITHHELD; see routing/pacing.pxd. Release 0.4 ignores it.
+BOUNDED: Final = 256
+# The sender has few such batches in flight, so they get large replies even on a congested link.
+PACED: Final = 512
+# Never sent. The link that the batch came on has a backlog.
+CONGESTED: Final = 1024
 
 # The target would run a write outside its tenure, so the sender must not ask for recorded replies.
 WOULD_DEFER: Final = "a deferred write cannot be recorded"
+# The batch's replies have reached their limit.
+REPLIES_FULL: Final = "the replies are too large for one batch"
+# The next command has a large reply, for which the sender has to ask with PACED. It has had no effect.
+REPLY_WITHHELD: Final = "the next reply is too large for a congested link"

@@ -251,6 +251,11 @@ class Transport:
         """End a connection whose node has answered with what is no answer."""
         self.perform(self.replicator.forwards.refuse(connection, reason))
 
+    def unsent(self, connection: int) -> int:
+        """Return the bytes that wait to be sent on a connection."""
+        found = self._connections.get(connection)
+        return 0 if found is None else found.outbox.size
+
     async def stop(self, seconds: float) -> None:
         """Give connected peers up to `seconds` to take what they lack, then say goodbye and close."""
         if not self.replicator.drained():

@@ -41,7 +41,7 @@ cdef inline void budget_account(BufferBudget* budget, Connection* c) noexcept no
     budget_charge(budget, &c.share, 0 if is_dead(c) else (
         c.input.capacity + c.output.capacity + c.pushes.capacity + c.request.capacity + c.captured.capacity
         + c.parser.words.capacity + c.parser.capacity * sizeof(Slice)
-        + c.held.spans.capacity + c.held.repeatable.capacity + c.run.bytes + c.blocking.attempt.capacity
+        + c.held.spans.capacity + c.held.repeatable.capacity + c.run.bytes + c.run.paced_bytes
         + c.transaction.commands.capacity + c.transaction.keys.capacity + c.transaction.versions.capacity
-        + c.transaction.results.capacity
+        + c.transaction.results.capacity + c.blocking.attempt.capacity
     ))

@@ -31,6 +31,7 @@ cdef enum ConnectionState:
 cdef enum:
     RECEIVE_BYTES = 64 << 10
     OUTPUT_SOFT_BYTES_MAX = 1 << 20     # above it a client's commands wait until it has read
+    SMALL_REPLY_BYTES_MAX = 64 << 10    # what a forwarded batch may add to a congested peer link
     KEPT_BUFFER_BYTES = 16 << 10        # larger buffers are given back when they are empty
     LINGER_BYTES_MAX = 64 << 20  # more than the sockets can hold of what the client has already sent
     ADDRESS_BYTES = 64
@@ -58,6 +59,9 @@ cdef enum RequestFlag:
     FLAG_RECORD_READS = 32
     FLAG_CALL = 64
     FLAG_CALL_WRITES = 128
+    FLAG_BOUNDED = 256
+    FLAG_PACED = 512
+    FLAG_CONGESTED = 1024
 
 
 cdef enum PendingState:
@@ -76,7 +80,9 @@ cdef enum BatchRefusal:
     # Why the rest of a batch goes back to its sender.
     BATCH_ACCEPTED = 0
     BATCH_NOT_SERVED = 1
-    BATCH_WOULD_DEFER = 2       # see protocol/request_flags.py
+    BATCH_WOULD_DEFER = 2       # see protocol/request_flags.py, also for the next two
+    BATCH_REPLIES_FULL = 3
+    BATCH_REPLY_WITHHELD = 4
 
 
 cdef enum Awaited:
@@ -122,6 +128,8 @@ cdef struct Slot:
     int protocol
     int flags                   # of RequestFlag
     int partition               # of its key, PARTITION_ANY when it has several
+    int lane                    # slots of different lanes share no batch; see pacing.pxd
+    bint patient                # its client has set no deadline
     bint writes
     bint in_session             # its reply comes with a vector; see context.pxd
     bint once                   # it has a request id
@@ -262,6 +270,7 @@ cdef struct SlotRun:
     int commands_max            # of one run; 0: none were forwarded yet
     size_t reply_bytes          # of the replies to the newest run so far
     size_t bytes                # memory of the replies that wait in slots
+    size_t paced_bytes          # memory of its commands that wait in `Pacing`
 
 
 cdef struct ConnectionCounts:

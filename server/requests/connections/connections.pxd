@@ -61,6 +61,7 @@ cdef class Connections:
     cdef KeySamples key_samples
     cdef size_t lingering
     cdef int pause                      # a Pausing
+    cdef bint unpaused                  # a client has read enough for its forwarded commands to go on
     cdef bint draining
     cdef bint refuses_sentinel          # new connections to the sentinel port are closed at once
     cdef bint ticking                   # `tick` is at work; it must not be called from within

@@ -410,6 +410,7 @@ cdef class Connections:
         self.account(c)
         if c.socket.paused and output_waiting(c) <= OUTPUT_SOFT_BYTES_MAX // 2:
             socket_pause(c, False)
+            self.unpaused |= c.run.first != NULL
             self.make_ready(c)
         if sent == 0 and (c.socket.paused or c.socket.state == ConnectionState.CONNECTION_CLOSING):
             # The client may not read before it has sent its whole pipeline.

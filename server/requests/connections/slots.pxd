@@ -1,8 +1,8 @@
 """Replies that come in any order, handed out in that of the commands.
 
 Each command that something else answers for has a *slot*, the place of its reply. A connection has one *run* of slots
-at a time, as long as the size of the replies to the one before makes seem sensible: one client can't fill the memory
-with replies that it hasn't begun to read.
+at a time. Its length follows the size of the replies to the one before, so that most runs fit into one answer. The
+bytes of the replies are bounded by routing/pacing.pxd.
 
 Invariant: what is in front of the first slot that isn't done is in the connection's output.
 """
@@ -31,6 +31,8 @@ cdef Slot* new_slot(
     Connections connections, Connection* c, const Command* command, int level, int partition, int64_t deadline_ns
 ) noexcept nogil
 cdef void add_slot(Connections connections, Connection* c, Slot* slot) noexcept nogil
+# Charge a connection for so many bytes more, or fewer, of commands that wait to be forwarded.
+cdef void charge_run(Connections connections, Connection* c, int64_t change) noexcept nogil
 # Put a reply in its place, and go on with the connection when it was the last one that lacked.
 cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size_t size) noexcept nogil
 cdef void answer(Connections connections, Slot* slot, const char* text) noexcept nogil

@@ -7,8 +7,8 @@ from libc.string cimport memset, strlen
 from everwrite.server.commands.handlers.once_commands cimport run_once
 from everwrite.server.commands.resp.dispatch cimport Command, Family
 from everwrite.server.requests.connections.connection cimport (
-    FLAG_CALL_WRITES, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, PENDING_FORWARDED, PENDING_NONE, Connection, Slot,
-    has_socket, is_dead, output_waiting, reply_buffer,
+    FLAG_BOUNDED, FLAG_CALL_WRITES, FLAG_CONGESTED, FLAG_PACED, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX,
+    PENDING_FORWARDED, PENDING_NONE, Connection, Slot, has_socket, is_dead, output_waiting, reply_buffer,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.pending cimport pending_enter
@@ -40,7 +40,7 @@ cdef void slots_leave(Connection* c) noexcept nogil:
         if slot.done:
             slot_free(slot)
     c.run.last = NULL
-    c.run.bytes = 0
+    c.run.bytes = c.run.paced_bytes = 0
 
 
 cdef int run_begins(Connection* c) noexcept nogil:
@@ -66,7 +66,8 @@ cdef Slot* new_slot(
         slot.deadline_ns = deadline_ns
         slot.level = level
         slot.protocol = c.session.protocol
-        slot.flags = c.batch.flags
+        slot.flags = c.batch.flags & ~(FLAG_BOUNDED | FLAG_PACED | FLAG_CONGESTED)    # these describe one hop
+        slot.patient = has_socket(c) and not (c.pending.limit_ns or c.session.each_ns)
         slot.partition = partition
         slot.writes = command.family == Family.FAMILY_WRITE or command.creates or slot.flags & FLAG_CALL_WRITES != 0
         slot.once = command.run == run_once
@@ -92,6 +93,11 @@ cdef void add_slot(Connections connections, Connection* c, Slot* slot) noexcept 
         pending_enter(c, PENDING_FORWARDED)
     c.run.last = slot
     connections.slots_waiting += 1
+
+
+cdef void charge_run(Connections connections, Connection* c, int64_t change) noexcept nogil:
+    c.run.paced_bytes += change
+    connections.account(c)
 
 
 cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size_t size) noexcept nogil:
@@ -140,6 +146,8 @@ cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size
     elif output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
         connections.account(c)
         connections.flush(c)
+    elif size > KEPT_BUFFER_BYTES:
+        connections.account(c)
 
 
 cdef void answer(Connections connections, Slot* slot, const char* text) noexcept nogil:
@@ -149,6 +157,6 @@ cdef void answer(Connections connections, Slot* slot, const char* text) noexcept
 cdef void flush_waiting(Connections connections) noexcept nogil:
     cdef Connection* c = connections.first
     while c != NULL:
-        if c.run.first != NULL and output_waiting(c) and not is_dead(c):
+        if c.run.first != NULL and output_waiting(c) and not (c.socket.paused or is_dead(c)):
             connections.flush(c)
         c = c.lists.next

@@ -61,13 +61,16 @@ cdef extern from "<netinet/in.h>" nogil:
     int IPPROTO_TCP
 
 cdef extern from "<netinet/tcp.h>" nogil:
-    int TCP_NODELAY, TCP_KEEPIDLE
+    int TCP_NODELAY, TCP_KEEPIDLE, TCP_NOTSENT_LOWAT
 
 cdef extern from "<arpa/inet.h>" nogil:
     const char* inet_ntop(int family, const void* address, char* text, socklen_t size)
 
 # Seconds of silence after which the kernel asks whether the peer still lives.
 cdef int KEEPALIVE_SECONDS = 300
+# Of replies that wait in the kernel. It would take megabytes for each stalled client, which count against a cgroup's
+# memory limit, but not against the buffer budget.
+cdef int UNSENT_BYTES_MAX = 256 << 10
 # More at a time would only fill the socket's buffer.
 cdef size_t SEND_BYTES_MAX = 1 << 20
 
@@ -158,6 +161,7 @@ cdef void _tune(int descriptor) noexcept nogil:
     """No delay for small replies, and keep-alive; a socket that takes neither (a Unix one) works all the same."""
     cdef int on = 1
     setsockopt(descriptor, IPPROTO_TCP, TCP_NODELAY, &on, sizeof(on))
+    setsockopt(descriptor, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &UNSENT_BYTES_MAX, sizeof(UNSENT_BYTES_MAX))
     if setsockopt(descriptor, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof(on)) == 0:
         setsockopt(descriptor, IPPROTO_TCP, TCP_KEEPIDLE, &KEEPALIVE_SECONDS, sizeof(KEEPALIVE_SECONDS))
 

@@ -1,6 +1,9 @@
 """Connections without a socket: they run what another node, or Python, hands in, like a client's commands."""
 
-from everwrite.server.requests.connections.connection cimport BATCH_ACCEPTED, Connection, ServedBatch
+from everwrite.server.requests.connections.connection cimport (
+    BATCH_ACCEPTED, FLAG_BOUNDED, FLAG_CONGESTED, OUTPUT_SOFT_BYTES_MAX, SMALL_REPLY_BYTES_MAX, Connection, ServedBatch,
+    has_sequel, output_waiting,
+)
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.sockets cimport close_after_output
 from everwrite.util.coding cimport Slice
@@ -10,6 +13,20 @@ cdef inline void return_batch(Connection* c, int refusal) noexcept nogil:
     """Send the pending command and those behind it back to their sender, with a BatchRefusal."""
     c.batch.refusal = refusal
     close_after_output(c)
+
+
+cdef inline bint batch_is_full(const Connection* c) noexcept nogil:
+    """Whether a batch has as many replies as its sender takes at once, and can end before the next command."""
+    return c.batch.flags & FLAG_BOUNDED and not (c.transaction.open or has_sequel(c)) and output_waiting(c) > (
+        <size_t>SMALL_REPLY_BYTES_MAX if c.batch.flags & FLAG_CONGESTED else <size_t>OUTPUT_SOFT_BYTES_MAX
+    )
+
+
+cdef inline bint reply_needs_pacing(const Connection* c, size_t start) noexcept nogil:
+    """Whether the reply from `start` on is too large for the congested link that its batch came on."""
+    return c.batch.flags & FLAG_CONGESTED and c.output.size - start > SMALL_REPLY_BYTES_MAX and not (
+        c.pending.awaits or c.transaction.results.size
+    )
 
 
 cdef inline void abandon_batch(Connection* c) noexcept nogil:

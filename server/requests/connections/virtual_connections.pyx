@@ -4,19 +4,25 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.requests.connections.client cimport session_init
 from everwrite.server.requests.connections.connection cimport (
-    BATCH_ACCEPTED, BATCH_NOT_SERVED, BATCH_WOULD_DEFER, Connection, ServedBatch, connection_free, connection_new,
-    is_open, must_wait,
+    BATCH_ACCEPTED, BATCH_NOT_SERVED, BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER, Connection,
+    ServedBatch, connection_free, connection_new, is_open, must_wait,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.sockets cimport socket_pause
 from everwrite.util.coding cimport Slice, buffer_reserve, put_bytes
 
-from everwrite.server.replication.protocol.request_flags import WOULD_DEFER
+from everwrite.server.replication.protocol.request_flags import REPLIES_FULL, REPLY_WITHHELD, WOULD_DEFER
 
 cdef enum:
     RESERVED_OUTPUT_BYTES_MAX = 64 << 10
 
-_REFUSALS = {BATCH_ACCEPTED: "", BATCH_NOT_SERVED: "this node does not serve the key", BATCH_WOULD_DEFER: WOULD_DEFER}
+_REFUSALS = {
+    BATCH_ACCEPTED: "",
+    BATCH_NOT_SERVED: "this node does not serve the key",
+    BATCH_WOULD_DEFER: WOULD_DEFER,
+    BATCH_REPLIES_FULL: REPLIES_FULL,
+    BATCH_REPLY_WITHHELD: REPLY_WITHHELD,
+}
 
 
 cdef Connection* open_virtual(

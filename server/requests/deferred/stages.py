@@ -16,6 +16,7 @@ from everwrite.errors import EverwriteError, TokenError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
+from everwrite.server.replication.protocol.request_flags import BOUNDED
 from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, keys_in, question_for, undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
 from everwrite.server.requests.deferred.used_keys import UsedKeys
@@ -201,6 +202,7 @@ class Stages:
             return await self.serial.operate(words, seconds, protocol, until=command.until or TIMESTAMP_MAX)
         text, flags = request_in(command.database, words, user)
         text += b"".join(map(request_of, command.following))
+        flags |= BOUNDED if command.following else 0  # the client's node sends the rest again
         view = command.view if key_positions(words) else 0
 
         async def run(level: Level, seconds: float, gate: MessageGate | None = None) -> bytes | None:

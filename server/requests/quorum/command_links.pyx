@@ -14,7 +14,12 @@ __all__ = ["CommandLinks"]
 
 cdef object COMMANDS = request_kinds.COMMANDS, FIRST_CALL = pending_calls.FIRST_CALL, Forward = messages.Forward
 cdef object ForwardAnswered = effects.ForwardAnswered, ForwardReceived = effects.ForwardReceived
-cdef int BLOCKING = request_flags.BLOCKING
+cdef int BLOCKING = request_flags.BLOCKING, BOUNDED = request_flags.BOUNDED, PACED = request_flags.PACED
+cdef int CONGESTED = request_flags.CONGESTED
+
+cdef enum:
+    # Unsent on a link. At twice as much it is no longer read, which also delays acknowledgements.
+    CONGESTED_BYTES = 4 << 20
 
 
 @cython.final
@@ -59,10 +64,13 @@ cdef class CommandLinks:
 
     cpdef serve(self, token, forward, target):
         """Run the commands of a `Forward`; their replies go to `target`, as in `serving`."""
+        cdef int flags = <int>forward.flags & ~CONGESTED
+        if flags & (BOUNDED | PACED) == BOUNDED and type(target) is tuple:
+            flags |= CONGESTED if self._carrier.unsent((<tuple>target)[0]) > CONGESTED_BYTES else 0
         self.serving[token] = target
         if not self._frontend.is_draining and self._frontend.serve_forward(
             token, forward.level, forward.protocol, <int64_t>forward.timeout_ms * 1_000_000, forward.requests,
-            flags=forward.flags, expires=True, request_id=forward.request_id, tenure=forward.tenure,
+            flags=flags, expires=True, request_id=forward.request_id, tenure=forward.tenure,
         ):
             # At once, even in a write stall, which could outlast the deadline.
             self._frontend.serve()
@@ -82,11 +90,12 @@ cdef class CommandLinks:
         else:
             self._frontend.forwarded(number, b"-ERR the call was cancelled\r\n")
 
-    def _send_batch(self, number, member, level, protocol, int64_t timeout_ns, count, text, flags, tenure=0):
+    def _send_batch(self, number, member, level, protocol, int64_t timeout_ns, count, text, int flags, tenure=0):
         cdef int64_t timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))
         node = self._name_of(member)
         self.forwarded[node] = self.forwarded.get(node, 0) + count
         request_id = self.request_base + <uint64_t>number if tenure else 0
+        flags |= 0 if flags & BLOCKING else BOUNDED
         self._carrier.forward(
             node, Forward(number, COMMANDS, level, protocol, timeout_ms, count, text, flags, 0, request_id, tenure)
         )

@@ -144,7 +144,7 @@ cdef class Admission:
 
     cdef int decide(self, const Connection* c, const Command* command, int level) noexcept nogil:
         cdef const char* shed
-        cdef int keys = KEYS_ADMITTED
+        cdef int keys
         if self.loading and _uses_store_unrouted(command):
             return self.refuse_loading(c, level)
         if c.batch.expires_ns and not (c.read.refusal and level) and self._is_late_write(c, command):
@@ -157,8 +157,7 @@ cdef class Admission:
             if shed != NULL:
                 self.overdue += 1
                 return self._refuse(shed)
-        if not self.keys.admits_all(c) and is_data_command(command, &c.parser):
-            keys = self.keys.judge(c, command, NULL)
+        keys = self.keys.judge_declared(c, command, &c.parser)
         if keys == KEYS_CROSS_SETS or keys == KEYS_CROSS_HOMES:
             return self._refuse(CROSSES_SETS if keys == KEYS_CROSS_SETS else CROSSES_HOMES)
         if command != NULL and (command.sweeps or command.run == run_dbsize) and self._needs_steps(c, command):

@@ -25,6 +25,7 @@ cdef class Events:
     cdef object listener
     cdef readonly list staged           # by the command that runs
     cdef bint has_staged
+    cdef uint64_t settled               # counts the commands that have staged messages
     cdef object pending                 # a deque of _Pending
     cdef dict pending_by_client         # how many of them each connection has
     cdef list ready

@@ -237,6 +237,7 @@ cdef class Events:
         cdef list messages = self.staged
         self.staged = []
         self.has_staged = False
+        self.settled += 1
         if not changed and (call.aborted or start >= c.output.size or c.output.data[start] == c'-'):
             return
         if call.command.family != FAMILY_CONNECTION:

@@ -22,7 +22,8 @@ from everwrite.server.requests.connections.client cimport (
     session_begin_skip, session_learn, session_note_write, session_set_deadline,
 )
 from everwrite.server.requests.connections.connection cimport (
-    AWAITS_ATTEMPT, AWAITS_NOTHING, BATCH_NOT_SERVED, BATCH_WOULD_DEFER, FLAG_ASK, FLAG_CALL, FLAG_RECORD_READS,
+    AWAITS_ATTEMPT, AWAITS_NOTHING, BATCH_NOT_SERVED, BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER,
+    FLAG_ASK, FLAG_CALL, FLAG_RECORD_READS,
     KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection, buffer_reset, has_sequel, input_clear, input_drop,
     input_waiting, is_dead, is_open, is_parked, is_skipped, monotonic_ns, must_wait, output_waiting,
 )
@@ -36,7 +37,7 @@ from everwrite.server.requests.connections.sockets cimport (
     close_after_output, connection_stamp, measure_input_age, socket_pause,
 )
 from everwrite.server.requests.connections.subscriptions cimport is_subscription, may_chain
-from everwrite.server.requests.connections.virtual_connections cimport return_batch
+from everwrite.server.requests.connections.virtual_connections cimport batch_is_full, reply_needs_pacing, return_batch
 from everwrite.server.requests.eviction.evictor cimport Evictor
 from everwrite.server.requests.reactor.admission cimport (
     ADMIT_DEFER_BRIEFLY, ADMIT_FORWARD, ADMIT_REFUSE, ADMIT_RETURN, ADMIT_ROUTE, ADMIT_RUN, Admission, may_write,
@@ -124,7 +125,7 @@ cdef class Executor:
     """Runs the commands of a frontend's connections, a round at a time, under one lock of the store."""
 
     def __cinit__(self, HeldReplies replies, Forwarder forwarder, PythonCommands python, Shedding shedding):
-        cdef KeyAdmission keys = KeyAdmission(forwarder.routes, replies.levels)
+        cdef KeyAdmission keys = forwarder.keys
         cdef Evictor evictor = Evictor(replies.store, replies.levels)
         self.store = replies.store
         self.connections = replies.connections
@@ -203,6 +204,9 @@ cdef class Executor:
         while is_open(c) and (at < size or has_sequel(c)):
             chained = must_wait(c)
             if chained and not may_chain(c):
+                break
+            if batch_is_full(c):
+                return_batch(c, BATCH_REPLIES_FULL)
                 break
             if output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
                 socket_pause(c, True)
@@ -535,7 +539,7 @@ cdef class Executor:
 
     cdef void _run_on_store(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil:
         cdef size_t start = c.output.size, first, spans = c.held.spans.size
-        cdef uint64_t before
+        cdef uint64_t before, settled = self.events.settled
         cdef bint changed, session = c.session.causal and is_data_command(command, &c.parser)
         self.round.lock()
         self.evictions.before_command()
@@ -567,6 +571,10 @@ cdef class Executor:
             self.stats.retract(c, start)
             return
         changed = self.store.keyspace.last_timestamp() != before
+        if reply_needs_pacing(c, start) and not changed and self.events.settled == settled:
+            self.stats.retract(c, start)
+            return_batch(c, BATCH_REPLY_WITHHELD)
+            return
         correct_disk_error(self.call.reply, first, self.store, command.family == Family.FAMILY_WRITE, changed)
         if self.blocking.queue_count and (changed or self.blocking.may_block[command.index]):
             self.blocking.note_write(command, &c.parser)

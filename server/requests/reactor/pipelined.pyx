@@ -4,7 +4,7 @@ cimport cython
 from libc.string cimport memset
 
 from everwrite.server.commands.auth.policy cimport ALLOWED
-from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, Command, KeyWalk, command_of, keys_begin, keys_next
+from everwrite.server.commands.resp.dispatch cimport Command, command_of
 from everwrite.server.commands.resp.resp cimport (
     Parsed, ReplyScan, parser_free, parser_init, parser_next, parser_restart, reply_scan,
 )
@@ -72,7 +72,6 @@ cdef class Pipelined:
     cdef bint _may_join(self, Connection* c) noexcept:
         cdef Executor executor = self.executor
         cdef const Command* command = command_of(self.parser.args, self.parser.count)
-        cdef KeyWalk walk
         if not is_data_command(command, &self.parser) or executor.blocking.may_block[command.index]:
             return False
         if executor.transactions.concerns(c, command):
@@ -81,11 +80,7 @@ cdef class Pipelined:
             return False
         if store_keys(&self.parser, key_database(c), executor.levels.databases, &command) != NULL:
             return False
-        walk = keys_begin(command, self.parser.args, self.parser.count)
-        while keys_next(&walk):
-            if walk.position == 0 or walk.key.size > KEY_BYTES_MAX or not executor.levels.is_away(walk.key):
-                return False
-        return not executor.forwarder.routes.crosses_sets(command, &self.parser)
+        return executor.admission.keys.admits_at_home(c, command, &self.parser)
 
     def consume(self, Client client not None, size_t count, size_t end):
         """Remove `count` commands that `peek` has returned, up to the offset `end`. The owed reply includes theirs."""

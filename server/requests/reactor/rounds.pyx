@@ -44,6 +44,10 @@ cdef enum:
     # With this many forwarded commands in flight, a batch of reads does not wait for more clients.
     AMPLE_COMMANDS = 128
 
+cdef const char* PIPELINE_TOO_LONG = (
+    b"-ERR the pipeline is too long: the client has to read its replies; this command was not run\r\n"
+)
+
 
 cdef inline int64_t _read(Connection* c, void* data) noexcept nogil:
     return tls_receive(c, data, RECEIVE_BYTES) if uses_tls(c) else connection_receive(c, data, RECEIVE_BYTES)
@@ -262,7 +266,9 @@ cdef class Rounds:
         )):
             count = _read(c, self.received)
             note_activity(c, now_ns if count > 0 else c.socket.active_ns)
-        elif not 0 < c.socket.full_ns <= stalled_ns or must_wait(c):
+        elif not 0 < c.socket.full_ns <= stalled_ns or (
+            must_wait(c) and not self.executor.forwarder.exchange.pacing.refuse(c, PIPELINE_TOO_LONG)
+        ):
             # Back pressure is enough for a client that reads while it sends.
             note_full_input(c, now_ns)
             self.connections.recheck_ns = self.connections.recheck_ns or now_ns + FULL_RECHECK_NS

@@ -9,6 +9,7 @@ from everwrite.server.requests.routing.batches cimport Batch
 from everwrite.server.requests.routing.caching cimport Caching
 from everwrite.server.requests.routing.forward_queue cimport ForwardQueue
 from everwrite.server.requests.routing.leaders cimport Leaders
+from everwrite.server.requests.routing.pacing cimport Pacing
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.server.requests.routing.waves cimport Waves
 from everwrite.util.coding cimport Slice
@@ -25,6 +26,7 @@ cdef class BatchExchange:
     cdef object on_served
     cdef object on_orphaned
     cdef dict tenures                   # (origin, start) of each member's newest tenure
+    cdef Pacing pacing
     cdef Waves waves
     cdef int64_t due_ns                 # when `send` has to be called for batches that are held back; 0: none are
 

@@ -8,13 +8,17 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Parsed, ReplyScan, reply_scan
 from everwrite.server.requests.connections.connection cimport (
-    BYPASS_NONE, FLAG_CALL, FLAG_RECORD_READS, FLAG_RELAY, Connection, ServedBatch, Slot, monotonic_ns,
+    BYPASS_NONE, FLAG_BOUNDED, FLAG_CALL, FLAG_PACED, FLAG_RECORD_READS, FLAG_RELAY, Connection, ServedBatch, Slot,
+    monotonic_ns,
 )
 from everwrite.server.requests.connections.context cimport raise_token
 from everwrite.server.requests.connections.slots cimport answer, deliver, prefetch_slot
 from everwrite.server.requests.connections.virtual_connections cimport next_replies, open_virtual
-from everwrite.server.requests.routing.batches cimport BATCH_OPEN, BATCH_SENT, Batch, batch_find, batch_unlink
+from everwrite.server.requests.routing.batches cimport (
+    BATCH_OPEN, BATCH_SENT, LANE_PACED, Batch, batch_find, batch_unlink,
+)
 from everwrite.server.requests.routing.forward_queue cimport MEMBER_GONE, NO_MEMORY, ForwardQueue
+from everwrite.server.requests.routing.pacing cimport Pacing
 from everwrite.server.requests.routing.peer_replies cimport (
     OUTCOME_DEPOSED, OUTCOME_NOT_RUN, OUTCOME_READ_TIMEOUT, OUTCOME_UNROUTED, outcome_of,
 )
@@ -24,7 +28,7 @@ from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, slice_of
 
 from everwrite.errors import ProtocolError
-from everwrite.server.replication.protocol.request_flags import WOULD_DEFER
+from everwrite.server.replication.protocol.request_flags import REPLIES_FULL, REPLY_WITHHELD, WOULD_DEFER
 
 cdef enum:
     PAIR_BYTES = 4                      # of the header of an array of two
@@ -44,8 +48,10 @@ cdef inline bint _was_deposed(Slice reply, bint follows) noexcept nogil:
 
 
 cdef inline bint _may_grow(const Batch* batch) noexcept nogil:
-    """Whether a batch is worth holding back for more commands. Reads and calls never wait."""
-    return not batch.reads and batch.member >= 0 and batch.count < GATHER_COMMANDS and not batch.flags & FLAG_CALL
+    """Whether a batch is worth holding back for more commands. Reads, calls and returned commands never wait."""
+    return not (batch.reads or batch.lane or batch.flags & FLAG_CALL) and batch.member >= 0 and (
+        batch.count < GATHER_COMMANDS
+    )
 
 
 cdef inline int64_t _held_until(const Batch* batch) noexcept nogil:
@@ -63,6 +69,7 @@ cdef class BatchExchange:
         self.leaders = queue.leaders
         self.routes = queue.routes
         self.caching = queue.caching
+        self.pacing = Pacing(queue)
         self.waves = Waves()
         self.tenures = {}
 
@@ -77,8 +84,9 @@ cdef class BatchExchange:
                 self.answered(token, replies, more, refused)
             else:
                 self.on_served(token, replies, more, refused, wrote_at)
-        self.queue.gathered_writes = False
         now, self.due_ns = monotonic_ns(), 0
+        self.pacing.release(now)
+        self.queue.gathered_writes = False
         held = self._wave_holds(now)
         # What comes back at once, from a member that is gone, is sent elsewhere too.
         batch = self.queue.batches
@@ -128,7 +136,7 @@ cdef class BatchExchange:
 
     cdef int _send(self, Batch* batch, int64_t now) except -1:
         cdef int64_t left = batch.deadline_ns - monotonic_ns()
-        cdef int flags = batch.flags & ~FLAG_RELAY
+        cdef int flags = batch.flags & ~FLAG_RELAY | (FLAG_PACED if batch.lane == LANE_PACED else 0)
         cdef Connection* c
         cdef ServedBatch served
         if left <= 0:
@@ -147,12 +155,13 @@ cdef class BatchExchange:
             return 0
         if batch.member == 0:
             memset(&served, 0, sizeof(served))
-            served.token, served.flags, served.loops = batch.number, flags, True
+            served.token, served.flags, served.loops = batch.number, flags | FLAG_BOUNDED, True
             served.timeout_ns, served.expires_ns = left, monotonic_ns() + left
             c = open_virtual(
                 self.connections, &served, batch.level, batch.protocol, BYPASS_NONE, buffer_slice(&batch.text)
             )
             if c == NULL:
+                batch_unlink(&self.queue.batches, batch)
                 self.queue.refuse(batch, NO_MEMORY)
             return 0
         if batch.member == MEMBER_GONE:
@@ -190,6 +199,12 @@ cdef class BatchExchange:
             status = -1
         if status == 0 and more:
             self.queue.account(batch)
+            return
+        if batch.lane == LANE_PACED:
+            self.pacing.scan_ns = 0
+        if status == 0 and refused and refused in (REPLIES_FULL, REPLY_WITHHELD) and not batch.orphaned:
+            batch_unlink(&self.queue.batches, batch)
+            self.pacing.resume(batch, refused == REPLY_WITHHELD)
             return
         self.queue.counters.refused += len(refused) > 0
         if status == 0 and batch.orphaned:

@@ -17,6 +17,10 @@ cdef enum BatchState:
     BATCH_PARKED = 2                # nobody can be found for it now
 
 
+cdef enum:
+    LANE_PACED = -1                 # of a batch that has one connection's commands; see pacing.pxd
+
+
 cdef struct Batch:
     uint64_t number
     int state
@@ -24,6 +28,7 @@ cdef struct Batch:
     int level
     int protocol
     int flags
+    int lane
     bint reads                      # some of its commands do
     bint writes
     bint newest_reads               # the connection `newest` has a read in it

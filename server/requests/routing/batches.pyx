@@ -38,6 +38,7 @@ cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) 
         if batch.state == state and (state == BATCH_PARKED or (
             batch.member == member and batch.level == slot.level and batch.protocol == slot.protocol
             and batch.flags == slot.flags and not slot.flags & FLAG_CALL
+            and batch.lane == slot.lane and (slot.lane != LANE_PACED or batch.newest == slot.connection)
             # The target goes by the batch's deadline, and must not run a command after its own.
             and 0 <= slot.deadline_ns - batch.deadline_ns <= _tolerance_ns(batch)
             # One connection's commands stay together: at the target those of two batches may overtake each other.
@@ -55,6 +56,7 @@ cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) 
         batch.level = slot.level
         batch.protocol = slot.protocol
         batch.flags = slot.flags
+        batch.lane = slot.lane
         batch.opened_ns = monotonic_ns()
         batch.deadline_ns = slot.deadline_ns
         batch.next = first[0]

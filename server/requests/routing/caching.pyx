@@ -126,7 +126,7 @@ cdef class Caching:
         cdef int before = target[0], bypass, age_ms
         cdef const Entry* found
         self.lease = 0
-        if (c.batch.token and not (c.batch.roams or taken)) or output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
+        if (c.batch.token and not (c.batch.roams or taken)) or output_waiting(c) + c.run.bytes > OUTPUT_SOFT_BYTES_MAX:
             return CACHED_BREAK
         if command.family == Family.FAMILY_WRITE:
             # The read could be the slower one, and see this write.

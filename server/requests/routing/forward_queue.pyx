@@ -112,10 +112,9 @@ cdef class ForwardQueue:
         batch_free(batch)
 
     cdef void refuse(self, Batch* batch, const char* text) noexcept nogil:
-        """Answer all of a batch that was sent to nobody."""
+        """Answer all of an unlinked batch that was sent to nobody, and free it."""
         cdef Slot* slot
         cdef size_t i
-        batch_unlink(&self.batches, batch)
         for i in range(batch.count):
             slot = batch.slots[i]
             if slot != NULL:

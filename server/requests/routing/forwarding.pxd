@@ -9,7 +9,8 @@ A connection sends a run of consecutive commands at once, to several nodes at a 
 all of them are answered. Within a run, commands of this node's own keys go as a batch to this node itself, so that
 they ask other replicas while the others are under way.
 
-`Forwarder` gathers the runs, `ForwardQueue` holds their batches, and `BatchExchange` sends these.
+`Forwarder` gathers the runs, `ForwardQueue` holds their batches, and `BatchExchange` sends these. `Pacing`
+holds back commands with large replies.
 """
 
 cimport cython
@@ -24,6 +25,7 @@ from everwrite.server.requests.routing.batch_exchange cimport BatchExchange
 from everwrite.server.requests.routing.blocking cimport Blocking
 from everwrite.server.requests.routing.caching cimport Caching
 from everwrite.server.requests.routing.forward_queue cimport ForwardQueue
+from everwrite.server.requests.routing.key_admission cimport KeyAdmission
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
@@ -43,6 +45,7 @@ cdef class Forwarder:
     cdef Levels levels
     cdef Leaders leaders
     cdef Routes routes
+    cdef KeyAdmission keys
     cdef QuorumReads reads
     cdef Transactions transactions
     cdef Policy policy

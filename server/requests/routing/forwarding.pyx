@@ -29,6 +29,7 @@ from everwrite.server.requests.routing.caching cimport (
     CACHED_BREAK, CACHED_HELD, CACHED_NOTHING, CACHED_REPLIED, Caching,
 )
 from everwrite.server.requests.routing.forward_queue cimport NO_MEMORY, ForwardCounters, ForwardQueue
+from everwrite.server.requests.routing.key_admission cimport KEYS_ADMITTED, KeyAdmission
 from everwrite.server.requests.routing.levels cimport Levels, is_data_command
 from everwrite.server.requests.routing.peer_replies cimport GONE
 from everwrite.server.requests.routing.quorum_reads cimport (
@@ -61,6 +62,7 @@ cdef class Forwarder:
         self.levels = levels
         self.leaders = routes.leaders
         self.routes = routes
+        self.keys = KeyAdmission(routes, levels)
         self.reads = reads
         self.blocking = blocking
         self.transactions = Transactions(connections)
@@ -99,6 +101,7 @@ cdef class Forwarder:
             "forwards_recovered": counters.recovered,
             "forwards_unreachable": counters.unreachable,
             "forwards_expired": counters.expired,
+            "forwards_paced": self.exchange.pacing.paced,
             "forwards_waiting": self.connections.slots_waiting,
             "forwards_served": counters.served,
             **self.caching.statistics(),
@@ -217,8 +220,8 @@ cdef class Forwarder:
                 commands and command != NULL and command.sweeps
             ):
                 break
-            # At the leader each would take a round trip to its home, all within the deadline of this run.
-            if commands and self.levels.home_count and self.levels.writes_away(command, &self.scout):
+            # The executor acts on any other verdict, with a deadline of the command's own.
+            if commands and self.keys.judge_declared(c, command, &self.scout) != KEYS_ADMITTED:
                 break
             level = self.levels.level_of(c, command, &self.scout)
             target = self.routes.route(command, &self.scout, level, c.batch.flags, 0)

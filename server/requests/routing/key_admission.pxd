@@ -1,15 +1,16 @@
 """Whether a command may use its keys here, by their shards, homes and consistency levels.
 
-`judge` decides for the keys that a command declares, before it runs, and for each further key that it uses meanwhile.
+One function decides for the keys that a command declares, before it runs, and for each further key that it uses.
 The reply waits for the quorums of the declared keys, so such a key must have the same replicas as one of them.
 """
 
 cimport cython
 
 from everwrite.server.commands.resp.dispatch cimport Call, Command
+from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.routing.leaders cimport Leaders
-from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.levels cimport Levels, is_data_command
 from everwrite.server.requests.routing.quorums cimport Quorums
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.util.coding cimport Slice
@@ -42,13 +43,26 @@ cdef class KeyAdmission:
     cdef Quorums quorums
     cdef Routes routes
 
-    cdef inline bint admits_all(self, const Connection* c) noexcept nogil:
-        """A shortcut: no rule applies to declared keys."""
-        return not (self.quorums.sharded or self.levels.home_count or self.levels.across or c.session.across)
+    cdef inline int judge_declared(self, const Connection* c, const Command* command, const Parser* p) noexcept nogil:
+        """A KeyVerdict on the stored keys that a parsed command of the connection declares."""
+        if not (self.quorums.sharded or self.levels.home_count or self.levels.across or c.session.across):
+            return KEYS_ADMITTED
+        return self._judge(c, command, p, NULL) if is_data_command(command, p) else KEYS_ADMITTED
 
-    # A KeyVerdict on `use`, or if that is NULL on the data command that the connection's parser holds.
-    cdef int judge(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil
+    cdef inline int judge(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil:
+        """A KeyVerdict on a further key."""
+        return self._judge(c, command, NULL, use)
 
-    cdef int _judge_shards(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil
-    cdef int _judge_homes(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil
-    cdef bint _exceeds_level(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil
+    # Whether a parsed command may run at a home together with a write: it is refused for nothing, and all of its keys
+    # have their home in other regions.
+    cdef bint admits_at_home(self, const Connection* c, const Command* command, const Parser* p) noexcept nogil
+
+    # About `use`, or if that is NULL about `p`.
+    cdef int _judge(
+        self, const Connection* c, const Command* command, const Parser* p, const KeyUse* use
+    ) noexcept nogil
+    cdef int _judge_shards(self, const Command* command, const Parser* p, const KeyUse* use) noexcept nogil
+    cdef int _judge_homes(self, const Command* command, const Parser* p, const KeyUse* use) noexcept nogil
+    cdef bint _exceeds_level(
+        self, const Connection* c, const Command* command, const Parser* p, const KeyUse* use
+    ) noexcept nogil

@@ -2,10 +2,11 @@
 
 cimport cython
 
-from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Connection, is_bound
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP
-from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.levels cimport Levels, is_data_command
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, Placement
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.util.coding cimport slice_equal
@@ -21,14 +22,26 @@ cdef class KeyAdmission:
         self.leaders = routes.leaders
         self.quorums = routes.quorums
 
-    cdef int judge(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil:
-        cdef int shards = self._judge_shards(c, command, use), homes, role
+    cdef bint admits_at_home(self, const Connection* c, const Command* command, const Parser* p) noexcept nogil:
+        cdef KeyWalk walk
+        if not is_data_command(command, p):
+            return False
+        walk = keys_begin(command, p.args, p.count)
+        while keys_next(&walk):
+            if walk.position == 0 or walk.key.size > KEY_BYTES_MAX or not self.levels.is_away(walk.key):
+                return False
+        return self._judge(c, command, p, NULL) in (KEYS_ADMITTED, KEYS_AWAY)
+
+    cdef int _judge(
+        self, const Connection* c, const Command* command, const Parser* p, const KeyUse* use
+    ) noexcept nogil:
+        cdef int shards = self._judge_shards(command, p, use), homes, role
         if shards == KEYS_DECLARED or shards == KEYS_CROSS_SETS:
             return shards
-        homes = self._judge_homes(c, command, use) if self.levels.home_count else KEYS_ADMITTED
+        homes = self._judge_homes(command, p, use) if self.levels.home_count else KEYS_ADMITTED
         if homes != KEYS_ADMITTED:
             return homes
-        if self._exceeds_level(c, command, use):
+        if self._exceeds_level(c, command, p, use):
             return KEYS_ABOVE_LEVEL
         if use == NULL or shards == KEYS_MOVING or not use.call.leased:
             return shards
@@ -37,13 +50,13 @@ cdef class KeyAdmission:
             return KEYS_MOVING
         return KEYS_UNFETCHED if role == ROLE_CATCHING_UP else KEYS_ADMITTED
 
-    cdef int _judge_shards(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil:
+    cdef int _judge_shards(self, const Command* command, const Parser* p, const KeyUse* use) noexcept nogil:
         cdef const Placement* used
         cdef const Placement* declared
         cdef KeyWalk walk
         cdef int verdict = KEYS_CROSS_SETS
         if use == NULL:
-            return KEYS_CROSS_SETS if self.routes.crosses_sets(command, &c.parser) else KEYS_ADMITTED
+            return KEYS_CROSS_SETS if self.routes.crosses_sets(command, p) else KEYS_ADMITTED
         if not use.chosen:
             return KEYS_ADMITTED
         used = self.quorums.placement(self.quorums.ring_partition(use.key))
@@ -59,21 +72,23 @@ cdef class KeyAdmission:
                         verdict = KEYS_ADMITTED
         return verdict
 
-    cdef int _judge_homes(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil:
+    cdef int _judge_homes(self, const Command* command, const Parser* p, const KeyUse* use) noexcept nogil:
         if use != NULL:
             return KEYS_AWAY if use.writes and self.levels.is_away(use.key) else KEYS_ADMITTED
-        if not self.routes.divisible[command.index] and self.levels.crosses_homes(command, &c.parser):
+        if not self.routes.divisible[command.index] and self.levels.crosses_homes(command, p):
             return KEYS_CROSS_HOMES
         # Also for a forwarded command: its sender may not have heard of the home yet.
-        return KEYS_AWAY if self.levels.writes_away(command, &c.parser) else KEYS_ADMITTED
+        return KEYS_AWAY if self.levels.writes_away(command, p) else KEYS_ADMITTED
 
-    cdef bint _exceeds_level(self, const Connection* c, const Command* command, const KeyUse* use) noexcept nogil:
+    cdef bint _exceeds_level(
+        self, const Connection* c, const Command* command, const Parser* p, const KeyUse* use
+    ) noexcept nogil:
         cdef KeyWalk walk
         cdef int level
         if use == NULL:
             return c.session.across or (
                 self.levels.across and c.session.level == 0 and not is_bound(c)
-                and self.levels.level_of(c, command, &c.parser) > LEVEL_ALL
+                and self.levels.level_of(c, command, p) > LEVEL_ALL
             )
         if not (use.chosen and self.levels.bucket_count):
             return False

@@ -300,6 +300,7 @@ FRONTEND: Final[Mapping[str, Family]] = {
     ),
     "forwards_waiting": _gauge("forwards_waiting", "Forwarded commands in flight."),
     "forwards_retried": _counter("forwards_retried", "Forwarded commands retried on another node."),
+    "forwards_paced": _counter("forwards_paced", "Times that forwarded commands waited because of large replies."),
     "forwards_refused": _counter("forwards_refused", "Forwarded batches that their target refused, wholly or in part."),
     "forwards_recovered": _counter("forwards_recovered", "Replies recovered from replicas after a leader failed."),
     "forwards_unknown": _counter("forwards_unknown", "Forwarded writes with an unknown outcome."),

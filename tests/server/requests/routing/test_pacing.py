@@ -1,0 +1,184 @@
+"""Forwarded replies are bounded by bytes, and a client with large ones delays only itself."""
+
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.protocol.messages import Forward
+from everwrite.server.replication.protocol.request_flags import (
+    BOUNDED,
+    CONGESTED,
+    PACED,
+    REPLIES_FULL,
+    REPLY_WITHHELD,
+)
+from everwrite.server.replication.protocol.request_kinds import COMMANDS
+from everwrite.server.requests.quorum.command_links import CommandLinks
+from everwrite.server.requests.reactor.pipelined import split_replies
+from tests.server.requests.routing.test_forwarding import PARTITIONS, Node
+from tests.support.serving import request, ticking
+
+PAGE = b"p" * 400_000
+LARGE = b"$%d\r\n%b\r\n" % (len(PAGE), PAGE)
+GET = request("GET", "page")
+
+
+@pytest.fixture
+def node(tmp_path):
+    with ticking(tmp_path) as host:
+        yield Node(host)
+
+
+@pytest.fixture
+def target(node):
+    node.route(set(range(PARTITIONS)), [[0]] * PARTITIONS)
+    node.host.store[b"page"] = PAGE
+    return node
+
+
+@pytest.fixture
+def connect(node):
+    with ExitStack() as stack:
+
+        def connect(commands):
+            peer = stack.enter_context(node.host.connect())
+            peer.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
+            peer.send(commands)
+            return peer
+
+        yield connect
+
+
+def serve(node, text, flags):
+    node.frontend.serve_forward(1, Level.ONE, 2, 0, text, flags=flags)
+    node.tick(lambda: node.served and not node.served[-1][2])
+    return split_replies(b"".join(each[1] for each in node.served)), node.served[-1][3]
+
+
+def read(node, peer, size):
+    received = bytearray()
+    peer.sock.setblocking(False)
+
+    def receive():
+        try:
+            while data := peer.sock.recv(1 << 20):
+                received.extend(data)
+                node.frontend.tick()
+        except BlockingIOError:
+            pass
+        return len(received) >= size
+
+    node.tick(receive)
+    return bytes(received)
+
+
+def test_a_target_returns_the_commands_beyond_a_megabyte_of_replies(target):
+    assert serve(target, GET * 20 + request("SET", "k", "v"), BOUNDED) == ([LARGE] * 3, REPLIES_FULL)
+    assert b"k" not in target.host.store
+
+
+def test_a_sender_of_the_previous_release_gets_all_replies(target):
+    assert serve(target, GET * 5, 0) == ([LARGE] * 5, "")
+
+
+@pytest.mark.parametrize("command", [GET, request("EVAL", "return redis.call('GET', KEYS[1])", 1, "page")])
+def test_a_congested_link_gets_no_large_reply_that_can_be_repeated(target, command):
+    target.host.frontend.serve_forward(2, Level.ONE, 2, 0, command)  # stores the script
+    target.tick(lambda: target.served)
+    target.served.clear()
+    assert serve(target, request("INCR", "n") + command + GET, BOUNDED | CONGESTED) == ([b":1\r\n"], REPLY_WITHHELD)
+
+
+def test_the_large_reply_of_a_write_is_never_withheld(target):
+    assert serve(target, request("GETDEL", "page") + GET, BOUNDED | CONGESTED) == ([LARGE], REPLIES_FULL)
+
+
+@pytest.mark.parametrize(
+    ("flags", "unsent", "expected"),
+    [(BOUNDED, 0, (LARGE, "")), (BOUNDED, 5 << 20, (b"", REPLY_WITHHELD)), (BOUNDED | PACED, 5 << 20, (LARGE, ""))],
+    ids=["idle", "congested", "paced"],
+)
+def test_a_link_with_a_backlog_is_congested(target, flags, unsent, expected):
+    answers = []
+
+    class Carrier:
+        def unsent(self, connection):
+            return unsent
+
+        def answer(self, connection, number, replies, more, refused):
+            answers.append((replies, refused))
+
+    links = CommandLinks(target.frontend, Carrier(), None, None)
+    links.serve(1, Forward(1, COMMANDS, Level.ONE, 2, 60_000, 1, GET, flags), (1, 1))
+    assert answers == [expected]
+
+
+def test_the_other_clients_of_a_batch_go_on_while_one_does_not_read(node, connect):
+    frozen, other = connect(GET * 20), connect(request("INCR", "n"))
+    node.tick(lambda: node.sent)
+    [first] = node.sent
+    assert first.text == GET * 20 + request("INCR", "n")
+    node.frontend.forwarded(first.number, LARGE * 6, refused=REPLIES_FULL)
+    node.tick()
+    [_, second] = node.sent
+    assert (second.text, second.member, second.flags) == (request("INCR", "n"), first.member, 0)
+    node.frontend.forwarded(second.number, b":1\r\n")
+    assert other.reply() == b":1\r\n"
+
+    assert read(node, frozen, 6 * len(LARGE)) == LARGE * 6
+    assert (node.sent[-1].text, node.sent[-1].flags) == (GET * 14, PACED)
+    node.frontend.forwarded(node.sent[-1].number, b":0\r\n" * 14)
+    assert read(node, frozen, 14 * 4) == b":0\r\n" * 14
+    assert (node.count("forwards_waiting"), node.count("forwards_paced"), node.count("forwards_refused")) == (0, 1, 0)
+
+
+def withhold_all(node):
+    """Answer as a congested target does, until only paced batches are left; returns those."""
+    paced = []
+    while node.sent:
+        batch = node.sent.pop(0)
+        if batch.flags & PACED:
+            paced.append(batch)
+        else:
+            node.frontend.forwarded(batch.number, b"", refused=REPLY_WITHHELD)
+    return paced
+
+
+def test_few_paced_batches_are_in_flight_and_short_pipelines_go_first(node, connect):
+    for _ in range(40):
+        connect(GET * 20)
+    node.tick(lambda: node.count("forwards_waiting") == 800)
+    paced = withhold_all(node)
+    assert [batch.count for batch in paced] == [20] * 4
+    connect(GET)
+    node.tick(lambda: node.sent)
+    assert withhold_all(node) == []
+    node.frontend.forwarded(paced[0].number, b":0\r\n" * 20)
+    assert [batch.count for batch in node.sent] == [1]
+
+
+def test_waiting_commands_end_with_their_client(node, connect):
+    frozen = connect(GET * 20)
+    node.tick(lambda: node.sent)
+    node.frontend.forwarded(node.sent.pop().number, LARGE * 6, refused=REPLIES_FULL)
+    frozen.sock.close()
+    node.tick(lambda: node.count("forwards_waiting") == 0)
+    assert (node.sent, node.count("buffer_bytes")) == ([], 0)
+
+
+@pytest.mark.parametrize("own_deadline", [False, True])
+def test_only_a_clients_own_deadline_runs_while_it_does_not_read(node, connect, own_deadline):
+    node.frontend.set_levels(lambda *_: None, consistency=Level.ONE, timeout_seconds=0.2)
+    frozen = connect(b"")
+    if own_deadline:
+        frozen.send(request("EW.DEADLINE", 200, "EACH"))
+        assert read(node, frozen, 5) == b"+OK\r\n"
+    frozen.send(GET * 7)
+    node.tick(lambda: node.sent)
+    node.frontend.forwarded(node.sent.pop().number, LARGE * 6, refused=REPLIES_FULL)
+    connect(request("GET", "clock"))
+    node.tick(lambda: node.count("forwards_expired") == 1 + own_deadline)
+    rest = read(node, frozen, 6 * len(LARGE) + own_deadline).removeprefix(LARGE * 6)
+    assert rest.startswith(b"-UNAVAILABLE") if own_deadline else (rest, node.sent[-1].text) == (b"", GET)
