@@ -782,7 +782,7 @@ def open_database(
     `pack_bytes`: a small collection of up to this size is stored in one entry. The default is the maximum of 3,072.
     `table_bytes`: the target size of a table file, at most 32 MiB. With 0, a store stays in the format of release 0.4.
     A store of an earlier release is migrated, after which that release may refuse it.
-    Under a cgroup memory limit, `memtable_bytes` defaults to at most 1/16 of it and `block_cache_bytes` to 1/8.
+    `memtable_bytes` defaults to at most 1/16 of the memory or of its cgroup limit, and `block_cache_bytes` to 1/8.
     Sizes and durations may be written with units: "256MB", "2s", or a timedelta.
 
     Raises LockedError when it is open already, CorruptionError naming file and offset when it is

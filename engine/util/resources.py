@@ -20,6 +20,7 @@ __all__ = [
     "memory_limit",
     "out_of_descriptors",
     "private_memory",
+    "release_free_memory",
     "table_files_wanted",
 ]
 
@@ -59,15 +60,22 @@ def _descriptor_ceiling() -> int:
 
 
 def default_bytes(usual: int, divisor: int) -> int:
-    """Return the default size of a buffer: `usual` bytes, or the memory limit over `divisor` if that is less."""
-    limit = memory_limit()
-    return usual if limit is None else min(usual, max(_DEFAULT_BYTES_MIN, limit // divisor))
+    """Return the default size of a buffer: `usual` bytes, or `memory_capacity` over `divisor` if that is less."""
+    return min(usual, max(_DEFAULT_BYTES_MIN, memory_capacity() // divisor))
 
 
 def private_memory() -> int | None:
     """Return the process's resident bytes without mapped files, which the kernel can evict; None without /proc."""
     pages = _read(Path("/proc/self/statm")).split()
     return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE") if pages else None
+
+
+def release_free_memory() -> None:
+    """Have the allocator return freed memory to the system, if it is glibc's. That may take tens of milliseconds."""
+    import ctypes  # too slow for `import everwrite`
+
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(ctypes.c_size_t(0))
 
 
 def memory_capacity() -> int:

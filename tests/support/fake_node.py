@@ -14,7 +14,7 @@ from everwrite.server.common.planning.changes import Conditions
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.effective_rules import ClusterState
 from everwrite.server.common.settings.policies import Policies
-from everwrite.server.common.util.fair_shares import Overuse
+from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.control.config_sync.config_agent import Proposal
 from everwrite.server.control.database_moves.messages import Order, Show, ShowOwners
 from everwrite.server.control.planning.planner import Planner
@@ -409,7 +409,7 @@ class FakeNode:
         self.forwarded = {"us-east-1": 4}
         self.homes = self.mover = self.forwarder = FakeHomes()
         self.standby = FakeStandby()
-        self.overuse = Overuse()
+        self.http_buffers = ByteBudget(256 << 20)
         self.configuration = alone(open_store(1), resolvers=("shop.carts:merge",))
         self.planner = Planner(
             "us-east",

@@ -8,10 +8,11 @@ from typing import Any, Final, NamedTuple
 from everwrite.crdt.json_text import dump_json
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import Simple
+from everwrite.util.resources import default_bytes
 
 __all__ = ["Layout", "as_number", "as_resp", "expanded", "stored_bytes"]
 
-_LAID_OUT_BYTES_MAX: Final = 256 << 20
+_LAID_OUT_BYTES_MAX: Final = default_bytes(256 << 20, 8)
 # Roughly what an element takes beside its text: its dot, its path and its share of the tables.
 _ELEMENT_BYTES: Final = 80
 

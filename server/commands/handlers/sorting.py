@@ -10,6 +10,7 @@ from everwrite.crdt.database_keys import database_number, database_of
 from everwrite.server.commands.handlers.replacing import Replacing
 from everwrite.server.commands.resp.arguments import RESERVED_KEY, SYNTAX, WRONG_TYPE, CommandError, integer, word
 from everwrite.server.commands.resp.resp import parse_float
+from everwrite.util.resources import default_bytes
 
 if TYPE_CHECKING:
     from everwrite.server.commands.handlers.store_calls import StoreCall
@@ -18,7 +19,7 @@ __all__ = ["sort", "sort_ro"]
 
 # Bounds on what the patterns fetch: their number times that of the elements has no other limit.
 LOOKUPS_MAX: Final = 1 << 20
-FETCHED_BYTES_MAX: Final = 512 << 20
+FETCHED_BYTES_MAX: Final = default_bytes(512 << 20, 8)
 UNMEASURED_BYTES_MAX: Final = 1 << 20
 TOO_LARGE: Final = "ERR the reply is too large: ask for less at a time"
 UNFETCHED: Final = "TRYAGAIN the leader could not fetch the keys that the patterns name; nothing was done"

@@ -9,8 +9,9 @@ import msgspec
 
 from everwrite.server.common.placement import ring
 from everwrite.server.common.placement.driver import MOVES_AT_ONCE
+from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN, split_address
-from everwrite.util.resources import default_bytes, memory_capacity
+from everwrite.util.resources import memory_capacity
 
 __all__ = ["Bucket", "Certs", "Dns", "Etcd", "Kafka", "NodeConfig", "Peer", "Tls", "cluster_port"]
 
@@ -255,6 +256,9 @@ class Kafka(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     properties: Annotated[
         Path | None, msgspec.Meta(description="File of librdkafka properties, such as those for SASL and TLS.")
     ] = None
+
+
+_SHARES = memory_shares(memory_capacity())
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -618,11 +622,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         msgspec.Meta(
             ge=1 << 16,
             le=1 << 34,
-            description="Size at which a memtable is flushed. The default is at most 1/16 of the cgroup's memory "
-            "limit.",
+            description="Size at which a memtable is flushed. The default is at most 1/32 of memory.",
             extra={"default": str(256 << 20)},
         ),
-    ] = default_bytes(256 << 20, 16)
+    ] = _SHARES.memtable
     block_cache_bytes: Annotated[
         int,
         msgspec.Meta(
@@ -632,17 +635,17 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             "cgroup's limit.",
             extra={"default": "1/8 of memory"},
         ),
-    ] = max(1 << 20, min(1 << 40, memory_capacity() // 8))
+    ] = _SHARES.block_cache
     cache_bytes: Annotated[
         int,
         msgspec.Meta(
             ge=0,
             le=1 << 40,
             description="Size of the read cache; 0 disables it, otherwise at least 256 KiB. The default is at most "
-            "1/16 of the cgroup's memory limit.",
+            "1/32 of memory.",
             extra={"default": str(64 << 20)},
         ),
-    ] = default_bytes(64 << 20, 16)
+    ] = _SHARES.reply_cache
     cache_ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=86_400_000, description="Maximum age of a cached reply.")] = (
         60_000
     )

@@ -6,11 +6,22 @@ import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 import trio
 
-__all__ = ["ConnectionLimit", "FairLimiter", "OnOveruse", "Overuse", "host_of", "ignore_overuse", "larger_holder"]
+__all__ = [
+    "ByteBudget",
+    "ConnectionLimit",
+    "FairLimiter",
+    "Holding",
+    "OnOveruse",
+    "Overuse",
+    "host_of",
+    "ignore_overuse",
+    "larger_holder",
+]
 
 # Gets what has happened, such as "HTTP connections were refused or closed", and the client that it happened to.
 OnOveruse = Callable[[str, str], None]
@@ -22,6 +33,8 @@ EVENTS_MIN: Final = 10
 HOLDERS_MAX: Final = 256  # named in each slice
 NAMED_MAX: Final = 3
 OTHERS: Final = "others"
+# A transfer that has not moved for this long is the first to give way.
+STALLED_SECONDS: Final = 1.0
 
 
 def ignore_overuse(_event: str, _holder: str) -> None:
@@ -98,6 +111,60 @@ class FairLimiter:
                 self._waiting[holder] = queue
             self._free -= 1
             granted.set()
+
+
+@dataclass(slots=True, eq=False)
+class Holding:
+    """The bytes of one transfer. `scope` is cancelled when it has to give them up."""
+
+    event: str
+    host: str
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    size: int = 0
+    moved_at: float = field(default_factory=trio.current_time)
+
+
+class ByteBudget:
+    """Allows transfers `most` bytes in all. Beyond that, stalled ones end first, then the largest host's largest."""
+
+    def __init__(self, most: int, on_overuse: OnOveruse = ignore_overuse) -> None:
+        self.most, self.used = most, 0
+        self._on_overuse = on_overuse
+        self._holdings: dict[Holding, None] = {}
+
+    @contextmanager
+    def hold(self, event: str, host: str) -> Iterator[Holding]:
+        """Count a transfer during the block, which is cancelled to make room. `event` is what the status says then."""
+        holding = Holding(event, host)
+        self._holdings[holding] = None
+        try:
+            with holding.scope:
+                yield holding
+        finally:
+            self._drop(holding)
+
+    def grow(self, holding: Holding, size: int) -> bool:
+        """Note that a transfer has moved and holds `size` bytes more, and make room. Returns whether it goes on."""
+        holding.moved_at = now = trio.current_time()
+        if holding in self._holdings:
+            holding.size += size
+            self.used += size
+        while self.used > self.most:
+            held = Counter[str]()
+            for each in self._holdings:
+                held[each.host] += each.size
+            holders = [each for each in self._holdings if each.size]
+            stalled = [each for each in holders if now - each.moved_at >= STALLED_SECONDS]
+            victim = max(stalled or holders, key=lambda each: (held[each.host], each.size))
+            self._drop(victim)
+            victim.scope.cancel()
+            self._on_overuse(victim.event, victim.host)
+        return holding in self._holdings
+
+    def _drop(self, holding: Holding) -> None:
+        if holding in self._holdings:
+            del self._holdings[holding]
+            self.used -= holding.size
 
 
 class _Connected(Protocol):

@@ -256,6 +256,10 @@ class Transport:
         found = self._connections.get(connection)
         return 0 if found is None else found.outbox.size
 
+    def unsent_total(self) -> int:
+        """Return the bytes that wait to be sent on all connections."""
+        return sum(map(self.unsent, self._connections))
+
     async def stop(self, seconds: float) -> None:
         """Give connected peers up to `seconds` to take what they lack, then say goodbye and close."""
         if not self.replicator.drained():

@@ -6,6 +6,8 @@ import logging
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
+from everwrite.server.common.util.fair_shares import OnOveruse, host_of
+
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.reactor.frontend import Frontend
@@ -36,8 +38,8 @@ def push_header(client: Client, count: int) -> bytes:
 class Pushes:
     """Sends pushes to the clients of `frontend`, which keeps them behind the replies that are under way."""
 
-    def __init__(self, frontend: Frontend, limit: OutputLimit) -> None:
-        self.limit = limit
+    def __init__(self, frontend: Frontend, limit: OutputLimit, on_overuse: OnOveruse) -> None:
+        self.limit, self._on_overuse = limit, on_overuse
         self.disconnections = 0
         self._frontend = frontend
         self._queued: dict[Client, list[bytes]] = {}
@@ -80,6 +82,7 @@ class Pushes:
 
     def _disconnect(self, client: Client) -> None:
         self.disconnections += 1
+        self._on_overuse("subscribers were closed for reading too slowly", host_of(client.address))
         self._slow.pop(client, None)
         logger.warning(
             "client %d at %s was disconnected: it reads its messages too slowly [event=output_limit]",

@@ -8,12 +8,13 @@ hub *watches* that route, and the hub passes the region's counts on.
 Invariants:
 - A message takes one path to each node, and links keep its order. Only `recover` sends one again.
 - The confirmation of a subscription change follows every message that was sent under the old subscriptions.
-- A link has at most WINDOW_BYTES in flight and BACKLOG_BYTES waiting, each plus one frame. The rest is dropped.
+- A link has at most WINDOW_BYTES in flight and BACKLOG_BYTES waiting, each plus one frame. Beyond that, a reserve of
+  a quarter more takes a few messages of each channel, so that a flood loses only its own. The rest is dropped.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -23,6 +24,7 @@ from msgspec.structs import replace
 from everwrite.crdt.database_keys import instance_id
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError
+from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.server.replication.protocol.effects import Effect, PubSubReceived, SendFrame
 from everwrite.server.replication.protocol.membership import Link
 from everwrite.server.replication.protocol.messages import (
@@ -39,13 +41,29 @@ from everwrite.server.replication.protocol.session import Session
 from everwrite.server.requests.eviction.evictor import withhold_uses
 from everwrite.server.requests.pubsub.recovered import Duplicates
 from everwrite.server.requests.pubsub.residency import names_key, without_key
-from everwrite.server.requests.pubsub.topics import CHANNEL, FLUSH, SHARD, TRACKING, USES, Interest, Publication, Topic
+from everwrite.server.requests.pubsub.topics import (
+    CHANNEL,
+    FLUSH,
+    REGIONAL,
+    REGIONAL_SHARD,
+    SHARD,
+    TRACKING,
+    USES,
+    Interest,
+    Publication,
+    Topic,
+)
+from everwrite.util.resources import default_bytes
 
 __all__ = ["Router"]
 
 FRAME_BYTES: Final = 256 << 10
 WINDOW_BYTES: Final = 2 << 20
-BACKLOG_BYTES: Final = 32 << 20
+BACKLOG_BYTES: Final = default_bytes(32 << 20, 64)
+# The parts of BACKLOG_BYTES that the reserve has, and that one channel gets of it.
+RESERVE_PART: Final = 1 / 4
+CHANNEL_RESERVE_PART: Final = 1 / 128
+RESERVED_CHANNELS_MAX: Final = 10_000
 SUBSCRIPTION_FRAMES_MAX: Final = 8
 # A path has at most two hubs.
 HOPS_MAX: Final = 2
@@ -97,6 +115,7 @@ class _Outlet:
     backlog: deque[tuple[bytes, int]] = field(default_factory=deque)
     backlog_bytes: int = 0
     in_flight: int = 0
+    reserved: Counter[Topic] = field(default_factory=Counter)  # bytes offered since the backlog became full
     gap: bool = False  # messages were dropped, and the peer has not been told
 
 
@@ -116,6 +135,7 @@ class Router:
         *,
         withheld: Callable[[str], KeyFilter] = lambda _region: NO_KEYS,
         has_rules: Callable[[], bool] = bool,
+        on_overuse: OnOveruse = ignore_overuse,
     ) -> None:
         self.region = Interest()
         self.elsewhere: list[Interest] = []
@@ -125,7 +145,7 @@ class Router:
         # The keys that are not exchanged with a region, and whether there are residency rules at all.
         self.withheld, self.has_rules = withheld, has_rules
         self._name = region
-        self._hubs = hubs
+        self._hubs, self._on_overuse = hubs, on_overuse
         self._own = Interest()
         self._duplicates = Duplicates()
         self._inlets: dict[int, _Inlet] = {}
@@ -281,6 +301,10 @@ class Router:
             self._queue(outlet, SubscriptionsAck(0), 0)
         elif isinstance(message, PublishedAck) and outlet is not None and message.size <= outlet.in_flight:
             outlet.in_flight -= message.size
+            if outlet.gap:
+                # Invalidations may have been among the dropped messages.
+                outlet.gap = False
+                self._queue(outlet, Published([_LOST]), _size([_LOST]))
             self._pump(outlet)
         else:
             raise PeerError(f"{link.session.who} sent an unexpected {type(message).__name__}", cause="illegal_message")
@@ -384,12 +408,25 @@ class Router:
         elif outlet.region != self._name and (withheld := self.withheld(outlet.region)):
             messages = [each for each in messages if not names_key(each, withheld, region or outlet.region)]
         for batch, size in _batches(messages):
-            if outlet.backlog_bytes >= BACKLOG_BYTES:
-                self.dropped += len(batch)
-                outlet.gap = outlet.region == self._name
-            else:
-                self.sent += len(batch)
-                self._queue(outlet, Published(batch, region, hops, leader), size)
+            kept = batch if outlet.backlog_bytes < BACKLOG_BYTES else self._fit_reserve(outlet, batch)
+            if kept:
+                self.sent += len(kept)
+                self._queue(outlet, Published(kept, region, hops, leader), size if kept is batch else _size(kept))
+
+    def _fit_reserve(self, outlet: _Outlet, batch: list[Publication]) -> list[Publication]:
+        """Return the messages that a link with a full backlog still takes, and count the others as dropped."""
+        kept, has_room = [], outlet.backlog_bytes < BACKLOG_BYTES * (1 + RESERVE_PART)
+        for message in batch:
+            topic = message[:2]
+            if has_room and len(outlet.reserved) < RESERVED_CHANNELS_MAX:
+                outlet.reserved[topic] += _size([message])
+                if outlet.reserved[topic] <= BACKLOG_BYTES * CHANNEL_RESERVE_PART:
+                    kept.append(message)
+                    continue
+            self.dropped += 1
+            outlet.gap = outlet.region == self._name
+            self._on_overuse("pub/sub messages were dropped on a slow peer link", _source_of(topic))
+        return kept
 
     def _queue(self, outlet: _Outlet, message: Published | SubscriptionsAck, size: int) -> None:
         outlet.backlog.append((outlet.session.encode(message), size))
@@ -402,10 +439,8 @@ class Router:
             outlet.backlog_bytes -= size
             outlet.in_flight += size
             self._emit(outlet.session, frame)
-        if outlet.gap and outlet.backlog_bytes < BACKLOG_BYTES:
-            # Invalidations may have been among the dropped messages.
-            outlet.gap = False
-            self._queue(outlet, Published([_LOST]), _size([_LOST]))
+        if outlet.reserved and outlet.backlog_bytes < BACKLOG_BYTES:
+            outlet.reserved.clear()
 
     def _emit(self, session: Session, frame: bytes) -> None:
         self._effects.append(SendFrame(session.connection, frame, urgent=True, series=SERIES))
@@ -419,6 +454,14 @@ def _take_counts(dirty: dict[Topic, None], interest: Interest) -> list[tuple[int
         counts.append((*topic, interest.count(topic)))
         size += len(topic[1]) + ITEM_BYTES
     return counts
+
+
+def _source_of(topic: Topic) -> str:
+    """Name a channel for the status, which must not show keys."""
+    kind, name = topic
+    if kind not in (CHANNEL, SHARD, REGIONAL, REGIONAL_SHARD) or name.startswith(b"__key"):
+        return "key events"
+    return f"channel {repr(name[:64])[1:]}"
 
 
 def _are_uses(messages: Sequence[Publication]) -> bool:

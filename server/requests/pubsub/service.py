@@ -15,6 +15,7 @@ from everwrite.server.commands.handlers.command_table import TABLE, row_of
 from everwrite.server.commands.resp.arguments import LATER
 from everwrite.server.commands.resp.glob import matches
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
+from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.server.replication.protocol.effects import Effect, LeadersChanged, PubSubReceived
 from everwrite.server.requests.pubsub.changes import WITH_COMMANDS, Changes, script_name
 from everwrite.server.requests.pubsub.channels import Channels
@@ -76,10 +77,11 @@ class PubSub:
         router: Router,
         perform: Callable[[list[Effect]], object] = lambda effects: None,
         data_nodes: Callable[[], Collection[str]] = tuple,
+        on_overuse: OnOveruse = ignore_overuse,
     ) -> None:
         self.router = router
         limit = config.pubsub_buffer_bytes, config.pubsub_soft_buffer_bytes, config.pubsub_soft_buffer_seconds
-        self.pushes = Pushes(frontend, OutputLimit(*limit))
+        self.pushes = Pushes(frontend, OutputLimit(*limit), on_overuse)
         self.channels = Channels(router, self.pushes, self._confirm, frontend.policy)
         self.tracking = Tracking(frontend, router, self.pushes, self._confirm, config.tracking_table_max_keys)
         subscribing = {name: partial(self._chain, run) for name, run in self.channels.commands.items()}

@@ -21,6 +21,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.batches import batches_of
 from everwrite.server.common.util.fair_shares import FairLimiter, host_of
 from everwrite.server.requests.quorum.remote import request_in
+from everwrite.util.resources import default_bytes
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
@@ -34,7 +35,7 @@ PAGE_KEYS: Final = 2000
 DELETE_BYTES: Final = (128 << 10, 16 << 10, 2 << 10)
 STATE_BYTES: Final = 32
 SWEEPS_MAX: Final = 4
-LISTED_BYTES_MAX: Final = 512 << 20
+LISTED_BYTES_MAX: Final = default_bytes(512 << 20, 8)
 # After these errors a sweep begins again, so that it outlasts a change of leader.
 TRANSIENT: Final = ("UNAVAILABLE", "WRITETIMEOUT", "READTIMEOUT", "LOADING", "OVERLOADED", "ERR unknown cursor")
 ATTEMPTS: Final = len(DELETE_BYTES)

@@ -29,6 +29,7 @@ class Events:
             ready_reasons=node.ready_reasons,
             key_map=lambda: redis.frontend.key_map,
             timeout_seconds=core.config.request_timeout_ms / 1000,
+            on_overuse=core.overuse.note,
         )
         messaging.transport.watch_log(messaging.arrivals, redis.frontend, messaging.pubsub, self.feed.source)
         core.replicator.filling.watch_entries(redis.frontend.scripts.invalidate)

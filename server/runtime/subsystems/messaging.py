@@ -46,9 +46,17 @@ class Messaging:
         redis.control.add(ScriptKills(redis.frontend, self.transport.monitors.request_kill).handlers())
         self.arrivals = Arrivals(store, self.transport.admits_states)
         residency = core.membership.residency
-        router = Router(config.region, replicator.hubs, withheld=residency.withheld, has_rules=lambda: residency.active)
+        router = Router(
+            config.region,
+            replicator.hubs,
+            withheld=residency.withheld,
+            has_rules=lambda: residency.active,
+            on_overuse=core.overuse.note,
+        )
         replicator.pubsub = router
-        self.pubsub = PubSub(store, redis.frontend, config, router, self.transport.perform, core.other_data_nodes)
+        self.pubsub = PubSub(
+            store, redis.frontend, config, router, self.transport.perform, core.other_data_nodes, core.overuse.note
+        )
         add_pubsub(redis.control, self.pubsub)
         redis.control.start_diagnostics(self.pubsub.pushes.send)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
 
 from everwrite.bindings import register_access, siblings, stream_access
 from everwrite.errors import StorageError
 from everwrite.server.common.process.descriptors import ClientBudget
+from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.policies import Policies
@@ -30,13 +30,9 @@ from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.services.admin.access import Access
 from everwrite.server.services.admin.acl_commands import AclCommands
 from everwrite.server.services.admin.control import Control
-from everwrite.util.resources import default_bytes
+from everwrite.util.resources import memory_capacity
 
 __all__ = ["RedisServer"]
-
-
-CLIENT_BUFFER_BYTES: Final = 1 << 30
-CLIENT_BUFFER_BYTES_MIN: Final = 128 << 20  # the largest value must still fit
 
 
 class RedisServer:
@@ -54,7 +50,7 @@ class RedisServer:
             store,
             self.control,
             clients_max=budget.redis_clients,
-            buffer_bytes_max=max(CLIENT_BUFFER_BYTES_MIN, default_bytes(CLIENT_BUFFER_BYTES, 4)),
+            buffer_bytes_max=memory_shares(memory_capacity()).redis_buffers,
         )
         self.frontend.set_host(self)
         close_handshakes = partial(self.frontend.close_anonymous, in_handshake=True)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from everwrite.server.common.process.descriptors import ClientBudget
+from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.settings.coverage import Coverage
 from everwrite.server.common.util.addresses import is_loopback
+from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.control.healing.manual_repair import ManualRepair
 from everwrite.server.control.healing.scrubber import Scrubber
 from everwrite.server.control.operations.registry import Operations
@@ -35,6 +37,7 @@ from everwrite.server.services.inspection.address_lookup import AddressLookup
 from everwrite.server.services.inspection.backup_records import BackupRecords
 from everwrite.server.services.inspection.big_keys import BigKeys
 from everwrite.server.services.inspection.inspector import Inspector
+from everwrite.server.services.inspection.memory_watch import MemoryWatch
 from everwrite.server.services.inspection.monitor import Monitor
 from everwrite.server.services.inspection.multi_key_traffic import MultiKeyTraffic
 from everwrite.server.services.inspection.workload import Workload
@@ -47,11 +50,24 @@ from everwrite.server.services.web.lab_routes import LabHost
 from everwrite.server.services.web.limits import Limits
 from everwrite.server.services.web.origins import Origins, host_names
 from everwrite.server.services.web.shedding import admitted, never_refused, shedding_low
+from everwrite.util.resources import memory_capacity
 
 __all__ = ["DRAIN_HTTP_SECONDS", "Web"]
 
 
 DRAIN_HTTP_SECONDS: Final = 5.0
+
+
+def _memory_consumers(redis: RedisServer, messaging: Messaging, http: ByteBudget) -> dict[str, Callable[[], int]]:
+    frontend = redis.frontend
+    return {
+        "reply_cache": lambda: frontend.caching.statistics().get("hot_cache_bytes", 0),
+        "clients_normal": lambda: frontend.statistics()["buffer_bytes"],
+        "clients_http": lambda: http.used,
+        "peer_links": lambda: messaging.transport.unsent_total() + messaging.pubsub.router.backlog_bytes,
+        "scripts": lambda: frontend.scripts.memory_bytes,
+        "eviction_table": lambda: sum(table for _, _, table in frontend.evictor.pools().values()),
+    }
 
 
 class Web:
@@ -112,6 +128,9 @@ class Web:
             settings = self.configuration.document.settings
             return node_coverage(store, core.membership, settings, is_loading=failover.loading.closed)
 
+        self.http_buffers = ByteBudget(memory_shares(memory_capacity()).http_buffers, core.overuse.note)
+        memory = MemoryWatch(config, store, _memory_consumers(redis, messaging, self.http_buffers))
+        redis.control.info_fields["memory"].append(memory.info_fields)
         self.monitor: Monitor = Monitor(
             config,
             store,
@@ -122,6 +141,7 @@ class Web:
             self.scrubber,
             BackupRecords(store, coverage),
             core.overuse,
+            memory,
         )
         self.big_keys = BigKeys(store)
         self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
@@ -181,6 +201,7 @@ class Web:
             never_refused,
             tls.http_context if tls is not None else None,
             self.overuse.note,
+            self.http_buffers,
         )
 
     @property

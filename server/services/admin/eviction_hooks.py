@@ -72,7 +72,6 @@ def _memory_fields(eviction: Eviction) -> dict[str, object]:
         fields |= {"used_memory": used, "used_memory_human": human_bytes(used)}
     if pools:
         fields["used_memory_dataset"] = sum(used for used, _, _ in pools.values())
-        fields["mem_eviction_table"] = sum(table for _, _, table in pools.values())
         fields["maxmemory_counting"] = int(eviction.evictor.counting)
     for number, limit in eviction.applied.items():
         used, evicted, _ = pools.get(number, (0, 0, 0))

@@ -13,6 +13,7 @@ from everwrite.feed.cursor import REMAINDERS_MAX, Key, Selection, snapshot_mode
 from everwrite.feed.events import as_document, pack
 from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError, word
+from everwrite.server.common.util.fair_shares import host_of
 from everwrite.server.services.feed.subscriptions import Subscription
 
 if TYPE_CHECKING:
@@ -64,7 +65,9 @@ def feed_commands(subscriptions: Subscriptions, access: Access, is_finalized: Ca
         if state == "mirror" and not is_finalized():
             raise CommandError("ERR a live export needs cluster version 0.5: run `everwrite upgrade finalize`")
         selection = Selection(options["prefix"], client.database, state == "full", int(state == "mirror"))
-        subscription = Subscription(client.user or DEFAULT, client.credential, selection, snapshot)
+        subscription = Subscription(
+            client.user or DEFAULT, client.credential, selection, snapshot, host_of(client.address)
+        )
 
         async def fetch() -> object:
             try:

@@ -16,6 +16,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import REDIS_VERSION, software_version
 from everwrite.server.control.region_health.endpoints import Place, place_lines
 from everwrite.server.replication.leadership.leadership import Leadership
+from everwrite.util.resources import private_memory
 
 __all__ = ["SECTIONS", "InfoHost", "Totals", "human_bytes", "info_text"]
 
@@ -160,14 +161,15 @@ def _clients(host: InfoHost) -> Lines:
 def _memory(host: InfoHost) -> Lines:
     resident, peak = _resident_bytes(), _peak_bytes()
     system = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
+    used = min(private_memory() or resident, resident)
     return {
-        "used_memory": resident,
-        "used_memory_human": human_bytes(resident),
+        "used_memory": used,
+        "used_memory_human": human_bytes(used),
         "used_memory_rss": resident,
         "used_memory_peak": peak,
         "used_memory_peak_human": human_bytes(peak),
         "used_memory_rss_human": human_bytes(resident),
-        "used_memory_peak_perc": f"{min(resident / peak, 1):.2%}",
+        "used_memory_peak_perc": f"{min(used / peak, 1):.2%}",
         "total_system_memory": system,
         "total_system_memory_human": human_bytes(system),
         "mem_fragmentation_ratio": "1.00",

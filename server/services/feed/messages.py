@@ -11,11 +11,15 @@ __all__ = ["Expired", "Hold", "Read", "ShardPage"]
 
 
 class Read(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Asks for the next page of a shard, waiting up to `wait_seconds` for the log to grow."""
+    """Asks for the next page of a shard, waiting up to `wait_seconds` for the log to grow.
+
+    `host` is the consumer's. Release 0.4 neither sends nor reads it.
+    """
 
     shard: Shard
     selection: Selection
     wait_seconds: float
+    host: str = ""
 
 
 class Hold(msgspec.Struct, array_like=True, frozen=True, tag=2):

@@ -91,14 +91,14 @@ class RegionFeed:
         self._planner: Planner | None = None
 
     async def next_page(
-        self, shards: Sequence[Shard], selection: Selection, snapshot: SnapshotMode, wait_seconds: float
+        self, shards: Sequence[Shard], selection: Selection, snapshot: SnapshotMode, wait_seconds: float, host: str = ""
     ) -> Page:
         """The page after `shards`; without any, the start of a feed. It may be empty before `wait_seconds` are over.
 
-        Raises `CursorError`, `CursorExpiredError` and `Unavailable`.
+        Consumers' hosts take turns in searching the log. Raises `CursorError`, `CursorExpiredError` and `Unavailable`.
         """
         if selection.mirror:
-            return await self._next_mirror_page(shards, wait_seconds)
+            return await self._next_mirror_page(shards, wait_seconds, host)
         database = self._id_of(selection)
         needs_snapshot = snapshot == "when_needed" and _may_have_missed_a_move(shards, database)
         lacked = self._excluded(selection, region := self._membership.identity.region)
@@ -116,14 +116,14 @@ class RegionFeed:
                 return Page([Change("rewind")], after, False)
         elif shards and not needs_snapshot:
             try:
-                page, rewind = await self._advance(shards, selection, wait_seconds)
+                page, rewind = await self._advance(shards, selection, wait_seconds, host)
             except CursorExpiredError:
                 if snapshot != "when_needed":
                     raise
             else:
                 if not (rewind and snapshot == "when_needed"):
                     return page
-        return (await self._advance([starting_shard(snapshot=snapshot != "never")], selection, 0.0))[0]
+        return (await self._advance([starting_shard(snapshot=snapshot != "never")], selection, 0.0, host))[0]
 
     def database_ids(self) -> list[int]:
         """The id of each database number."""
@@ -135,14 +135,14 @@ class RegionFeed:
         asked = tuple(Remainder(key_map.stored(ids[key[0]], key[1:]), 0, b"", 0, 0, False) for key in keys)
         return [replace(shard, remainders=shard.remainders + asked) for shard in shards]
 
-    async def _next_mirror_page(self, shards: Sequence[Shard], wait_seconds: float) -> Page:
+    async def _next_mirror_page(self, shards: Sequence[Shard], wait_seconds: float, host: str) -> Page:
         selection = Selection(mirror=self._view.digest(self._key_map()))
         if shards and all(shard.excluded == selection.mirror for shard in shards):
             with suppress(CursorExpiredError):
-                page, rewind = await self._advance(shards, selection, wait_seconds)
+                page, rewind = await self._advance(shards, selection, wait_seconds, host)
                 if not rewind:
                     return page
-        return (await self._advance([starting_shard(snapshot=True)], selection, 0.0))[0]
+        return (await self._advance([starting_shard(snapshot=True)], selection, 0.0, host))[0]
 
     def _id_of(self, selection: Selection) -> int:
         """The id that a cursor records: that of the region's instance, if the selection has keys in it."""
@@ -160,13 +160,16 @@ class RegionFeed:
         encloses = any(each.startswith(prefix) for each in key_map.prefixes)
         return encloses or key_map.is_regional(selection.database, prefix)
 
-    async def _advance(self, shards: Sequence[Shard], selection: Selection, wait_seconds: float) -> tuple[Page, bool]:
+    async def _advance(
+        self, shards: Sequence[Shard], selection: Selection, wait_seconds: float, host: str
+    ) -> tuple[Page, bool]:
         database = self._id_of(selection)
         failures: dict[str, Expired | str] = {}
         while True:
             plan = self._plan(shards, failures)
             wait = wait_seconds if len(plan) == 1 and not failures else 0.0
-            pages = await self._read_all({node: Read(shard, selection, wait) for node, shard in plan.items()}, failures)
+            requests = {node: Read(shard, selection, wait, host) for node, shard in plan.items()}
+            pages = await self._read_all(requests, failures)
             if len(pages) == len(plan):
                 break
         regional, lacked = self._is_regional(selection), self._excluded(selection, self._membership.identity.region)

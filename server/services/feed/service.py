@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from everwrite.crdt.key_map import KeyMap
+from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.server.replication.protocol.request_kinds import FEED
 from everwrite.server.services.feed.region_feed import RegionFeed
 from everwrite.server.services.feed.source import Source
@@ -37,10 +38,12 @@ class Feed:
         ready_reasons: Callable[[], list[str]],
         timeout_seconds: float,
         key_map: Callable[[], KeyMap] = KeyMap,
+        on_overuse: OnOveruse = ignore_overuse,
     ) -> None:
         self.source = Source(
-            store, membership, arrivals, neighbours, remote.ask, ready_reasons, timeout_seconds, remote.commits, key_map
-        )
+            store, membership, arrivals, neighbours, remote.ask, ready_reasons, timeout_seconds, remote.commits,
+            key_map, on_overuse,
+        )  # fmt: skip
         remote.servers[FEED] = self.source.serve
         region = RegionFeed(self.source, membership, neighbours, remote.ask, timeout_seconds, key_map)
         self.subscriptions = Subscriptions(region, directory)

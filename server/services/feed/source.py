@@ -14,6 +14,7 @@ from everwrite.feed.cursor import Shard
 from everwrite.feed.progress import lost_origins, rewound
 from everwrite.feed.reader import FeedReader
 from everwrite.server.common.placement.ring import partitions_in
+from everwrite.server.common.util.fair_shares import FairLimiter, OnOveruse, ignore_overuse
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.services.feed.acknowledgements import Acknowledgements
 from everwrite.server.services.feed.messages import Expired, Hold, Read, ShardPage
@@ -36,6 +37,8 @@ LINGER_SECONDS: Final = 0.002
 # A commit of the node's own background work is not announced.
 RECHECK_SECONDS: Final = 0.25
 SEARCHES_MAX: Final = 2
+# A longer wait for a search shows in the status.
+SEARCH_WAIT_SECONDS: Final = 1.0
 
 _REQUESTS: Final = msgspec.msgpack.Decoder(Read | Hold)
 
@@ -54,6 +57,7 @@ class Source:
         timeout_seconds: float,
         commits: CommitWaits,
         key_map: Callable[[], KeyMap] = KeyMap,
+        on_overuse: OnOveruse = ignore_overuse,
     ) -> None:
         self._store, self._key_map = store, key_map
         self._commits, self._timeout_seconds = commits, timeout_seconds
@@ -65,7 +69,7 @@ class Source:
         self._acknowledgements = Acknowledgements(
             store, self._reader, membership, arrivals, neighbours, call, timeout_seconds
         )
-        self._searches = trio.CapacityLimiter(SEARCHES_MAX)
+        self._searches, self._on_overuse = FairLimiter(SEARCHES_MAX), on_overuse
         # The committed position at which readers began to wait, and what wakes them.
         self._waiting: tuple[int, trio.Event] | None = None
         self.watches_log = False
@@ -103,7 +107,7 @@ class Source:
             shard = reader.begin(shard)
             return ShardPage([], shard, reader.has_more(shard))
         if not reader.is_located(shard):
-            shard, rewind = await self._adopt(shard)
+            shard, rewind = await self._adopt(shard, request.host)
         elif request.wait_seconds > 0 and not reader.has_more(shard):
             with trio.move_on_after(request.wait_seconds):
                 await self._wait_for_more(shard)
@@ -138,14 +142,18 @@ class Source:
             raise Unavailable(f"{node} does not hold all partitions that were asked for", required=1, alive=0)
         return mask_of(shard, ring)
 
-    async def _adopt(self, shard: Shard) -> tuple[Shard, bool]:
+    async def _adopt(self, shard: Shard, host: str) -> tuple[Shard, bool]:
         """Find the place of a shard that was read elsewhere. Also returns whether the consumer has to be warned."""
         with trio.move_on_after(CATCH_UP_SECONDS):
             await self._arrivals.reach(shard.seen)
         self._learn_names()
         applied = self._store.applied
         rewind = not all(self._is_on_its_way(each, shard.seen[each], applied) for each in lost_origins(shard, applied))
-        located = await trio.to_thread.run_sync(self._reader.locate, rewound(shard, applied), limiter=self._searches)
+        began = trio.current_time()
+        async with self._searches.turn(host):
+            if trio.current_time() - began > SEARCH_WAIT_SECONDS:
+                self._on_overuse("change feed cursors waited for a search of the log", host or "unknown")
+            located = await trio.to_thread.run_sync(self._reader.locate, rewound(shard, applied))
         return located, rewind
 
     def _is_on_its_way(self, origin: int, timestamp: int, applied: Mapping[int, int]) -> bool:

@@ -32,12 +32,13 @@ QUIET_PAUSE_SECONDS: Final = 0.02
 
 
 class Subscription(NamedTuple):
-    """Who reads which keys. `credential` is what the user has logged in with."""
+    """Who reads which keys. `credential` is what the user has logged in with, `host` where from."""
 
     user: bytes
     credential: bytes
     selection: Selection
     snapshot: SnapshotMode
+    host: str
 
 
 class Subscriptions:
@@ -64,7 +65,9 @@ class Subscriptions:
         self._authorize(subscription, shards)
         while True:
             wait = max(0.0, min(WAIT_SECONDS_MAX, deadline - trio.current_time()))
-            page = await self._feed.next_page(shards, subscription.selection, subscription.snapshot, wait)
+            page = await self._feed.next_page(
+                shards, subscription.selection, subscription.snapshot, wait, subscription.host
+            )
             self._authorize(subscription, page.shards)
             events, shards = self._readable(subscription, page.events, page.shards)
             if events or trio.current_time() >= deadline:

@@ -53,6 +53,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     expiry_waits_for: list[str] = []
     memory_bytes: int | None = None
     memory_limit_bytes: int | None = None
+    memory_uses: dict[str, int] = {}  # bytes by consumer, as in INFO memory
     backup_at_ms: int | None = None
     backup_max_age_seconds: int = 0
     backup_gaps: list[Gap] = []  # the keys that every backup within that age lacks

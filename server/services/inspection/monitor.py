@@ -16,7 +16,7 @@ from everwrite.errors import StorageError
 from everwrite.server.common.util.cadence import next_beat
 from everwrite.server.common.util.fair_shares import Overuse, host_of
 from everwrite.server.services.inspection.cluster_status import Vitals
-from everwrite.util.resources import memory_capacity, private_memory
+from everwrite.util.resources import private_memory
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from everwrite.server.replication.replicator.expiry import Expiry
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.services.inspection.backup_records import BackupRecords
+    from everwrite.server.services.inspection.memory_watch import MemoryWatch
 
 __all__ = ["Monitor"]
 
@@ -76,20 +77,23 @@ class Monitor:
         scrubber: Scrubber,
         backups: BackupRecords,
         overuse: Overuse,
+        memory: MemoryWatch,
     ) -> None:
         self._scrubber, self._backups, self._overuse = scrubber, backups, overuse
         self.backup_max_age_seconds = config.backup_max_age_seconds
         self._directory, self._store, self._frontend = config.data, store, frontend
         self._http_responses, self._written = http_responses, written
-        self._expiry = expiry
+        self._expiry, self._memory = expiry, memory
         self._headroom: deque[tuple[float, int]] = deque(maxlen=DISK_SAMPLES)
         self._samples = deque([_Sample(trio.current_time(), 0, Counter(), {})], maxlen=WINDOW_SAMPLES + 1)
 
     async def run(self) -> None:
-        """Take samples until cancelled."""
-        while True:
-            await next_beat(SAMPLE_SECONDS)
-            self.sample()
+        """Take samples and watch the memory, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._memory.run)
+            while True:
+                await next_beat(SAMPLE_SECONDS)
+                self.sample()
 
     def sample(self) -> None:
         """Advance the window."""
@@ -148,7 +152,8 @@ class Monitor:
             expired_bytes=expired_bytes,
             expiry_waits_for=waits_for,
             memory_bytes=private_memory(),
-            memory_limit_bytes=memory_capacity(),
+            memory_limit_bytes=self._memory.limit,
+            memory_uses=self._memory.uses(),
             backup_at_ms=self._backups.last_ms(),
             backup_gaps=self._backups.gaps(self.backup_max_age_seconds),
             backup_max_age_seconds=self.backup_max_age_seconds,

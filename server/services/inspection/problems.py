@@ -153,7 +153,9 @@ def _memory(status: Any) -> Iterator[str]:
     for node, vitals in _vitals(status):
         used, limit = vitals["memory_bytes"], vitals["memory_limit_bytes"]
         if used and limit and used > MEMORY_RATIO_MAX * limit:
-            yield f"node {node} uses {used / limit:.0%} of its memory limit"
+            largest = sorted(vitals.get("memory_uses", {}).items(), key=lambda use: -use[1])[:3]
+            named = "".join(f", {size / limit:.0%} for {name}" for name, size in largest)
+            yield f"node {node} uses {used / limit:.0%} of its memory limit{named}"
 
 
 def _backup(status: Any) -> Iterator[str]:

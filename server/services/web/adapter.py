@@ -22,7 +22,7 @@ import trio
 from starlette.types import ASGIApp
 
 from everwrite.server.common.util.accepting import accept, backlog
-from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
+from everwrite.server.common.util.fair_shares import ByteBudget, OnOveruse, ignore_overuse
 from everwrite.server.services.web.connection import DRAIN_GRACE_SECONDS, Connection
 from everwrite.server.services.web.connection_slots import Places
 from everwrite.server.services.web.exchange import CERTIFIED_KEY, GONE_KEY
@@ -82,7 +82,7 @@ class HttpServer:
     """Serves one ASGI application on any number of listeners.
 
     `always` says of a path whether it is also served on connections over the limit. With `tls`, which returns the
-    context for a new connection, clients must speak TLS.
+    context for a new connection, clients must speak TLS. `buffers` bounds the responses that wait to be sent.
     """
 
     def __init__(
@@ -93,9 +93,11 @@ class HttpServer:
         always: Callable[[bytes], bool] = lambda _path: False,
         tls: Callable[[], ssl.SSLContext] | None = None,
         on_overuse: OnOveruse = ignore_overuse,
+        buffers: ByteBudget | None = None,
     ) -> None:
         self.app = app
         self.tls = tls
+        self.buffers = buffers or ByteBudget(1 << 30, on_overuse)
         self.fast_path = fast_path or _NoFastPath()
         self.always = always
         self.limits = limits or Limits()

@@ -36,7 +36,7 @@ class Connection:
     """One client of an `HttpServer`."""
 
     def __init__(self, server: HttpServer, stream: trio.abc.Stream) -> None:
-        self.wire = Wire(stream, server.limits)
+        self.wire = Wire(stream, server.limits, server.buffers)
         self.place = Place(
             self.wire.descriptor, self.wire.client[0] if self.wire.client else "unknown", self.wire.hang_up
         )

@@ -5,21 +5,18 @@ from __future__ import annotations
 import base64
 import binascii
 import re
-from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 import msgspec
-import trio
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.common.util.fair_shares import OnOveruse, Overuse
+from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.control.planning.planner import Planner
 from everwrite.server.requests.scatter.key_pages import KeyPages
 from everwrite.server.services.inspection.key_rules import key_rules
@@ -58,8 +55,6 @@ __all__ = ["VALUE_BYTES_MAX", "DataHost", "data_routes"]
 
 VALUE_BYTES_MAX: Final = 64 << 20
 JSON_BYTES_MAX: Final = 16 << 20
-# What all request bodies under way may hold together; a client over it is told to try again.
-BODIES_BYTES_MAX = 256 << 20
 
 
 class _Intake(Commands, Protocol):
@@ -76,7 +71,7 @@ class DataHost(DataNode, Protocol):
     @property
     def key_pages(self) -> KeyPages: ...
     @property
-    def overuse(self) -> Overuse: ...
+    def http_buffers(self) -> ByteBudget: ...
     @property
     def planner(self) -> Planner: ...
     def origin_names(self) -> Mapping[int, tuple[str, str]]: ...
@@ -104,7 +99,6 @@ _SCAN_QUERY: Final = (
 
 def data_routes(node: DataHost) -> list[Route]:
     """The routes of /v1/keys and /v1/batch."""
-    bodies = _Bodies(node.overuse.note)
 
     @describe(query=_SCAN_QUERY, response=Page[Binary])
     async def scan(request: Request) -> Response:
@@ -142,21 +136,21 @@ def data_routes(node: DataHost) -> list[Route]:
     return [
         Route("/v1/keys", scan),
         *(
-            Route(each.path.replace("}", ":segment}"), _endpoint(node, each, bodies), methods=[each.method])
+            Route(each.path.replace("}", ":segment}"), _endpoint(node, each), methods=[each.method])
             for each in OPERATIONS
         ),
         Route("/v1/keys/{key:segment}/why", why),
     ]
 
 
-def _endpoint(node: DataNode, operation: Operation, bodies: _Bodies) -> Callable[[Request], Awaitable[Response]]:
+def _endpoint(node: DataHost, operation: Operation) -> Callable[[Request], Awaitable[Response]]:
     async def endpoint(request: Request) -> Response:
         scope, kind = request.scope, operation.spec.body
         headers = dict(scope["headers"])
         if TOKEN_HEADER in headers:
             headers[TOKEN_HEADER] = b",".join(value for name, value in scope["headers"] if name == TOKEN_HEADER)
         bytes_max = VALUE_BYTES_MAX if kind in UNPARSED else JSON_BYTES_MAX
-        body = b"" if kind is None else await bodies.read(request, bytes_max)
+        body = b"" if kind is None else await _read_body(node.http_buffers, request, bytes_max)
         user, authorize = scope[USER_KEY], scope[AUTHORIZE_KEY]
         execution = Execution(node, operation)
         step = execution.begin(scope["raw_path"].split(b"/"), scope["query_string"], headers, body, user, authorize)
@@ -176,60 +170,21 @@ def _endpoint(node: DataNode, operation: Operation, bodies: _Bodies) -> Callable
     return endpoint
 
 
-@dataclass(slots=True, eq=False)
-class _Upload:
-    host: str
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    size: int = 0
-
-
-class _Bodies:
-    """Reads request bodies within a shared budget. Beyond it, the host that holds most loses its largest upload."""
-
-    def __init__(self, on_overuse: OnOveruse) -> None:
-        self._on_overuse, self._bytes = on_overuse, 0
-        self._uploads: dict[_Upload, None] = {}
-
-    async def read(self, request: Request, bytes_max: int) -> bytes:
-        pieces: list[bytes] = []
-        upload = _Upload(request.client.host if request.client else "unknown")
-        self._uploads[upload] = None
-        try:
-            # Left to the collector, the generator would outlive the request that it reads.
-            async with aclosing(request.stream()) as stream:
-                with upload.scope:
-                    async for piece in stream:
-                        if upload.size + len(piece) > bytes_max:
-                            raise HTTPException(413, f"this body has at most {bytes_max} bytes")
-                        if not self._grow(upload, len(piece)):
-                            break
-                        pieces.append(piece)
-            if upload not in self._uploads:
-                message = f"the values being received hold more than {BODIES_BYTES_MAX} bytes; try again"
-                raise ApiError(503, "overloaded", message, retry=True, outcome="not applied")
-            return b"".join(pieces)
-        finally:
-            self._drop(upload)
-
-    def _grow(self, upload: _Upload, size: int) -> bool:
-        """Count a piece, and make room for it. Returns whether its upload goes on."""
-        if upload in self._uploads:
-            upload.size += size
-            self._bytes += size
-        while self._bytes > BODIES_BYTES_MAX:
-            held = Counter[str]()
-            for each in self._uploads:
-                held[each.host] += each.size
-            victim = max(self._uploads, key=lambda each: (held[each.host], each.size, each is upload))
-            self._drop(victim)
-            victim.scope.cancel()
-            self._on_overuse("HTTP uploads were refused", victim.host)
-        return upload in self._uploads
-
-    def _drop(self, upload: _Upload) -> None:
-        if upload in self._uploads:
-            del self._uploads[upload]
-            self._bytes -= upload.size
+async def _read_body(budget: ByteBudget, request: Request, bytes_max: int) -> bytes:
+    pieces: list[bytes] = []
+    # Left to the collector, the generator would outlive the request that it reads.
+    async with aclosing(request.stream()) as stream:
+        with budget.hold("HTTP uploads were refused", request.client.host if request.client else "unknown") as upload:
+            async for piece in stream:
+                if upload.size + len(piece) > bytes_max:
+                    raise HTTPException(413, f"this body has at most {bytes_max} bytes")
+                if not budget.grow(upload, len(piece)):
+                    break
+                pieces.append(piece)
+    if upload.scope.cancel_called:
+        message = f"the values being received and sent hold more than {budget.most} bytes; try again"
+        raise ApiError(503, "overloaded", message, retry=True, outcome="not applied")
+    return b"".join(pieces)
 
 
 def presentable(value: Any, names: Mapping[int, tuple[str, str]]) -> object:

@@ -76,7 +76,8 @@ def feed_routes(
         """Stream the change feed, as server-sent events or NDJSON."""
         scope, query = request.scope, parse_query(request.scope["query_string"], _QUERY)
         selection = Selection(query.get("prefix", b""), databases()[int(query.get("database", 0))])
-        subscription = Subscription(scope[USER_KEY], scope[CREDENTIAL_KEY], selection, query.get("snapshot", "never"))
+        snapshot, host = query.get("snapshot", "never"), request.client.host if request.client else "unknown"
+        subscription = Subscription(scope[USER_KEY], scope[CREDENTIAL_KEY], selection, snapshot, host)
         form = query.get("format", "sse" if _MEDIA_TYPES["sse"] in request.headers.get("accept", "") else "ndjson")
         cursor = request.headers.get(_LAST_EVENT_ID.name) or query.get("cursor", "")
         try:

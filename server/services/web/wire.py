@@ -6,11 +6,13 @@ import os
 import select
 import socket
 import ssl
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
 import trio
 
+from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.services.web.limits import Limits
 from everwrite.server.services.web.parser import RequestParser
 from everwrite.server.services.web.tls_layer import TlsLayer
@@ -19,6 +21,9 @@ __all__ = ["READ_BYTES", "ClientDisconnected", "Wire"]
 
 READ_BYTES: Final = 64 << 10
 WRITE_PIECE_BYTES: Final = 256 << 10
+# The number of connections bounds smaller responses well enough.
+UNCOUNTED_BYTES_MAX: Final = 32 << 10
+_OVERUSE: Final = "HTTP clients were closed for holding the most buffer memory"
 
 
 class ClientDisconnected(OSError):
@@ -35,7 +40,7 @@ class Wire:
         unsent: What the socket has not taken of `write_now`; `write` sends it first.
     """
 
-    def __init__(self, stream: trio.abc.Stream, limits: Limits) -> None:
+    def __init__(self, stream: trio.abc.Stream, limits: Limits, budget: ByteBudget) -> None:
         self.parser = RequestParser(limits)
         self.descriptor = stream.socket.fileno() if isinstance(stream, trio.SocketStream) else None
         self.client = _address(stream, "getpeername")
@@ -45,7 +50,7 @@ class Wire:
         self.certified = False
         self.unsent = b""
         self._stream = stream
-        self._limits = limits
+        self._limits, self._budget = limits, budget
 
     def hang_up(self) -> None:
         """Shut the socket down, so that reads and writes end as if the client had left."""
@@ -103,16 +108,31 @@ class Wire:
         return bool(poller.poll(0))
 
     async def write(self, *parts: bytes) -> None:
-        """Send; raises `ClientDisconnected` when the client is gone or does not take it in time."""
+        """Send; raises `ClientDisconnected` when the client is gone or does not take it in time, or holds too much."""
+        size = len(self.unsent) + sum(map(len, parts))
+        if size <= UNCOUNTED_BYTES_MAX:
+            for piece in self._pieces(parts):
+                await self._send(piece)
+            return
+        with self._budget.hold(_OVERUSE, self.client[0] if self.client else "unknown") as response:
+            # One response always fits by itself.
+            self._budget.grow(response, min(size, self._budget.most))
+            for piece in self._pieces(parts):
+                await self._send(piece)
+                self._budget.grow(response, 0)
+        if response.scope.cancelled_caught:
+            raise ClientDisconnected("the client held the most buffer memory")
+
+    def _pieces(self, parts: tuple[bytes, ...]) -> Iterator[bytes | memoryview]:
         unsent, self.unsent = memoryview(self.unsent), b""
         for start in range(0, len(unsent), WRITE_PIECE_BYTES):
-            await self._send(unsent[start : start + WRITE_PIECE_BYTES])
+            yield unsent[start : start + WRITE_PIECE_BYTES]
         # One system call for a head with a small body.
         for part in (b"".join(parts),) if sum(map(len, parts)) <= WRITE_PIECE_BYTES else parts:
             for start in range(0, len(part), WRITE_PIECE_BYTES):
                 piece = memoryview(part)[start : start + WRITE_PIECE_BYTES]
                 try:
-                    await self._send(piece if self.tls is None else self.tls.encrypt(piece))
+                    yield piece if self.tls is None else self.tls.encrypt(piece)
                 except ssl.SSLError:
                     raise ClientDisconnected("TLS has failed") from None
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from everwrite.fs.files import PosixFiles
+from tests.cluster.frozen_clients import frozen_clients
 from tests.combination.connection import Connection, Failed
 from tests.combination.findings import until
 from tests.combination.network import SLOW
@@ -19,6 +20,7 @@ from tests.combination.tables.clusters import REPLICAS
 from tests.faults import preload
 from tests.simulation.storage_faults import FAULTS as DAMAGE
 from tests.simulation.storage_faults import FILE_KINDS, JOURNAL_FILES, damage, paths_of, table_paths
+from tests.support.serving import request
 
 
 class Target(NamedTuple):
@@ -114,6 +116,14 @@ def slow_links(cluster, victims, rng):
     cluster.network.throttle(_inbound(cluster, victims) | _outbound(cluster, victims), SLOW)
     yield
     cluster.network.heal(reset=False)
+
+
+@fault("frozen clients", lambda shape, target: not shape.mixed, masked=True)
+def frozen(cluster, victims, rng):
+    """Release 0.4 does not bound the replies to forwarded commands."""
+    pipeline = request("EVAL_RO", "return string.rep('p', 500000)", 1, "frozen") * 20
+    with frozen_clients([node.redis_port for node in victims], 100 // len(victims), pipeline):
+        yield
 
 
 def is_one_replica(shape, target):

@@ -10,6 +10,7 @@ from everwrite.server.common.util.fair_shares import (
     EVENTS_MIN,
     HOLDERS_MAX,
     WINDOW_SECONDS,
+    ByteBudget,
     ConnectionLimit,
     FairLimiter,
     Overuse,
@@ -73,3 +74,15 @@ async def test_the_host_with_most_connections_loses_its_oldest_one():
         assert (held, "".join(payers), len(limit)) == (["a3", "a4", "b1", "b2"], "aaaba", 4)
         nursery.cancel_scope.cancel()
     assert len(limit) == 0
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(("seconds", "payer"), [(0, "large"), (2, "stalled")])
+async def test_a_stalled_transfer_gives_way_before_the_largest(mock_clock, seconds, payer):
+    payers = []
+    budget = ByteBudget(100, lambda _event, host: payers.append(host))
+    with budget.hold("", "stalled") as stalled, budget.hold("", "large") as large:
+        budget.grow(stalled, 30)
+        mock_clock.jump(seconds)
+        assert budget.grow(large, 80) == (payer != "large")
+    assert (payers, budget.used) == ([payer], 0)

@@ -134,6 +134,22 @@ def test_a_slow_peer_has_a_bounded_backlog_and_learns_of_the_gap(monkeypatch):
     assert b.heard[-1][0] == FLUSH
 
 
+def test_a_flood_loses_only_its_own_messages_and_is_named(monkeypatch):
+    monkeypatch.setattr(routing, "WINDOW_BYTES", 10_000)
+    monkeypatch.setattr(routing, "BACKLOG_BYTES", 50_000)
+    network, (a, b) = one_region(2)
+    named = set()
+    monkeypatch.setattr(a.router, "_on_overuse", lambda _event, source: named.add(source))
+    b.subscribe(CHANNEL, b"flood")
+    b.subscribe(CHANNEL, b"quiet")
+    network.run_until(b.confirmed)
+    for _ in range(100):
+        a.publish((CHANNEL, b"flood", bytes(1000)))
+    a.publish((CHANNEL, b"quiet", b"heard"))
+    network.run(0.2)
+    assert (b.payloads()[-1], named) == (b"heard", {"channel 'flood'"})
+
+
 def test_a_message_crosses_to_each_region_once_and_survives_its_gateway():
     network = regions_of(2)
     nodes = network.nodes

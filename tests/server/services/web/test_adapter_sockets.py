@@ -15,6 +15,7 @@ import pytest
 import trio
 import trio.testing
 
+from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.services.web.adapter import HttpServer
 from everwrite.server.services.web.connection_slots import EXTRA_MAX, IDLE_SECONDS, Place
 from everwrite.server.services.web.limits import Limits
@@ -455,3 +456,20 @@ async def test_a_host_that_holds_every_connection_loses_one_to_another_host(monk
         assert await stalled[0].receive_some() == b""
         nursery.cancel_scope.cancel()
     assert payers == ["127.0.0.2"] * 2
+
+
+@pytest.mark.trio
+async def test_responses_that_nobody_reads_make_room_for_others():
+    body, payers = bytes(4 << 20), []
+    budget = ByteBudget(10 << 20, lambda _event, host: payers.append(host))
+
+    async def app(scope, receive, send):
+        await respond(send, body)
+
+    async with running(app, buffers=budget) as (_, port), AsyncExitStack() as stack:
+        for _ in range(5):
+            stream = await stack.enter_async_context(await trio.open_tcp_stream("127.0.0.1", port))
+            await stream.send_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            await trio.lowlevel.wait_readable(stream.socket)
+        assert (payers, budget.used <= budget.most) == (["127.0.0.1"] * 3, True)
+        assert await read_response(stream) == (200, body)

@@ -24,9 +24,11 @@ from everwrite.crdt.tokens import decode_token, encode_token
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
 from everwrite.server.commands.resp.resp import encode
+from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.services.web.app import make_app
-from everwrite.server.services.web.data_routes import BODIES_BYTES_MAX, VALUE_BYTES_MAX, _Bodies
+from everwrite.server.services.web.data_routes import VALUE_BYTES_MAX, _read_body
 from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.guard import AUTHORIZE_KEY, RULES, USER_KEY
 from everwrite.server.services.web.specs import KEY_BYTES_MAX
@@ -230,9 +232,9 @@ def test_limits_of_keys_and_values() -> None:
     assert response.status_code == 413
 
 
-def test_the_bodies_under_way_share_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_bodies_under_way_share_a_budget() -> None:
     node = FakeNode()
-    monkeypatch.setattr("everwrite.server.services.web.data_routes.BODIES_BYTES_MAX", 1000)
+    node.http_buffers = ByteBudget(1000)
     assert error(node, "PUT", "/v1/keys/a", b"x" * 1001)[:2] == (503, "overloaded")
     assert call(node, "PUT", "/v1/keys/a", b"x" * 1000) == (204, None)
     app = authorized_app(node)
@@ -241,7 +243,7 @@ def test_the_bodies_under_way_share_a_budget(monkeypatch: pytest.MonkeyPatch) ->
     for pieces in ([request + b"x" * 900], [request + b"x" * 800], [request + b"x" * 900]):
         output = serve_bytes(app, pieces)
     assert output.startswith(b"HTTP/1.1 204")
-    assert BODIES_BYTES_MAX >= VALUE_BYTES_MAX
+    assert memory_shares(0).http_buffers >= VALUE_BYTES_MAX
 
 
 def test_unknown_routes_and_methods_are_json_errors() -> None:
@@ -498,10 +500,9 @@ def test_a_read_may_bound_how_old_it_is() -> None:
 
 
 @pytest.mark.trio
-async def test_a_stalled_upload_makes_room_for_a_small_one(monkeypatch):
-    monkeypatch.setattr("everwrite.server.services.web.data_routes.BODIES_BYTES_MAX", 1000)
+async def test_a_stalled_upload_makes_room_for_a_small_one():
     payers = []
-    bodies = _Bodies(lambda _event, host: payers.append(host))
+    budget = ByteBudget(1000, lambda _event, host: payers.append(host))
 
     def upload(host, size, *, stalls):
         async def stream():
@@ -509,7 +510,7 @@ async def test_a_stalled_upload_makes_room_for_a_small_one(monkeypatch):
             if stalls:
                 await trio.sleep_forever()
 
-        return bodies.read(SimpleNamespace(client=SimpleNamespace(host=host), stream=stream), 1000)
+        return _read_body(budget, SimpleNamespace(client=SimpleNamespace(host=host), stream=stream), 1000)
 
     async def stall():
         with pytest.raises(ApiError, match="values being received"):

@@ -114,6 +114,7 @@ def test_waiting_outlasts_a_node_that_is_starting(run):
             "10 MB of expired data that waits for the return or removal of us/c; its disk will be full in 2 h",
         ),
         ("memory", Vitals(memory_bytes=95, memory_limit_bytes=100), "uses 95% of its memory limit"),
+        ("memory", Vitals(memory_bytes=95, memory_limit_bytes=100, memory_uses={"a": 5, "b": 90}), ", 90% for b, 5%"),
         ("memory", Vitals(memory_bytes=80, memory_limit_bytes=100), None),
         ("backup", Vitals(backup_at_ms=1, backup_max_age_seconds=60), "the last backup is 11 d old"),
         ("backup", Vitals(backup_at_ms=1), None),

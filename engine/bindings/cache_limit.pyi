@@ -1,0 +1,3 @@
+from everwrite.replica.store import Store
+
+def limit_block_cache(store: Store, limit: int) -> None: ...

@@ -1,0 +1,29 @@
+"""Changing the size of a store's block cache while it is open."""
+
+from everwrite.replica.store cimport Store
+from everwrite.storage.block_cache cimport BlockCache
+from everwrite.storage.block_pool cimport BlockPool, block_pool_new
+from everwrite.util.pins cimport counted_release
+
+
+def limit_block_cache(Store store not None, size_t limit):
+    """Set the most bytes that the block cache takes. Raises MemoryError.
+
+    A cache that holds more is emptied: its frames lie scattered over slabs, which can only be freed together.
+    """
+    cdef BlockCache cache = store.keyspace.lsm.cache
+    cdef BlockPool* pool = block_pool_new()
+    cdef size_t reserved
+    if pool == NULL:
+        raise MemoryError("out of memory")
+    with nogil:
+        store.lock()
+        reserved = cache.reserved
+        if cache.bytes > limit:
+            cache.limit = 0
+            cache.reserve(0)
+            cache.pool, pool = pool, cache.pool
+        cache.limit = limit
+        cache.reserve(reserved)
+        store.unlock()
+        counted_release(&pool.counted)

@@ -1,0 +1,49 @@
+"""How a node divides its memory: the cgroup's limit, or the machine's memory if that is less.
+
+Each consumer keeps within its share by itself. The shares leave a quarter to the process, its peers and background
+work, all of which go in steps of a fixed size.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+__all__ = ["MEMTABLES_MAX", "MemoryShares", "memory_shares"]
+
+MIB: Final = 1 << 20
+# The active one and those that wait for a flush, while a replica set has no leader; three at other times.
+MEMTABLES_MAX: Final = 9
+PROCESS_BYTES: Final = 96 * MIB
+# The largest value must still fit.
+REDIS_BUFFER_BYTES_MIN: Final = 128 * MIB
+HTTP_BUFFER_BYTES_MIN: Final = 64 * MIB
+
+
+class MemoryShares(NamedTuple):
+    """The most bytes that each consumer takes."""
+
+    memtable: int
+    block_cache: int
+    reply_cache: int
+    redis_buffers: int
+    http_buffers: int
+
+    @property
+    def total(self) -> int:
+        """The memory that a node needs when all of them are full at once."""
+        return sum(self) + (MEMTABLES_MAX - 1) * self.memtable + PROCESS_BYTES
+
+
+def memory_shares(capacity: int) -> MemoryShares:
+    """Return the default shares of `capacity` bytes."""
+
+    def share(divisor: int, least: int, most: int) -> int:
+        return max(least, min(capacity // divisor, most))
+
+    return MemoryShares(
+        memtable=share(32, MIB, 256 * MIB),
+        block_cache=share(8, MIB, 1 << 40),
+        reply_cache=share(32, MIB, 64 * MIB),
+        redis_buffers=share(5, REDIS_BUFFER_BYTES_MIN, 1024 * MIB),
+        http_buffers=share(10, HTTP_BUFFER_BYTES_MIN, 1024 * MIB),
+    )
