@@ -9,7 +9,7 @@ from everwrite.util.pins cimport counted_release
 def limit_block_cache(Store store not None, size_t limit):
     """Set the most bytes that the block cache takes. Raises MemoryError.
 
-    A cache that holds more is emptied: its frames lie scattered over slabs, which can only be freed together.
+    A lower limit empties the cache: its frames lie scattered over slabs, which can only be freed together.
     """
     cdef BlockCache cache = store.keyspace.lsm.cache
     cdef BlockPool* pool = block_pool_new()
@@ -19,7 +19,7 @@ def limit_block_cache(Store store not None, size_t limit):
     with nogil:
         store.lock()
         reserved = cache.reserved
-        if cache.bytes > limit:
+        if limit < cache.limit:
             cache.limit = 0
             cache.reserve(0)
             cache.pool, pool = pool, cache.pool

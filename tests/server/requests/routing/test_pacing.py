@@ -1,7 +1,7 @@
 """Forwarded replies are bounded by bytes, and a client with large ones delays only itself."""
 
 import socket
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -17,7 +17,7 @@ from everwrite.server.replication.protocol.request_flags import (
 from everwrite.server.replication.protocol.request_kinds import COMMANDS
 from everwrite.server.requests.quorum.command_links import CommandLinks
 from everwrite.server.requests.reactor.pipelined import split_replies
-from tests.server.requests.routing.test_forwarding import PARTITIONS, Node
+from tests.server.requests.routing.test_forwarding import MIB, PARTITIONS, Node
 from tests.support.serving import request, ticking
 
 PAGE = b"p" * 400_000
@@ -182,3 +182,33 @@ def test_only_a_clients_own_deadline_runs_while_it_does_not_read(node, connect, 
     node.tick(lambda: node.count("forwards_expired") == 1 + own_deadline)
     rest = read(node, frozen, 6 * len(LARGE) + own_deadline).removeprefix(LARGE * 6)
     assert rest.startswith(b"-UNAVAILABLE") if own_deadline else (rest, node.sent[-1].text) == (b"", GET)
+
+
+def test_replies_of_one_shard_do_not_pile_up_behind_another(node, connect):
+    node.route(set(range(8)), [[0]] * 8 + [[1]] * 8)
+    [here], [there] = node.keys_of(set(range(8))), node.keys_of(set(range(8, PARTITIONS)))
+    node.host.store[here] = PAGE
+    peer = connect(request("GET", there) + request("GET", here) * 20)
+    node.tick(lambda: node.count("forwards_paced"))
+    assert node.count("buffer_bytes") < 2 * MIB
+    node.frontend.forwarded(node.sent[0].number, b":0\r\n")
+    assert read(node, peer, 4 + 20 * len(LARGE)) == b":0\r\n" + LARGE * 20
+
+
+@pytest.mark.slow
+def test_a_client_that_only_sends_is_told_that_its_pipeline_is_too_long(tmp_path):
+    with ticking(tmp_path, buffer_bytes_max=8 * MIB) as host, host.connect() as peer:
+        node = Node(host)
+        peer.send(GET * 7)
+        node.tick(lambda: node.sent)
+        node.frontend.forwarded(node.sent.pop().number, LARGE * 6, refused=REPLIES_FULL)
+        peer.sock.setblocking(False)
+
+        def is_refused():
+            with suppress(BlockingIOError):
+                peer.sock.send(b"PING\r\n" * 100_000)
+            return node.count("protocol_errors")
+
+        node.tick(is_refused)
+        assert read(node, peer, 6 * len(LARGE) + 1).startswith(LARGE * 6 + b"-ERR the pipeline is too long")
+        assert node.sent == []
