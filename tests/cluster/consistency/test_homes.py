@@ -93,6 +93,16 @@ def test_writes_to_large_keys_are_visible_with_their_replies(regions):
                 assert {*map(client.strlen, keys)} == {70_000 + length}
 
 
+def test_a_pipeline_with_large_replies_runs_once_in_several_batches(regions):
+    page = bytes(400_000)
+    with regions[1].nodes[1].client() as client:
+        client.set("orders:{paged}page", page)
+        pipeline = client.pipeline(transaction=False)
+        for _ in range(8):
+            pipeline.incr("orders:{paged}count").getrange("orders:{paged}page", 0, -1)
+        assert pipeline.execute() == [reply for count in range(1, 9) for reply in (count, page)]
+
+
 def test_transactions_run_at_home_and_an_item_is_popped_once_worldwide(regions: tuple[Region, Region]) -> None:
     home, away = regions
     with ExitStack() as stack:
