@@ -1,4 +1,4 @@
-"""What an installed Everwrite must do: embed, serve, lab. Needs nothing but the installed package.
+"""What an installed Everwrite must do: embed, serve, lab, deploy. Needs nothing but the installed package.
 
     python wheels/smoke.py
 
@@ -193,10 +193,20 @@ def lab(folder: Path) -> None:
         assert process.wait(timeout=DEADLINE_SECONDS) == 0
 
 
+def deploy(folder: Path) -> None:
+    """An assessment's cluster file gives the chart and the files for monitoring."""
+    (folder / "empty.rdb").write_bytes(b"REDIS0009\xff" + bytes(8))
+    for command in ("assess empty.rdb --regions=eu --name=shop --kubernetes=shop", "cluster init cluster.toml"):
+        subprocess.run([COMMAND, *command.split()], cwd=folder, stdout=subprocess.DEVNULL, check=True)
+    chart = ("Chart.yaml", "values.yaml", "templates/_helpers.tpl", "templates/nodes.yaml", "../rollout.sh")
+    assert all((folder / "shop/kubernetes/chart" / name).is_file() for name in chart)
+    assert all((folder / "shop/monitoring" / name).is_file() for name in ("dashboard.json", "alerts.yml"))
+
+
 def main() -> None:
-    """Run the three parts, each in a folder of its own."""
+    """Run the parts, each in a folder of its own."""
     os.environ["NO_COLOR"] = "1"
-    for part in (embed, serve, lab):
+    for part in (embed, serve, lab, deploy):
         with tempfile.TemporaryDirectory() as folder:
             part(Path(folder))
         print(f"{part.__name__}: ok", flush=True)

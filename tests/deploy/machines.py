@@ -62,12 +62,14 @@ class Machine:
             self._processes.append(subprocess.Popen([*self.enter, *command], stdout=journal, stderr=journal))
 
     def power_off(self):
-        pid = self.disk / "pid"
-        with suppress(FileNotFoundError, psutil.NoSuchProcess):
-            service = psutil.Process(int(pid.read_text()))
+        for pid in self.disk.glob("*.pid"):
+            with suppress(psutil.NoSuchProcess):
+                service = psutil.Process(int(pid.read_text()))
+                service.suspend()
+                for process in (*service.children(), service):
+                    process.kill()
+                service.wait()
             pid.unlink()
-            service.kill()
-            service.wait()
         for process in (*self._processes, self._holder):
             process.kill()
             process.wait()
@@ -148,7 +150,8 @@ class Site:
         return machine
 
     def use_checkout(self):
-        """Define the guide's `prepare` to link this checkout, instead of installing wheels."""
+        """Define the guide's functions, with a `prepare` that links this checkout instead of installing wheels."""
+        self.shell.run(blocks("guides/deployment.md", "Start with systemd")[0])
         link = f"mkdir -p /opt/everwrite/bin && ln -sf {EVERWRITE} /opt/everwrite/bin/"
         self.shell.run(f'prepare() {{ ssh "$1{DOMAIN}" "useradd --system --user-group everwrite && {link}"; }}')
 

@@ -1,4 +1,4 @@
-"""Stands in for `systemctl` on a test machine: `restart` runs a unit's command as its user, and waits for READY=1."""
+"""Stands in for `systemctl` on a test machine: `restart` runs a unit's command as its user, and waits for a node."""
 
 import configparser
 import os
@@ -12,9 +12,8 @@ from pathlib import Path
 
 def start(name):
     unit = configparser.ConfigParser(interpolation=None)
-    unit.read_string(Path(f"/etc/systemd/system/{name}.service").read_text())
+    unit.read_string(Path(f"/etc/systemd/system/{name}").read_text())
     service = unit["Service"]
-    assert service["Type"] == "notify"
     user, state = service["User"], Path("/var/lib", service["StateDirectory"])
     state.mkdir(mode=int(service["StateDirectoryMode"], 8), exist_ok=True)
     shutil.chown(state, user, user)
@@ -23,6 +22,15 @@ def start(name):
     as_user = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
     as_user += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
     folder = Path(os.environ["MACHINE"])
+    if service["Type"] == "exec":
+        restarting = ["sh", "-c", 'while :; do "$@"; sleep 2; done', name, *shlex.split(service["ExecStart"])]
+        with (folder / "journal").open("ab") as journal:
+            process = subprocess.Popen(
+                [*as_user, *restarting], env={variable: value}, cwd="/", stdin=subprocess.DEVNULL, stdout=journal,
+                stderr=journal,
+            )  # fmt: skip
+        (folder / f"{name}.pid").write_text(str(process.pid))
+        return
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications, (folder / "journal").open("ab") as journal:
         notifications.bind("\0notify")
         notifications.settimeout(1)
@@ -30,7 +38,7 @@ def start(name):
             [*as_user, *shlex.split(service["ExecStart"])], env={variable: value, "NOTIFY_SOCKET": "@notify"},
             cwd="/", stdin=subprocess.DEVNULL, stdout=journal, stderr=journal,
         )  # fmt: skip
-        (folder / "pid").write_text(str(process.pid))
+        (folder / f"{name}.pid").write_text(str(process.pid))
         while process.poll() is None:
             try:
                 if notifications.recv(4096) == b"READY=1":

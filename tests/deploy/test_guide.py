@@ -15,6 +15,9 @@ from tests.support import ROOT, eventually
 pytestmark = [pytest.mark.soak, pytest.mark.xdist_group("cluster")]
 
 PAGE = "guides/deployment.md"
+REFERENCE = "reference/deployment.md"
+# In place of the guide's network mount.
+BACKUPS = "/var/lib/everwrite-backup/shop"
 
 
 def ask(site, node, *command, user="default", password=None, port=7379):
@@ -43,7 +46,7 @@ def start_cluster(site, regions, head=""):
             nodes.append(node)
             site.add(node)
     (site.folder / "cluster.toml").write_text(text)
-    site.shell.run(*blocks(PAGE, "Describe the cluster"), blocks(PAGE, "Start")[0])
+    site.shell.run(*blocks(PAGE, "Describe the cluster"))
     site.shell.run(*(f"prepare {node}; deploy {node}" for node in nodes))
     site.shell.run(f"everwrite status --node {nodes[0]}{DOMAIN}:7380 $login --wait 3m")
     return nodes
@@ -59,11 +62,11 @@ def test_the_wheels_install_on_a_host_and_run_there(tmp_path):
                 )
             else:
                 shutil.copy(ROOT / name, tmp_path)
-    build, prepare, _loop = blocks(PAGE, "Install")
+    [build], (functions, _) = blocks(PAGE, "Install"), blocks(PAGE, "Start with systemd")
     with closing(outside_shell(tmp_path)) as shell:
         assert str(tmp_path) in shell.run(build, "command -v everwrite")
     with running_site(tmp_path) as site:
-        site.shell.run(build.splitlines()[-1], prepare)
+        site.shell.run(build.splitlines()[-1], functions)
         start_cluster(site, {"eu": 1})
         assert ask(site, "eu-0", "EVAL", "return redis.call('incr', 'n')", 0) == 1
         site.shell.run(
@@ -75,22 +78,32 @@ def test_the_wheels_install_on_a_host_and_run_there(tmp_path):
 
 
 def test_the_guide_from_the_cluster_file_to_a_restore(site):
-    def follow(heading):
-        return site.shell.run(*blocks(PAGE, heading))
+    def follow(heading, page=REFERENCE):
+        return site.shell.run(*blocks(page, heading))
+
+    def at(node, command):
+        return site.shell.run(f"everwrite {command} --node {node}{DOMAIN}:7380 $login")
 
     nodes = [f"{region}-{number}" for region in ("us-east", "eu-west", "apac") for number in range(3)]
     for node in nodes:
         site.add(node)
     site.use_checkout()
-    site.shell.run(blocks(PAGE, "Install")[-1])
-    (site.folder / "cluster.toml").write_text(*blocks(PAGE, "Describe the cluster", "toml"))
-    follow("Describe the cluster")
-    assert len(re.findall(r"healthy +3/3", follow("Start"))) == 3
+    [text] = blocks(PAGE, "Describe the cluster", "toml")
+    assert '"/mnt/backups/shop"' in text
+    (site.folder / "cluster.toml").write_text(text.replace("/mnt/backups/shop", BACKUPS))
+    follow("Describe the cluster", PAGE)
+    assert len(re.findall(r"healthy +3/3", site.shell.run(blocks(PAGE, "Start with systemd")[1]))) == 3
+    eventually(lambda: b"newly stored" in (site.machines["us-east-0"].disk / "journal").read_bytes(), seconds=90)
+    site.shell.run(f"ssh us-east-0{DOMAIN} '/opt/everwrite/bin/everwrite backups verify {BACKUPS}'")
     key = (site.machines["apac-0"].disk / "etc/everwrite/apac-0.key").stat()
     assert (key.st_uid, key.st_mode & 0o777) == (0, 0o640)
 
-    follow("Secure")
-    app = {"user": "app", "password": (site.folder / "app-password").read_text().strip()}
+    follow("Monitor", PAGE)
+    scraper = (site.folder / "shop/monitoring/prometheus-password").read_text().strip()
+    eventually(lambda: isinstance(ask(site, "apac-0", "INFO", user="prometheus", password=scraper), dict), seconds=90)
+    (site.folder / "app-password").write_text("secret")
+    at("us-east-0", "user set app on '~*' +@all -@dangerous --add-password-file app-password")
+    app = {"user": "app", "password": "secret"}
     await_reply(site, nodes, True, "PING", **app)
     assert isinstance(ask(site, "apac-1", "FLUSHALL", **app), redis.exceptions.NoPermissionError)
     assert isinstance(ask(site, "apac-1", "PING", password="wrong"), redis.AuthenticationError)
@@ -104,11 +117,11 @@ def test_the_guide_from_the_cluster_file_to_a_restore(site):
         old.mset({f"key:{number}": number for number in range(1000)})
         old.rpush("queue", "a", "b")
         old.set("visits", 40)
-    follow("Import")
+    site.shell.run(f"everwrite import redis://redis{DOMAIN} --to rediss://us-east-0{DOMAIN} $login --verify")
     await_reply(site, ["apac-0", "eu-west-1"], 1002, "DBSIZE")
     assert ask(site, "apac-2", "INCRBY", "visits", 2, **app) == 42
     await_reply(site, ["us-east-0", "eu-west-0"], b"42", "GET", "visits", **app)
-    follow("Back up")
+    at("us-east-0", "backup backups")
 
     site.add("us-east-3")
     assert re.search(r"us-east +healthy +4/4", follow("Add a node"))
@@ -117,7 +130,7 @@ def test_the_guide_from_the_cluster_file_to_a_restore(site):
         site.machines[node].power_off()
     assert ask(site, "us-east-3", "INCR", "visits", **app) == 43
     eventually(
-        lambda: "region apac is unhealthy" in site.shell.run(blocks(PAGE, "Lose a region")[0].splitlines()[0]),
+        lambda: "region apac is unhealthy" in site.shell.run(blocks(REFERENCE, "Lose a region")[0].splitlines()[0]),
         seconds=90,
     )
     follow("Lose a region")
@@ -129,7 +142,7 @@ def test_the_guide_from_the_cluster_file_to_a_restore(site):
     everywhere = ["us-east-3", "eu-west-2", "sydney-0"]
     assert ask(site, "sydney-0", "FLUSHALL") is True
     await_reply(site, everywhere, 0, "DBSIZE")
-    follow("Restore")
+    at("eu-west-0", "restore backups --before-flush --existing overwrite")
     await_reply(site, everywhere, 1002, "DBSIZE")
     await_reply(site, everywhere, b"42", "GET", "visits", **app)
     await_reply(site, everywhere, [b"a", b"b"], "LRANGE", "queue", 0, -1, **app)

@@ -1,7 +1,7 @@
 """The cluster directory: a cluster's secrets, and for each node a bundle of all files that it needs to start.
 
 Invariants (docs/internals/formats/cluster.md):
-- The certificate authority, the password and the token keys are generated once and never replaced.
+- The certificate authority, the password, the token keys and the backup key are generated once and never replaced.
 - The founders of a region never change. Each of them derives the first ring from its own configuration, so all
   their bundles must list the same nodes. Every later node joins the ring instead.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import datetime
 import os
+import re
 import secrets
 from collections.abc import Iterator
 from contextlib import suppress
@@ -27,9 +28,10 @@ from everwrite.server.common.settings.writer import to_toml
 from everwrite.server.common.util.addresses import split_address
 from everwrite.server.common.util.versioned_json import decode_versioned
 
-__all__ = ["FOUNDERS_FILE", "Bundle", "write_bundles"]
+__all__ = ["BACKUP_KEY_FILE", "FOUNDERS_FILE", "Bundle", "read_file", "update_file", "write_bundles"]
 
 FOUNDERS_FILE: Final = "founders.json"
+BACKUP_KEY_FILE: Final = "backup.key"
 RENEW_BEFORE: Final = datetime.timedelta(days=90)
 
 _SHARED_FILES: Final = ("ca.pem", "password", "tokens.key")
@@ -57,6 +59,34 @@ RestartPreventExitStatus=2
 TimeoutStartSec=15min
 TimeoutStopSec=30
 LimitNOFILE=65536
+NoNewPrivileges=yes
+PrivateTmp=yes
+ProtectHome=yes
+ProtectSystem=full
+
+[Install]
+WantedBy=multi-user.target
+"""
+_BACKUP_UNIT_FILE: Final = "everwrite-backup.service"
+# Not a timer: the command keeps its own schedule, and can archive the log between two backups.
+_BACKUP_UNIT: Final = """\
+[Unit]
+Description=Everwrite backups of region {region}
+Wants=network-online.target
+After=network-online.target everwrite.service
+
+[Service]
+Type=exec
+User=everwrite
+Environment=PATH=/opt/everwrite/bin:/usr/local/bin:/usr/bin:/bin
+# For variables such as AWS_ACCESS_KEY_ID.
+EnvironmentFile=-/etc/everwrite/backup.env
+ExecStart=/usr/bin/env everwrite {arguments}
+# Backups in a directory below /var/lib/everwrite-backup need no preparation.
+StateDirectory=everwrite-backup
+StateDirectoryMode=0700
+Restart=always
+RestartSec=10
 NoNewPrivileges=yes
 PrivateTmp=yes
 ProtectHome=yes
@@ -105,8 +135,10 @@ def write_bundles(cluster: Cluster, directory: Path, *, new_region: str | None =
     configs = _configs(cluster, founders)
     if recorded is None:
         _create_secrets(directory, cluster.name)
-    shared = {name: _read(directory / name) for name in _SHARED_FILES}
-    _update(path, msgspec.json.format(msgspec.json.encode(founders)) + b"\n")
+    if cluster.backup and cluster.backup.encrypt and not os.path.lexists(directory / BACKUP_KEY_FILE):
+        _create_backup_key(directory)
+    shared = {name: read_file(directory / name) for name in _SHARED_FILES}
+    update_file(path, msgspec.json.format(msgspec.json.encode(founders)) + b"\n")
     bundles = []
     for member, (config, given) in zip(cluster.members, configs, strict=True):
         bundle = directory / "nodes" / member.name
@@ -115,10 +147,12 @@ def write_bundles(cluster: Cluster, directory: Path, *, new_region: str | None =
             f"{member.service}.service": _UNIT.format(node=member.name, service=member.service).encode(),
             f"{member.name}.toml": (_HEADER + to_toml(config, only=given)).encode(),
         }
+        files |= _backup_files(cluster, member, directory)
         existed = (bundle / f"{member.name}.toml").exists()
         changes = [
             _issue_certificate(directory, bundle, config, _hosts(cluster, member, config)),
-            *(_update(bundle / name, content) for name, content in files.items()),
+            *(update_file(bundle / name, content) for name, content in files.items()),
+            *(_remove(bundle / name) for name in (_BACKUP_UNIT_FILE, BACKUP_KEY_FILE) if name not in files),
         ]
         status: Literal["created", "updated", "unchanged"] = "unchanged"
         if any(changes):
@@ -131,7 +165,7 @@ def _read_founders(path: Path) -> _Founders | None:
     if not os.path.lexists(path):
         return None
     try:
-        return decode_versioned(_read(path), _Founders, 1, path)
+        return decode_versioned(read_file(path), _Founders, 1, path)
     except msgspec.DecodeError as error:
         raise ConfigError(f"{path}: is damaged: {error}") from None
 
@@ -216,12 +250,36 @@ def _create_secrets(directory: Path, cluster: str) -> None:
     if not os.path.lexists(directory / "tokens.key"):
         certs.add_token_key(directory)
     if not os.path.lexists(directory / "password"):
-        _update(directory / "password", secrets.token_hex(32).encode() + b"\n")
+        update_file(directory / "password", secrets.token_hex(32).encode() + b"\n")
+
+
+def _create_backup_key(directory: Path) -> None:
+    if copy := next(directory.glob(f"nodes/*/{BACKUP_KEY_FILE}"), None):
+        raise ConfigError(f"{directory / BACKUP_KEY_FILE}: is missing, and the backups need it: copy it from {copy}")
+    update_file(directory / BACKUP_KEY_FILE, secrets.token_hex(32).encode() + b"\n")
+
+
+def _backup_files(cluster: Cluster, member: Member, directory: Path) -> dict[str, bytes]:
+    """What a bundle has if its host runs the backups of its region."""
+    if not cluster.backup or cluster.kubernetes or member not in cluster.backup_nodes:
+        return {}
+    arguments = cluster.backup.arguments(member.endpoint("http_port"), tls=cluster.client_tls)
+    unit = _BACKUP_UNIT.format(region=member.region, arguments=" ".join(map(_unit_word, arguments)))
+    key = {BACKUP_KEY_FILE: read_file(directory / BACKUP_KEY_FILE)} if cluster.backup.encrypt else {}
+    return {_BACKUP_UNIT_FILE: unit.encode(), **key}
+
+
+def _unit_word(word: str) -> str:
+    """One argument of ExecStart, in which systemd expands nothing."""
+    if re.fullmatch(r"[\w/=:.,-]+", word):
+        return word
+    return '"' + re.sub(r'([\\"])', r"\\\1", word).replace("%", "%%").replace("$", "$$") + '"'
 
 
 def _hosts(cluster: Cluster, member: Member, config: NodeConfig) -> list[str]:
     addresses = config.client_address, config.redis_cluster_address, config.sentinel_address
     advertised = [split_address(each)[0] for each in addresses if each]
+    advertised += cluster.kubernetes.host_names(member.region, member.name) if cluster.kubernetes else ()
     return list(dict.fromkeys([member.address, *advertised, *cluster.client_names, *certs.DEFAULT_HOSTS]))
 
 
@@ -237,17 +295,39 @@ def _issue_certificate(directory: Path, bundle: Path, config: NodeConfig, hosts:
     return True
 
 
-def _read(path: Path) -> bytes:
+def read_file(path: Path) -> bytes:
+    """A file of the cluster directory. Raises `ConfigError`."""
     try:
         return path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {error.strerror}; restore it from your copy") from error
 
 
-def _update(path: Path, content: bytes) -> bool:
-    """Replace a file unless it has this content. Returns whether it did."""
+def update_file(path: Path, content: bytes, *, mode: int | None = None) -> bool:
+    """Replace a file unless it has this content. Returns whether it did, and raises `ConfigError`.
+
+    Without `mode`, only keys and passwords are private.
+    """
     with suppress(OSError):
         if path.read_bytes() == content:
             return False
-    certs.write_files({path: content}, force=True)
+    if mode is None:
+        certs.write_files({path: content}, force=True)
+        return True
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        certs.replace_file(path, content, mode=mode)
+    except OSError as error:
+        raise ConfigError(f"{path}: can't be written: {error.strerror}") from error
+    return True
+
+
+def _remove(path: Path) -> bool:
+    """Returns whether the file existed."""
+    try:
+        path.unlink()
+    except FileNotFoundError:
+        return False
+    except OSError as error:
+        raise ConfigError(f"{path}: can't be removed: {error.strerror}") from error
     return True

@@ -13,7 +13,7 @@ from typing import Any, Final
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.certs import RESERVED_NODES
 from everwrite.server.common.settings.config import NodeConfig, checked_config, file_values, parse_toml, suggestion
-from everwrite.server.common.settings.deployment_settings import Resources, read_table
+from everwrite.server.common.settings.deployment_settings import Backup, Kubernetes, Resources, read_table
 from everwrite.server.common.settings.node_config import Peer
 from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN, is_host, is_loopback
 from everwrite.util.host_port import is_ip, join_host_port, split_host_port
@@ -32,7 +32,12 @@ SHARED_HOST_BLOCK_CACHE_BYTES: Final = 256 << 20
 _PORTS: Final = ("redis_port", "http_port", "peer_port")
 _ALL_PORTS: Final = (*_PORTS, "redis_cluster_port", "sentinel_port")
 _ADDRESSES: Final = ("peer_address", "client_address", "redis_cluster_address", "sentinel_address", "agent_check")
-_KEYS: Final = ["cluster", "client_names", "client_tls", "nodes_per_host", "settings", "resources", "regions"]
+_KEYS: Final = [
+    "cluster", "client_names", "client_tls", "nodes_per_host", "settings", "resources", "backup", "kubernetes",
+    "regions",
+]  # fmt: skip
+# Kubernetes adds prefixes and suffixes, and allows 63.
+_POD_REGION_LETTERS_MAX: Final = 40
 _GENERATED: Final = ("cluster", "region", "node", "peers", "join", "auto_join", "certs", "token_keys", "password_file")
 _DEFAULTS: Final = NodeConfig()
 _CERTIFICATE_NAME: Final = re.compile(r"(\*\.)?[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
@@ -81,6 +86,19 @@ class Cluster:
     client_names: tuple[str, ...]
     client_tls: bool
     resources: Resources
+    backup: Backup | None
+    kubernetes: Kubernetes | None
+
+    @property
+    def regions(self) -> list[str]:
+        """In the order of the file."""
+        return list(dict.fromkeys(member.region for member in self.members))
+
+    @property
+    def backup_nodes(self) -> list[Member]:
+        """The first node of each region that is backed up."""
+        regions = (self.backup.regions or self.regions[:1]) if self.backup else ()
+        return [next(member for member in self.members if member.region == region) for region in regions]
 
     def config_of(
         self, member: Member, peers: tuple[Peer, ...], *, joins: bool, added: bool = False
@@ -127,11 +145,17 @@ def parse_cluster(text: str, source: str) -> Cluster:
         members = tuple(node for member in members for node in _nodes_of_host(member, count))
         problems += dict.fromkeys(f"{source}: nodes_per_host: {problem}" for problem in _host_problems(members))
     resources = read_table(table, "resources", Resources, source, problems) or Resources()
+    backup = read_table(table, "backup", Backup, source, problems)
+    kubernetes = read_table(table, "kubernetes", Kubernetes, source, problems)
     if not problems:
         problems += (f"{source}: {problem}" for problem in _conflicts(members, tls))
+        unknown = (each for each in (backup.regions if backup else ()) if each not in table["regions"])
+        problems += (f"{source}: backup: regions: there is no region {each!r}" for each in unknown)
+        if kubernetes:
+            problems += dict.fromkeys(f"{source}: kubernetes: {problem}" for problem in _pod_problems(members))
     if problems:
         raise ConfigError("\n".join(problems))
-    return Cluster(source, str(name), members, tuple(names), tls, resources)
+    return Cluster(source, str(name), members, tuple(names), tls, resources, backup, kubernetes)
 
 
 def _is_name(value: object) -> bool:
@@ -230,6 +254,26 @@ def _host_problems(members: tuple[Member, ...]) -> Iterator[str]:
                 f"region {member.region} needs {replicas} hosts in different racks, so that replicas never share a "
                 f"host, and has {found}"
             )
+
+
+def _pod_problems(members: tuple[Member, ...]) -> Iterator[str]:
+    """What keeps each region from being a StatefulSet, whose pods are numbered and alike."""
+    if any(member.number > 1 for member in members):
+        yield "remove nodes_per_host: each node is a pod"
+        return
+    for member in members:
+        region = [each for each in members if each.region == member.region]
+        if member.name not in (f"{member.region}-{number}" for number in range(len(region))):
+            yield f"the nodes of {member.region} must be named {member.region}-0 to {member.region}-{len(region) - 1}"
+        if len(member.region) > _POD_REGION_LETTERS_MAX:
+            yield f"the name of region {member.region} has more than {_POD_REGION_LETTERS_MAX} characters"
+        for path in (*_ALL_PORTS, "redis_cluster"):
+            if member.setting(path) != region[0].setting(path):
+                yield f"the nodes of {member.region} must have the same {path}"
+        if is_loopback(member.address):
+            yield f"other pods cannot reach {member.name} at {member.address}"
+        if "tls.ca" in member.settings and member.settings.get("tls.client_certificates") != "optional":
+            yield 'the probes have no client certificate: set tls.client_certificates = "optional"'
 
 
 def _conflicts(members: tuple[Member, ...], client_tls: bool) -> Iterator[str]:

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from everwrite.server.common.settings.config import suggestion
+from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN
 from everwrite.util.quantities import parse_size
 
-__all__ = ["Resources", "read_table"]
+__all__ = ["NODES_SERVICE", "Backup", "Kubernetes", "Resources", "read_table"]
+
+# The headless Service that gives each pod its DNS name.
+NODES_SERVICE: Final = "everwrite-nodes"
 
 Table = TypeVar("Table", bound=msgspec.Struct)
 
@@ -33,6 +38,57 @@ class Resources(msgspec.Struct, frozen=True):
                 raise ValueError(f"{name}: {error}") from None
             if size < 256 << 20:
                 raise ValueError(f"{name}: must be at least 256MiB")
+
+
+class Backup(msgspec.Struct, frozen=True):
+    """Scheduled backups of `regions`, by default of the first one. `options` are more for `everwrite backup`."""
+
+    destination: str
+    every: str = "24h"
+    keep: str | int | None = None
+    regions: tuple[str, ...] = ()
+    encrypt: bool = False
+    options: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        if not re.fullmatch(r"s3://[^/].*|/.*[^/].*", self.destination):
+            raise ValueError("destination: must be s3://BUCKET/PATH, or the absolute path of a directory")
+        if not all(each.isprintable() for each in self.schedule()):
+            raise ValueError("must not contain control characters")
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether the destination is no directory."""
+        return self.destination.startswith("s3://")
+
+    def schedule(self) -> list[str]:
+        """The arguments of `everwrite backup` that the table gives."""
+        keep = [] if self.keep is None else [f"--keep={self.keep}"]
+        return [self.destination, f"--every={self.every}", *keep, *self.options]
+
+    def arguments(self, address: str, *, tls: bool) -> list[str]:
+        """The arguments of `everwrite` for the node at `address`, with a bundle in /etc/everwrite."""
+        files = {"password-file": "password", "tls-ca": tls and "ca.pem", "key-file": self.encrypt and "backup.key"}
+        given = (f"--{option}=/etc/everwrite/{name}" for option, name in files.items() if name)
+        return ["backup", f"--node={address}", *given, *self.schedule()]
+
+
+class Kubernetes(msgspec.Struct, frozen=True):
+    """Where the pods run, and their `image`; by default `everwrite:VERSION`."""
+
+    namespace: str
+    image: str = ""
+
+    def __post_init__(self) -> None:
+        if not re.match(NAME_PATTERN, self.namespace):
+            raise ValueError(f"namespace: must be {NAME_ALLOWED}")
+        if not re.fullmatch(r"[\w./:@-]*", self.image, re.ASCII):
+            raise ValueError("image: must be like registry.example/everwrite:0.5.0")
+
+    def host_names(self, region: str, node: str) -> list[str]:
+        """The names under which a node is reached inside its Kubernetes cluster."""
+        domains = ("", f".{self.namespace}", f".{self.namespace}.svc", f".{self.namespace}.svc.cluster.local")
+        return [name + domain for name in (f"everwrite-{region}", f"{node}.{NODES_SERVICE}") for domain in domains]
 
 
 def read_table(file: Mapping[str, Any], name: str, kind: type[Table], source: str, problems: list[str]) -> Table | None:

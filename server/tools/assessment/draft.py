@@ -7,15 +7,25 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from everwrite.server.common.settings.cluster_file import parse_cluster
+from everwrite.server.common.settings.deployment_settings import NODES_SERVICE
 from everwrite.server.tools.assessment.sizing import GIB, MIB, Machines
 
 __all__ = ["draft_cluster_file"]
 
 
 def draft_cluster_file(
-    name: str, regions: Sequence[str], domain: str, machines: Machines, settings: Mapping[str, Any]
+    name: str,
+    regions: Sequence[str],
+    domain: str | None,
+    namespace: str | None,
+    machines: Machines,
+    settings: Mapping[str, Any],
 ) -> str:
-    """The text of a cluster file whose nodes are at `NODE.domain`. The names must be valid."""
+    """The text of a cluster file whose nodes are at `NODE.domain`, and with a `namespace` in Kubernetes.
+
+    The names of the regions must be valid. Raises ConfigError for another invalid name.
+    """
+    domain = domain or (f"{NODES_SERVICE}.{namespace}.svc.cluster.local" if namespace else "db.example")
     lines = [
         "# Written by `everwrite assess`. Check the addresses, and run `everwrite cluster init` on this file.",
         f"cluster = {_quoted(name)}",
@@ -29,7 +39,14 @@ def draft_cluster_file(
         f"cpu = {machines.cpu_cores}",
         f'memory = "{machines.memory_bytes // GIB}GiB"',
         f'disk = "{machines.disk_bytes // GIB}GiB"',
+        "",
+        "# [backup]",
+        f'# destination = "s3://backups/{name}"',
+        '# every = "6h"',
+        '# keep = "7d"',
     ]
+    if namespace is not None:
+        lines += ["", "[kubernetes]", f"namespace = {_quoted(namespace)}"]
     for region in regions:
         nodes = (f"{region}-{number}" for number in range(machines.nodes))
         lines += ["", f"[regions.{region}]", *(f"{node} = {_quoted(f'{node}.{domain}')}" for node in nodes)]

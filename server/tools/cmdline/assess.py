@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from everwrite.errors import ConfigError
+from everwrite.server.common.util.addresses import NAME_PATTERN
 from everwrite.server.tools.cmdline.options import Seconds, echo_line, output_option
 from everwrite.server.tools.cmdline.transfer import reporting, source_of, source_options
 from everwrite.util.quantities import plural
@@ -34,11 +35,15 @@ _HEADINGS: Final = {
 
 
 def _name(_ctx: click.Context, _param: click.Parameter, text: str) -> str:
-    if not re.fullmatch(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?", text) or len(text) > _NAME_LETTERS_MAX:
+    if not (re.match(NAME_PATTERN, text) and len(text) <= _NAME_LETTERS_MAX):
         raise click.BadParameter(
             f"{text!r} must be 1 to {_NAME_LETTERS_MAX} of a-z, 0-9 and '-', with no '-' at either end"
         )
     return text
+
+
+def _optional_name(ctx: click.Context, param: click.Parameter, text: str | None) -> str | None:
+    return None if text is None else _name(ctx, param, text)
 
 
 def _regions(ctx: click.Context, param: click.Parameter, text: str) -> list[str]:
@@ -52,7 +57,8 @@ def _regions(ctx: click.Context, param: click.Parameter, text: str) -> list[str]
 @click.argument("source")
 @click.option("--regions", required=True, metavar="A,B", callback=_regions, help="The regions of the new cluster.")
 @click.option("--name", default="everwrite", show_default=True, callback=_name, help="The new cluster's name.")
-@click.option("--domain", default="db.example", show_default=True, help="Each node's address is NODE.DOMAIN.")
+@click.option("--domain", help="Each node's address is NODE.DOMAIN.  [default: db.example, or the pods' domain]")
+@click.option("--kubernetes", "namespace", metavar="NAME", callback=_optional_name, help="The namespace of its pods.")
 @click.option(
     "--cluster-file", "file", type=click.Path(path_type=Path, dir_okay=False), default="cluster.toml",
     show_default=True, metavar="FILE", help="Where to write the cluster file.",
@@ -75,7 +81,8 @@ def assess(
     source: str,
     regions: list[str],
     name: str,
-    domain: str,
+    domain: str | None,
+    namespace: str | None,
     file: Path,
     force: bool,
     sample: int,
@@ -100,10 +107,10 @@ def assess(
     at = source_of(source, **files)
     # A mistake in these should not cost a pass over the source.
     _check_target(file, at, force)
-    draft_cluster_file(name, regions, domain, size_cluster(Volumes(), None)[1], {})
+    draft_cluster_file(name, regions, domain, namespace, size_cluster(Volumes(), None)[1], {})
     with reporting(output, quiet=True) as report:
         found = assessing.assess(at, assessing.Options(sample, rate, watch, reads, writes), report)
-    _write(file, draft_cluster_file(name, regions, domain, found.machines, found.settings))
+    _write(file, draft_cluster_file(name, regions, domain, namespace, found.machines, found.settings))
     if output == "json":
         click.echo(json.dumps({**_as_json(found), "regions": regions, "cluster_file": str(file)}, indent=2))
         return

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from everwrite.errors import ConfigError
+from everwrite.server.tools.cmdline.backup import backup
 from everwrite.server.tools.cmdline.login import login_options
 from everwrite.server.tools.cmdline.node_api import NodeAddress, call_node
 from everwrite.server.tools.cmdline.options import echo_line, output_option
@@ -48,16 +49,44 @@ def _file_options(command: Command) -> Command:
 def init(file: Path, directory: Path | None, output: str) -> None:
     """Write a bundle for each node of the cluster file FILE.
 
+    It also writes the files for Prometheus and Grafana, and with a table [kubernetes] a Helm chart.
+
     The first run generates the certificate authority and the password. Later runs keep them, update the bundles, and
     renew certificates that expire within 90 days.
     """
-    from everwrite.server.common.settings.bundles import write_bundles
     from everwrite.server.common.settings.cluster_file import parse_cluster
     from everwrite.server.common.settings.config import read_text
 
     parsed = parse_cluster(read_text(file), str(file))
     directory = directory or file.parent / parsed.name
-    _report(parsed, directory, write_bundles(parsed, directory), output)
+    _report(parsed, directory, _write(parsed, directory), output)
+
+
+def _write(parsed: Cluster, directory: Path, new_region: str | None = None) -> list[Bundle]:
+    from everwrite.server.common.settings.bundles import write_bundles
+    from everwrite.server.tools.deployment.kubernetes import write_chart
+    from everwrite.server.tools.deployment.monitoring import write_monitoring
+
+    if parsed.backup:
+        _check_schedule(parsed.backup.schedule(), parsed.source)
+    bundles = write_bundles(parsed, directory, new_region=new_region)
+    write_monitoring(parsed, directory)
+    if parsed.kubernetes:
+        write_chart(parsed, directory)
+    return bundles
+
+
+def _check_schedule(arguments: list[str], source: str) -> None:
+    """Raise ConfigError for arguments that `everwrite backup` would refuse, or with which it would store nothing."""
+    try:
+        given = backup.make_context("backup", arguments, help_option_names=[]).params
+    except click.UsageError as error:
+        # That directory is on another host.
+        if isinstance(error, click.BadParameter) and error.param and error.param.name == "scratch":
+            return
+        raise ConfigError(f"{source}: backup: {error.format_message()}") from None
+    if given["to"] or given["dry_run"]:
+        raise ConfigError(f'{source}: backup: options: must be options of a schedule, like ["--archive-log"]')
 
 
 @cluster.command("add-node")
@@ -103,14 +132,14 @@ def _add(
     new_region: bool,
     address: str | None = None,
 ) -> None:
-    from everwrite.server.common.settings.bundles import FOUNDERS_FILE, write_bundles
+    from everwrite.server.common.settings.bundles import FOUNDERS_FILE
     from everwrite.server.common.settings.cluster_file import parse_cluster, with_nodes
     from everwrite.server.common.settings.config import read_text
 
     text, entries = read_text(file), dict(map(_node, nodes))
     before = parse_cluster(text, str(file))
     directory = directory or file.parent / before.name
-    regions = list(dict.fromkeys(member.region for member in before.members))
+    regions = before.regions
     if not (directory / FOUNDERS_FILE).exists():
         raise ConfigError(f"{directory}: is not a cluster directory: run `everwrite cluster init`, or give --directory")
     if new_region and region in regions:
@@ -127,7 +156,7 @@ def _add(
     after = parse_cluster(text, str(file))
     added = {each.name for each in after.members} - {each.name for each in before.members}
     plan = None if address is None else _plan(address, region, [each for each in after.members if each.name in added])
-    bundles = write_bundles(after, directory, new_region=region if new_region else None)
+    bundles = _write(after, directory, region if new_region else None)
     _replace_text(file, text)
     _report(after, directory, [bundle for bundle in bundles if bundle.node in added], output, plan)
     if output == "json" or new_region:
@@ -197,7 +226,11 @@ def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str
     rows = [("region", "node", "address", "bundle", "status")]
     rows += [(each.region, each.node, each.address, str(each.path), each.status) for each in bundles]
     click.echo(columns(rows))
-    echo_line(f"Install each bundle as /etc/everwrite on its host. Keep {directory} private, and back it up.")
+    install = "Install each bundle as /etc/everwrite on its host."
+    if parsed.kubernetes:
+        install = f"Install {directory / 'kubernetes' / 'chart'} with Helm, and the regions' values files beside it."
+    echo_line(f"{install} Keep {directory} private, and back it up.")
+    echo_line(f"{directory / 'monitoring'} has the files for Prometheus and Grafana.")
     echo_line(
         f"To log in, use {directory / 'password'}" + (f" and {directory / 'ca.pem'}." if parsed.client_tls else ".")
     )

@@ -98,7 +98,16 @@ def test_a_later_run_changes_only_what_the_file_changes(ew, monkeypatch):
     run(ew, "init")
     assert config_of("us-1").peers[0].address == "10.0.1.99:7381"
     changed = {path.name for path, content in contents().items() if content != before[path]}
-    assert changed == {"cluster.toml", "founders.json", "us-0.pem", "us-0.key", "us-0.toml", "us-1.toml", "eu-0.toml"}
+    assert changed == {
+        "cluster.toml",
+        "founders.json",
+        "us-0.pem",
+        "us-0.key",
+        "us-0.toml",
+        "us-1.toml",
+        "eu-0.toml",
+        "prometheus.yml",
+    }
     monkeypatch.setattr(bundles, "RENEW_BEFORE", bundles.RENEW_BEFORE * 100)
     assert set(run(ew, "init").values()) == {"updated"}
     assert Path("shop/ca.key").read_bytes() == before[Path("shop/ca.key")]

@@ -1,81 +1,58 @@
-# One region of three nodes; see docs/guides/kubernetes.md. The StatefulSet has the region's name, so that its pods have
-# the names of the nodes.
-apiVersion: v1
-kind: Service
-metadata:
-  name: everwrite-nodes
-spec:
-  clusterIP: None
-  # Nodes must find each other before they can become ready.
-  publishNotReadyAddresses: true
-  selector: {app.kubernetes.io/name: everwrite}
-  ports:
-    - {name: peers, port: 7381}
-    - {name: https, port: 7380}
+{{- range $name, $region := .Values.regions }}
 ---
 apiVersion: v1
-kind: Service
+kind: Secret
 metadata:
-  name: everwrite-us-east
-spec:
-  selector: {app.kubernetes.io/name: everwrite, app.kubernetes.io/instance: us-east}
-  ports:
-    - {name: redis, port: 6379, targetPort: redis}
-    - {name: https, port: 7380, targetPort: https}
+  name: everwrite-{{ $name }}
+data: {{- toYaml $region.files | nindent 2 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: everwrite-us-east
+  name: everwrite-{{ $name }}
 spec:
   # Any two nodes may be the majority of a partition.
   maxUnavailable: 1
   selector:
-    matchLabels: {app.kubernetes.io/name: everwrite, app.kubernetes.io/instance: us-east}
+    matchLabels: {{- include "everwrite.labels" $name | nindent 6 }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: us-east
+  # So that the pods have the names of the nodes.
+  name: {{ quote $name }}
 spec:
   serviceName: everwrite-nodes
-  replicas: 3
+  replicas: {{ int $region.replicas }}
   # No node is ready without a quorum, so they must start together.
   podManagementPolicy: Parallel
   # A rolling update of parallel pods ignores the disruption budget, and deletes a pod while another one is down.
   # rollout.sh replaces the pods instead.
   updateStrategy: {type: OnDelete}
   selector:
-    matchLabels: {app.kubernetes.io/name: everwrite, app.kubernetes.io/instance: us-east}
+    matchLabels: {{- include "everwrite.labels" $name | nindent 6 }}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: everwrite, app.kubernetes.io/instance: us-east}
+      labels: {{- include "everwrite.labels" $name | nindent 8 }}
+      # New settings or certificates make the pods outdated for rollout.sh.
+      annotations: {{ merge (dict "checksum/files" (toJson $region.files | sha256sum)) $.Values.podAnnotations | toJson }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      terminationGracePeriodSeconds: 30
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "everwrite.pod" $ | nindent 6 }}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: {app.kubernetes.io/name: everwrite, app.kubernetes.io/instance: us-east}
+                matchLabels: {{- include "everwrite.labels" $name | nindent 18 }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {app.kubernetes.io/name: everwrite, app.kubernetes.io/instance: us-east}
+            matchLabels: {{- include "everwrite.labels" $name | nindent 14 }}
       containers:
         - name: everwrite
-          image: everwrite:0.5.0
+          {{- include "everwrite.container" $ | nindent 10 }}
           args:
             - serve
             - --config=/etc/everwrite/$(POD_NAME).toml
@@ -89,21 +66,21 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
           ports:
-            - {name: redis, containerPort: 7379}
-            - {name: https, containerPort: 7380}
-            - {name: peers, containerPort: 7381}
+            {{- range $port, $number := $region.ports }}
+            - {name: {{ $port }}, containerPort: {{ int $number }}}
+            {{- end }}
           # Up to 15 minutes to replay the write-ahead log.
           startupProbe:
-            httpGet: {path: /livez, port: https, scheme: HTTPS}
+            httpGet: {path: /livez, port: https, scheme: {{ $region.scheme }}}
             periodSeconds: 2
             failureThreshold: 450
           livenessProbe:
-            httpGet: {path: /livez, port: https, scheme: HTTPS}
+            httpGet: {path: /livez, port: https, scheme: {{ $region.scheme }}}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /readyz, port: https, scheme: HTTPS}
+            httpGet: {path: /readyz, port: https, scheme: {{ $region.scheme }}}
             periodSeconds: 2
             timeoutSeconds: 2
           lifecycle:
@@ -113,13 +90,8 @@ spec:
                 command: [sleep, "5"]
           # No CPU limit: a throttled leader loses its lease.
           resources:
-            requests: {cpu: "1", memory: 4Gi}
-            limits: {memory: 4Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
+            requests: {cpu: {{ quote $region.cpu }}, memory: {{ quote $region.memory }}}
+            limits: {memory: {{ quote $region.memory }}}
           volumeMounts:
             - {name: bundles, mountPath: /etc/everwrite, readOnly: true}
             - {name: data, mountPath: /var/lib/everwrite}
@@ -128,12 +100,16 @@ spec:
         - {name: tmp, emptyDir: {}}
         - name: bundles
           secret:
-            secretName: everwrite-us-east
+            secretName: everwrite-{{ $name }}
             defaultMode: 288  # 0440
   volumeClaimTemplates:
     - metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
+        {{- with $.Values.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
         resources:
-          requests: {storage: 50Gi}
+          requests: {storage: {{ quote $region.disk }}}
+{{- end }}

@@ -1,0 +1,1 @@
+"""The files that `everwrite cluster init` writes for Kubernetes and for monitoring."""

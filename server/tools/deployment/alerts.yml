@@ -1,0 +1,1 @@
+../../../docs/deploy/alerts.yml

@@ -1,0 +1,102 @@
+"""The Helm chart, and its values for each region of a cluster file."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final
+
+from everwrite.errors import ConfigError
+from everwrite.server.common.settings.bundles import BACKUP_KEY_FILE, read_file, update_file
+from everwrite.server.common.settings.cluster_file import Cluster, Member
+from everwrite.server.common.settings.deployment_settings import NODES_SERVICE
+from everwrite.server.common.settings.version import software_version
+from everwrite.util.host_port import is_ip, join_host_port
+from everwrite.util.quantities import parse_size
+
+__all__ = ["write_chart"]
+
+_HERE: Final = Path(__file__).parent
+_CLUSTER_PORT_OFFSET: Final = 10_000
+
+
+def write_chart(cluster: Cluster, directory: Path) -> Path:
+    """Write `kubernetes/` in a cluster directory whose bundles are current, and return it. Raises ConfigError."""
+    assert cluster.kubernetes is not None
+    target = directory / "kubernetes"
+    update_file(target / "rollout.sh", (_HERE / "rollout.sh").read_bytes(), mode=0o755)
+    for source in filter(Path.is_file, (_HERE / "chart").rglob("*")):
+        update_file(target / source.relative_to(_HERE), source.read_bytes())
+    for region in cluster.regions:
+        values = {
+            "image": cluster.kubernetes.image or f"everwrite:{software_version()}",
+            "namespace": cluster.kubernetes.namespace,
+            "regions": {region: _region(cluster, region, directory)},
+        }
+        # JSON is YAML too.
+        text = json.dumps(values, indent=2, ensure_ascii=False) + "\n"
+        update_file(target / f"{region}.yaml", text.encode(), mode=0o600)
+    return target
+
+
+def _region(cluster: Cluster, region: str, directory: Path) -> dict[str, Any]:
+    members = [each for each in cluster.members if each.region == region]
+    values = {
+        "replicas": len(members),
+        "cpu": f"{cluster.resources.cpu:g}",
+        "memory": _quantity(cluster.resources.memory),
+        "disk": _quantity(cluster.resources.disk),
+        "scheme": "HTTPS" if cluster.client_tls else "HTTP",
+        "ports": _ports(members[0]),
+        "exposed": {
+            each.name: {"ip" if is_ip(each.address) else "hostname": each.address}
+            for each in members
+            if NODES_SERVICE not in each.address.split(".")
+        },
+        "files": _encoded(file for each in members for file in _bundle_files(directory / "nodes" / each.name)),
+    }
+    if cluster.backup and (node := next((each for each in cluster.backup_nodes if each.region == region), None)):
+        address = join_host_port(f"{node.name}.{NODES_SERVICE}", node.setting("http_port"))
+        arguments = cluster.backup.arguments(address, tls=cluster.client_tls)
+        names = ["ca.pem", "password", *[BACKUP_KEY_FILE] * cluster.backup.encrypt]
+        values["backup"] = {
+            # Kubernetes expands $(NAME).
+            "args": [each.replace("$", "$$") for each in arguments],
+            "directory": "" if cluster.backup.is_remote else cluster.backup.destination,
+            "files": _encoded(directory / name for name in names),
+        }
+    return values
+
+
+def _ports(member: Member) -> dict[str, int]:
+    redis = member.setting("redis_port")
+    ports = {"redis": redis, "https": member.setting("http_port"), "peers": member.setting("peer_port")}
+    ports["sentinel"] = member.setting("sentinel_port")
+    if member.setting("redis_cluster"):
+        default = redis + _CLUSTER_PORT_OFFSET if redis < _CLUSTER_PORT_OFFSET else 0
+        ports["cluster"] = member.setting("redis_cluster_port") or default
+    return {name: port for name, port in ports.items() if port}
+
+
+def _bundle_files(bundle: Path) -> list[Path]:
+    """They include the files that an operator has added for settings such as `tls.cert`."""
+    return sorted(each for each in bundle.iterdir() if each.is_file() and each.suffix != ".service")
+
+
+def _encoded(paths: Iterable[Path]) -> dict[str, str]:
+    """The data of a Secret."""
+    data: dict[str, str] = {}
+    for path in paths:
+        if not re.fullmatch(r"[-._a-zA-Z0-9]+", path.name):
+            raise ConfigError(f"{path}: the name of a file in a Secret must be of letters, digits, '-', '.' and '_'")
+        if data.setdefault(path.name, text := base64.b64encode(read_file(path)).decode()) != text:
+            raise ConfigError(f"{path}: differs from that of another node, but a region's pods share their files")
+    return data
+
+
+def _quantity(text: str) -> str:
+    mebibytes = -(-parse_size(text) >> 20)
+    return f"{mebibytes}Mi" if mebibytes % 1024 else f"{mebibytes >> 10}Gi"
