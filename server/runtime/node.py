@@ -61,6 +61,7 @@ from everwrite.server.runtime.subsystems.failover import Failover
 from everwrite.server.runtime.subsystems.memory import assemble_eviction
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.multi_node import MultiNode
+from everwrite.server.runtime.subsystems.peering import Peering
 from everwrite.server.runtime.subsystems.rebuild import RebuildGate
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
@@ -110,9 +111,10 @@ class Node:
     def _assemble(self, core: Core, lab: LabHost | None, load: Callable[[], NodeConfig] | None) -> None:
         self.core, config = core, core.config
         budget = descriptor_budget(config)
-        self.redis = redis = RedisServer(self, core, budget)
-        self.messaging = messaging = Messaging(core, redis)
-        self.credentials = Credentials(core, redis, messaging)
+        self._peering = peering = Peering(core)
+        self.credentials = Credentials(core, peering)
+        self.redis = redis = RedisServer(self, core, peering, self.credentials.tokens, budget)
+        self.messaging = messaging = Messaging(core, peering, redis)
         self.routing = routing = Routing(core, redis, messaging)
         self.events = events = Events(self, core, redis, messaging, routing)
         self.multi_node = multi_node = MultiNode(core, messaging, routing)
@@ -151,18 +153,14 @@ class Node:
         self._nursery: trio.Nursery | None = None
 
     def _connect_commands(self) -> None:
-        self.redis.frontend.set_damage_handler(self.core.healer.suspect)
         self.redis.connect(
             pubsub=self.messaging.pubsub,
-            wait_for_regions=self.messaging.wait_for_regions,
             coordination=self.routing.coordination,
             remote=self.routing.remote,
             ring=self.routing.ring,
             scatter=self.scattering.scatter,
             intake=self.intake,
-            policies=self.conflicts.policies,
             resolvers=self.conflicts.resolvers,
-            journal=self.conflicts.journal,
             health=self.failover.health,
         )
 
@@ -316,7 +314,7 @@ class Node:
         regions, conflicts, failover = self.regions, self.conflicts, self.failover
         coordination = routing.coordination
         parts = (
-            credentials.certificates, coordination, routing.remote, self.intake, routing.serial, routing.recovery,
+            credentials.certificates, routing.answers, routing.remote, self.intake, routing.serial, routing.recovery,
             multi_node.missed_keys, multi_node.watermarks, *regions.agents,
             conflicts.resolvers, conflicts.journal, failover, failover.health, failover.failing.missed,
             credentials.tokens, coordination.gate, multi_node.orphan_waits,
@@ -346,7 +344,7 @@ class Node:
             self.core.healer.poll()
             self.redis.access.review()
             store.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
-            self.messaging.sweep_waits()
+            self._peering.sweep_waits()
             self.redis.control.idle_clients.sweep(trio.current_time())
             # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
             # Those in a damaged table stay until its repair.

@@ -5,6 +5,7 @@ import logging
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 from everwrite.server.requests.reactor.frontend import Frontend
 from tests.support.serving import request
@@ -34,8 +35,8 @@ class Runner:
 
     def __init__(self, store):
         self._replies, self._batches = [], itertools.count(1)
-        self.frontend = Frontend(store, lambda client, args: b"-ERR not served\r\n")
-        self.frontend.set_forwarding(lambda *batch: None, lambda *sent: self._replies.extend(sent))
+        peers = SimpleNamespace(on_served=lambda *sent: self._replies.extend(sent))
+        self.frontend = Frontend(store, lambda client, args: b"-ERR not served\r\n", peers=peers)
 
     def run(self, commands):
         """The replies, in RESP2, to commands that are lists of words."""

@@ -121,7 +121,7 @@ def test_native_functions_take_the_gil_only_where_they_say_so() -> None:
 
 
 # Left from before the rule; do not add to them.
-CALLBACK_SLOTS = {"Leases.awaits_sync", "Membership.awaits_repair"}
+CALLBACK_SLOTS = {"Membership.awaits_repair"}
 
 
 def callback_slots(modules: list[ast.Module]) -> set[str]:

@@ -59,7 +59,7 @@ class ClusterPath(RequestPath):
         watchers[:] = [partial(self._world.after, 0.0, self.run, each) for each in watchers]
         core.replicator.leases.conditions.append(routing.fence_guard.may_lead)
         routing.serial._chance = self.regions.convergence._chance = random.random
-        routing.coordination.across._dispute_ms = node.scenario.dispute_ms
+        routing.across._dispute_ms = node.scenario.dispute_ms
         routing.coordination.gate.open = True
         for part in (routing.serial, self.multi_node.watermarks, self.multi_node.missed_keys, *self.regions.agents):
             # As in a server, they begin after replication has.

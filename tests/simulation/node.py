@@ -128,6 +128,7 @@ class Node:
             ring=self.ring_setup(),
             topology=self.topology,
             clock=self.clock_watch(),
+            awaits_sync=self.awaits_sync,
             keep_void=self.keep_void,
         )
         self.begin()
@@ -152,6 +153,10 @@ class Node:
     def clock_watch(self) -> ClockWatch | None:
         """What guards the clock of a new process; None: the store follows every jump."""
         return None
+
+    def awaits_sync(self, timestamp: int) -> bool:
+        """Whether replies to clients wait for an fsync."""
+        return False
 
     def keep_void(self, rule: str, notes: Iterable[Any]) -> None:
         """Take the writes that a seal voids."""

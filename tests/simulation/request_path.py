@@ -32,6 +32,7 @@ from everwrite.server.replication.protocol.request_flags import RELAY
 from everwrite.server.replication.protocol.request_kinds import COMMANDS, HOLD
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.connections.connection import set_monotonic_ns
+from everwrite.server.requests.quorum.outbound import Outbound
 from everwrite.server.requests.quorum.remote import request_of
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.runtime.subsystems.core import Core
@@ -90,6 +91,9 @@ class ServingNode(Node):
     def begin(self) -> None:
         self.path = RequestPath(self)
 
+    def awaits_sync(self, timestamp: int) -> bool:
+        return (syncer := self.path.frontend.syncer) is not None and syncer.owes(timestamp)
+
     def probed(self, number: int) -> int:
         """Run a probe, under the store's lock. Returns its reply."""
         raise NotImplementedError
@@ -139,7 +143,11 @@ class RequestPath:
         self.subscribers: dict[type, Callable[[Any], object]] = {}
         store, core = node.store.database, NodeCore(node)
         self.arrivals = Arrivals(store, self._admits_states)
-        self.frontend = Frontend(store, lambda client, args: self._intake(client, args))
+        outbound, tenures = Outbound(self), node.replicator.tenures
+        self.frontend = Frontend(
+            store, lambda client, args: self._intake(client, args), peers=outbound,
+            reply_log=None if tenures is None else tenures.replies,
+        )  # fmt: skip
         self._poller = select.poll()
         self._poller.register(self.frontend, select.POLLIN)
         if self.frontend.syncer is not None:
@@ -148,10 +156,10 @@ class RequestPath:
         _open.append(self)
         pubsub = SimpleNamespace(leaders_changed=lambda _: None, accepted=lambda *_: None, message_watchers=[])
         with self._entered():
-            messaging = SimpleNamespace(transport=self, arrivals=self.arrivals, pubsub=pubsub)
+            messaging = SimpleNamespace(transport=self, outbound=outbound, arrivals=self.arrivals, pubsub=pubsub)
             self.routing = routing = Routing(core, self, messaging)
             routing.subscribe(self)
-            for part in filter(None, (routing.coordination, routing.remote, routing.recovery)):
+            for part in filter(None, (routing.answers, routing.remote, routing.recovery)):
                 self._loop.start_soon(part.run)
             self._intake = assemble_intake(core, self, messaging, routing, self._assemble_regions(core, messaging))
             self._loop.start_soon(self._intake.run)

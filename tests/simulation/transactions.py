@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import count
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 import hiredis
@@ -55,9 +56,9 @@ def run_pipeline(node: Node, pipeline: Sequence[Sequence[object]]) -> list[Any]:
         pending = more
 
     text = b"".join(encode([str(word).encode() for word in command]) for command in pipeline)
-    frontend = Frontend(node.store.database, lambda *_: b"-ERR not a data command\r\n")
+    peers = SimpleNamespace(on_served=served)
+    frontend = Frontend(node.store.database, lambda *_: b"-ERR not a data command\r\n", peers=peers)
     try:
-        frontend.set_forwarding(lambda *_: None, served)
         frontend.serve_forward(1, 0, 2, 0, text)
         # A thread syncs the log. Waiting for it keeps the run deterministic.
         while frontend.tick() or (pending and not frontend.failed):

@@ -34,9 +34,8 @@ class Leased(Leveled):
         self.frontend = host.frontend
         self.sent: list[Batch] = []
         self.served: list[tuple[int, bytes, bool, str, int]] = []
-        self.frontend.set_forwarding(
-            lambda *batch: self.sent.append(Batch(*batch)), lambda *reply: self.served.append(reply)
-        )
+        host.peers.send_batch = lambda *batch: self.sent.append(Batch(*batch))
+        host.peers.on_served = lambda *reply: self.served.append(reply)
         everyone = [0b111] * PARTITIONS
         self.frontend.set_ring(1, BITS, b"\xff\xff", everyone, everyone, [0] * PARTITIONS)
         self.acknowledge(0)

@@ -25,9 +25,8 @@ class Leveled:
         self.host = host
         self.asked: list[tuple[int, int, list[tuple[int, int, bytes]]]] = []
         self.seconds: list[float] = []
-        host.frontend.set_levels(
-            self._ask, consistency=Level.LOCAL_QUORUM, timeout_seconds=timeout_seconds, buckets=buckets or {}
-        )
+        host.peers.ask = self._ask
+        host.frontend.set_levels(consistency=Level.LOCAL_QUORUM, timeout_seconds=timeout_seconds, buckets=buckets or {})
 
     def _ask(self, number: int, level: int, parts: list[tuple[int, int, bytes]], seconds: float) -> None:
         self.asked.append((number, level, parts))

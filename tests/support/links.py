@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost
 from everwrite.server.replication.protocol.messages import Forward
 from everwrite.server.requests.quorum.node_choice import NodeChoice
+from everwrite.server.requests.quorum.outbound import Outbound
 from everwrite.server.requests.quorum.remote import Remote
 
 
@@ -18,14 +18,16 @@ class Links:
     `asked` are the nodes that got one, `answers` what this node answers itself, and why it refuses.
     """
 
-    def __init__(
-        self, reply: Callable[[str, Forward], ForwardAnswered | ForwardLost | None], frontend: Any = None
-    ) -> None:
+    def __init__(self, reply: Callable[[str, Forward], ForwardAnswered | ForwardLost | None], host: Any = None) -> None:
         self.asked: list[str] = []
         self.answers: list[tuple[bytes, str]] = []
         self._reply = reply
-        frontend = frontend or SimpleNamespace(set_forwarding=lambda *_: None)
-        self.remote = Remote(frontend, self, node="here", name_of=str, choice=NodeChoice(dict))
+        outbound = host.use_transport(self) if host else Outbound(self)
+        outbound.members.set_names(tuple("012"))
+        self.remote = Remote(host and host.frontend, outbound, node="here", choice=NodeChoice(dict))
+
+    def local_write(self, *_: object) -> None:
+        pass
 
     def forward(self, node: str, forward: Forward) -> None:
         self.asked.append(node)

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from queue import Empty, SimpleQueue
+from types import SimpleNamespace
 from typing import Any, Self
 
 import trio
@@ -22,6 +23,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import Value, changed, check
 from everwrite.server.common.settings.policies import Policies
 from everwrite.server.control.region_health.endpoints import Place
+from everwrite.server.replication.protocol.reply_log import ReplyLog
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.server.requests.conflicts.resolvers import Resolvers
@@ -38,6 +40,7 @@ from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.local_quorum import LocalReplicas
 from everwrite.server.requests.quorum.node_choice import NodeChoice
+from everwrite.server.requests.quorum.outbound import Outbound
 from everwrite.server.requests.quorum.region_calls import Reach
 from everwrite.server.requests.quorum.remote import Remote
 from everwrite.server.requests.quorum.serial import Serial
@@ -124,16 +127,17 @@ def no_journal(store: Database) -> Journal:
 
 
 class Serving:
-    """A `control.Host` of one node without peers."""
+    """A `control.Host` of one node without peers. A test that plays them replaces the attributes of `peers`."""
 
-    def __init__(self, store: Database, **limits: int) -> None:
+    def __init__(self, store: Database, *, records: bool = False, **options: Any) -> None:
         self.store = store
         allow_redis_hash(store, by_default=True)
         self.config = NodeConfig(durability=store.durability)  # type: ignore[arg-type]
         self.control = Control(self)
         self.control.info_fields["server"].append(lambda: {"hyperloglog_hashes": "redis,everwrite"})
-        self.frontend = Frontend(store, self.control, **limits)
-        self.frontend.set_host(self)
+        self.peers = Outbound(SimpleNamespace(local_write=lambda *_: None))
+        self.reply_log = ReplyLog(store, 60.0) if records else None
+        self.frontend = Frontend(store, self.control, peers=self.peers, host=self, reply_log=self.reply_log, **options)
         self.access = Access(self)
         self.control.add(
             AclCommands(self.access, lambda command: self.remote.run_anywhere(command, 2, 2, 5)).handlers()
@@ -145,8 +149,7 @@ class Serving:
         self.trims = True
         self.read_quorum: Callable[[Sequence[bytes]], Sequence[bytes]] = list
         self.eviction = Eviction(self.frontend.evictor, self.frontend.wake_up, lambda: self.trims, self._read)
-        add_eviction(self.control, self.eviction)
-        self.control.parameters.change_settings = self._change_settings
+        add_eviction(self.control, self.eviction, lambda changes: self.change_settings(changes))
         self.control.start_diagnostics(self.pubsub.pushes.send)
         self.policies = Policies(store, {}, ())
         self.journal = no_journal(store)
@@ -163,10 +166,15 @@ class Serving:
         self.port: int = listener.getsockname()[1]
         self.frontend.add_listener(listener)
 
+    def use_transport(self, transport: Any) -> Outbound:
+        """Have the frontend send through `transport`."""
+        vars(self.peers).update(vars(Outbound(transport)))
+        return self.peers
+
     async def _read(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         return self.read_quorum(keys)
 
-    async def _change_settings(self, changes: Mapping[str, Value | None]) -> None:
+    async def change_settings(self, changes: Mapping[str, Value | None]) -> None:
         settings = changed(self.settings, changes)
         check(settings, self.settings, resolvers=())
         self.settings = settings
@@ -224,14 +232,14 @@ class Serving:
 
 
 @asynccontextmanager
-async def serving(path: Path, durability: str = "os", **limits: int) -> AsyncIterator[Serving]:
+async def serving(path: Path, durability: str = "os", **options: Any) -> AsyncIterator[Serving]:
     """Serve inside this trio run; clients must be trio tasks or threads."""
     with everwrite.open(path, durability=durability) as store:
-        host = Serving(store, **limits)
+        host = Serving(store, **options)
         host.deferred, serial = intake_of(host)
         async with trio.open_nursery() as nursery:
             gate = host.deferred._coordination.gate
-            host.frontend.on_write = host.pubsub.log_grew
+            host.peers.replicate = lambda _members: host.pubsub.log_grew()
             nursery.start_soon(serve_frontend, host.frontend, gate.apart)
             nursery.start_soon(host.deferred.run)
             nursery.start_soon(serial.run)
@@ -252,17 +260,15 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
     coordination = Coordination(
         host.store,
         host.frontend,
-        nobody,
+        host.peers,
         consistency=Level.LOCAL_QUORUM,
         buckets={},
         timeout_seconds=TIMEOUT_SECONDS,
-        on_write=lambda *_: None,
     )
     remote = Remote(
         host.frontend,
-        nobody,
+        host.peers,
         node="local-0",
-        name_of=coordination.name_of,
         choice=NodeChoice(dict),
     )
     serial = Serial(
@@ -295,12 +301,12 @@ def intake_of(host: Serving) -> tuple[Intake, Serial]:
 
 
 @contextmanager
-def served(path: Path, durability: str = "os", **limits: int) -> Iterator[Serving]:
+def served(path: Path, durability: str = "os", **options: Any) -> Iterator[Serving]:
     """Serve from a thread of its own, for blocking clients in the test's thread."""
     ready: SimpleQueue[tuple[Serving, trio.CancelScope]] = SimpleQueue()
 
     async def run() -> None:
-        async with serving(path, durability, **limits) as host:
+        async with serving(path, durability, **options) as host:
             with trio.CancelScope() as scope:
                 host.token = trio.lowlevel.current_trio_token()
                 ready.put((host, scope))
@@ -323,10 +329,10 @@ def served(path: Path, durability: str = "os", **limits: int) -> Iterator[Servin
 
 
 @contextmanager
-def ticking(path: Path, durability: str = "os", **limits: int) -> Iterator[Serving]:
+def ticking(path: Path, durability: str = "os", **options: Any) -> Iterator[Serving]:
     """A frontend without a loop: the test calls `host.frontend.tick()` itself."""
     with everwrite.open(path, durability=durability) as store:
-        host = Serving(store, **limits)
+        host = Serving(store, **options)
         try:
             yield host
         finally:

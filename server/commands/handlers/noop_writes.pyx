@@ -18,12 +18,12 @@ cdef int load_mark(Keyspace keys, Slice key, KeyMark* mark) noexcept nogil:
     return status
 
 
-cdef NoopRun* _run_of(Call* call, Slice key, bint claims) noexcept nogil:
+cdef NoopRun* _run_of(Call* call, Slice key, bint inserts) noexcept nogil:
     if call.noop_runs == NULL:
         return NULL
     cdef uint64_t key_hash = hash64(key, 0)
     cdef NoopRun* run = <NoopRun*>call.noop_runs + key_hash % NOOP_RUNS
-    if claims and run.key_hash != key_hash:
+    if inserts and run.key_hash != key_hash:
         run.key_hash, run.first = key_hash, 0
     return run if run.key_hash == key_hash else NULL
 

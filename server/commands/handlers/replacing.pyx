@@ -6,7 +6,6 @@ from libc.stdint cimport uint64_t
 from everwrite.keys.generic cimport op_clear
 from everwrite.keys.replacements cimport op_end_replacement
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.noop_writes cimport NoopProbe, noop_probe, noop_record
 from everwrite.server.commands.handlers.store_calls cimport StoreCall
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.util.arguments cimport bytes_slice
@@ -16,10 +15,7 @@ __all__ = ["Replacing"]
 
 
 cdef int end_replacement(Store store, Call* call, Slice key, uint64_t after) noexcept nogil:
-    cdef NoopProbe probe = noop_probe(store.keyspace, call, key)
     cdef int status = op_end_replacement(store.keyspace, key, after)
-    if probe.run != NULL and probe.before.written <= after:
-        noop_record(store.keyspace, &probe)     # an empty result for a missing key, which WATCH ignores
     call.aborted |= status < 0
     return status
 

@@ -174,10 +174,13 @@ cdef void reply_unknown(Call* call) noexcept nogil:
 
 
 cdef bint check_call(const Command* command, Call* call) noexcept nogil:
-    cdef KeyWalk walk = keys_begin(command, call.args, call.count)
+    cdef KeyWalk walk
     if not arity_fits(command, call.count):
         reply_wrong_arity(call.reply, command.text)
         return False
+    if 0 < <size_t>command.only_key < call.count and call.args[command.only_key].size <= KEY_BYTES_MAX:
+        return True
+    walk = keys_begin(command, call.args, call.count)
     while keys_next(&walk):
         if walk.key.size > KEY_BYTES_MAX:
             reply_error(call.reply, b"ERR key is too long: keys may have 65536 bytes")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from everwrite.errors import Unavailable
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
 
 if TYPE_CHECKING:
     from everwrite.server.replication.protocol.membership import Membership
@@ -40,7 +41,8 @@ class Readiness:
 class ReplicaCheck:
     """Checks that the node can read every partition at `level`, its default consistency level."""
 
-    def __init__(self, coordination: Coordination, membership: Membership, level: Level) -> None:
+    def __init__(self, coordination: Coordination, membership: Membership, across: GlobalQuorum, level: Level) -> None:
+        self._across = across
         self._coordination = coordination
         self._membership = membership
         self._level = level
@@ -68,9 +70,9 @@ class ReplicaCheck:
                 f"{sum(short.values())} of {ring.partitions} partitions have too few replicas for {level.name} "
                 f"(down or catching up: {absent})"
             )
-        if self._level.of_regions and self._coordination.across is not None:
+        if self._level.of_regions:
             try:
-                self._coordination.across.admit()
+                self._across.admit()
             except Unavailable:
                 yield f"too few regions are reachable for {self._level.name}"
 

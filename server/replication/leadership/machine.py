@@ -57,8 +57,9 @@ class Leases:
     """Grants leases to other nodes, and leads where this node is elected.
 
     `alive(now, peer)`: whether a peer can take part in a quorum. `complete()`: whether this node can. `committed()`:
-    its applied vector as of the last commit. Subsystems add `conditions`, each of which returns False while this
-    node should not lead, and call `wake` when one changes.
+    its applied vector as of the last commit. `awaits_sync(timestamp)`: whether replies wait for the fsync of writes up
+    to it; a handover would fail them. Subsystems add `conditions`, each of which returns False while this node should
+    not lead, and call `wake` when one changes.
     """
 
     def __init__(
@@ -73,12 +74,12 @@ class Leases:
         alive: Callable[[float, Peer], bool | None],
         complete: Callable[[], bool],
         committed: Callable[[], Mapping[int, int]],
+        awaits_sync: Callable[[int], bool],
         tenures: Tenures | None = None,
     ) -> None:
         self.conditions: list[Callable[[], bool]] = []
         self.shown = LeadersChanged()
-        # Whether replies wait for this node's own fsync up to a timestamp. A handover would fail them.
-        self.awaits_sync: Callable[[int], bool] = lambda _timestamp: False
+        self._awaits_sync = awaits_sync
         self._store, self._membership, self._settings = store, membership, settings
         self._emit, self._is_alive, self._complete = emit, alive, complete
         self._node = membership.identity.node
@@ -422,7 +423,7 @@ class Leases:
         if not patient:
             holding[self._node] = sets.all
         safe = majority(sets.writes, holding, self._resigning) == self._resigning
-        safe = safe and not self.awaits_sync(self._last_write)
+        safe = safe and not self._awaits_sync(self._last_write)
         if (safe and not (patient and alive - holding.keys())) or waited >= self._duration:
             self._counters["handovers"] += 1
             self._log(logging.INFO, "handover", f"handed over {plural(self._resigning.bit_count(), 'partition')}")

@@ -132,6 +132,7 @@ class Replicator:
     """Hands each event to the parts of replication. `peers` are dialled; others may connect with a certificate.
 
     `is_damaged()`: whether the store has a damaged table. `keep_void` journals writes before they are rolled back.
+    For `awaits_sync` see `Leases`.
     """
 
     def __init__(
@@ -147,6 +148,7 @@ class Replicator:
         topology: Topology = MESH,
         clock: ClockWatch | None = None,
         is_damaged: Callable[[], bool] = bool,
+        awaits_sync: Callable[[int], bool] = lambda _timestamp: False,
         keep_void: KeepVoid = lambda _rule, _notes: None,
     ) -> None:
         self.identity, self.settings = identity, settings or ReplicationSettings()
@@ -201,7 +203,7 @@ class Replicator:
         self.leases = Leases(
             store, self.membership, self.settings, self._emit, rng, holder,
             alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: path.committed,
-            tenures=self.tenures,
+            awaits_sync=awaits_sync, tenures=self.tenures,
         )  # fmt: skip
         reconciliations = Reconciliations(
             self.membership, self.leases, self.tenures, self.settings, self._emit, self._guard

@@ -1,6 +1,6 @@
 """Commits of a store's log on a thread, so that an event loop never waits for the device.
 
-Thread safety: `request` may be called from any thread; `take`, `collect` and `close` belong to one consumer.
+Thread safety: `request` may be called from any thread; `take`, `collect`, `owes` and `close` have one consumer.
 Invariant: every request is followed by a commit that starts after it, unless the syncer is closed first.
 """
 
@@ -27,6 +27,7 @@ cdef class _Worker:
     cdef pthread_cond_t changed
     cdef bint requested
     cdef bint stopping
+    cdef uint64_t begun, ended          # commits
     cdef uint64_t timestamp
     cdef int status
     cdef Fault fault                    # the detail of `status`: `last_fault` is per thread
@@ -40,6 +41,7 @@ cdef class Syncer:
     cdef readonly int descriptor        # readable after each finished commit; -1 once closed
     cdef _Worker worker
     cdef object thread
+    cdef uint64_t taken_commits, taken_timestamp    # as of the last `take`
 
     # Commit everything appended so far. Requests during a commit coalesce into one more commit.
     cdef void request(self) noexcept nogil

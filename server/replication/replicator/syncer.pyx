@@ -68,10 +68,12 @@ cdef class _Worker:
         # Cleared under the store's lock: this commit also covers what was requested while the thread waited for it.
         pthread_mutex_lock(&self.mutex)
         self.requested = False
+        self.begun += 1
         pthread_mutex_unlock(&self.mutex)
         self.store.unlock()
         status = self.store.committer.commit()
         pthread_mutex_lock(&self.mutex)
+        self.ended += 1
         if status >= 0:
             self.timestamp = timestamp
         elif self.status == Status.OK:
@@ -111,7 +113,8 @@ cdef class Syncer:
         if self.descriptor >= 0:
             eventfd_read(self.descriptor, &commits)
         pthread_mutex_lock(&self.worker.mutex)
-        timestamp[0] = self.worker.timestamp
+        timestamp[0] = self.taken_timestamp = self.worker.timestamp
+        self.taken_commits = self.worker.ended
         status = self.worker.status
         if status < 0:
             last_fault()[0] = self.worker.fault
@@ -132,6 +135,13 @@ cdef class Syncer:
         cdef int status = self.take(&timestamp)
         self.worker.store.committer.settle(Status.OK, status)
         return timestamp
+
+    def owes(self, uint64_t timestamp):
+        """Whether the consumer has yet to see the writes up to `timestamp` committed, and a commit is on its way."""
+        pthread_mutex_lock(&self.worker.mutex)
+        cdef bint expected = self.worker.requested or self.worker.begun > self.taken_commits
+        pthread_mutex_unlock(&self.worker.mutex)
+        return expected and self.taken_timestamp < timestamp
 
     def stop_thread(self):
         """For a simulator: end the thread. From now on it calls `commit` when one is `requested`."""

@@ -277,8 +277,7 @@ cdef struct ConnectionCounts:
     # Owner: counts.
     uint64_t commands
     int last_command            # index into the command table, -1: none yet
-    uint64_t replies            # of this round, which a failed commit replaces
-    size_t mark                 # where these begin in `output`
+    size_t mark                 # where the replies of this round begin in `output`; a failed commit replaces them
     uint64_t calls[4]           # by family: its commands whose latency is not recorded yet
     int64_t calls_ns            # monotonic time at which their round began
 

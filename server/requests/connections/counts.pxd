@@ -1,21 +1,34 @@
-"""A connection's commands and replies: their numbers, and the calls whose latency is not recorded yet."""
+"""A connection's commands: their number, the replies of this round, and the calls whose latency is not recorded yet."""
 
 from libc.stdint cimport int64_t
 
 from everwrite.server.commands.resp.dispatch cimport FAMILY_CONTROL
+from everwrite.server.commands.resp.resp cimport Parsed, ReplyScan, reply_scan
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.connections.latency cimport Latency, latency_note
 
 
 cdef inline void count_round(Connection* c) noexcept nogil:
     """Its output of a round begins here."""
-    c.counts.mark, c.counts.replies = c.output.size, 0
+    c.counts.mark = c.output.size
 
 
-cdef inline void count_commands(Connection* c, int64_t commands, int64_t replies) noexcept nogil:
-    """Add commands, and replies that are in the output of this round. Negative numbers take them back."""
+cdef inline size_t round_replies(const Connection* c) noexcept nogil:
+    """The number of replies in its output of this round. The last may be the start of a transaction's reply."""
+    cdef size_t at = c.counts.mark, count = 0
+    cdef ReplyScan scan
+    while at < c.output.size:
+        count += 1
+        scan.at = scan.left = scan.begun = 0
+        if reply_scan(&scan, c.output.data + at, c.output.size - at) != Parsed.PARSE_COMMAND:
+            break
+        at += scan.at
+    return count
+
+
+cdef inline void count_commands(Connection* c, int64_t commands) noexcept nogil:
+    """Add commands. A negative number takes them back."""
     c.counts.commands += commands
-    c.counts.replies += replies
 
 
 cdef inline void note_command(Connection* c, int index) noexcept nogil:

@@ -6,7 +6,20 @@ from libc.stdint cimport uint64_t
 from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.util.arguments cimport slice_bytes
-from everwrite.util.coding cimport buffer_free, buffer_slice, put_bytes
+from everwrite.util.coding cimport Slice, buffer_free, buffer_slice, put_bytes
+
+
+cdef inline void _sample(KeySamples samples, Slice key) noexcept nogil:
+    cdef uint64_t slot = samples.accesses
+    if key.size > KEY_BYTES_MAX:
+        return
+    samples.accesses += 1
+    if slot >= KEY_SAMPLES_MAX:
+        samples.random = samples.random * 6364136223846793005ULL + 1442695040888963407ULL     # Knuth's MMIX
+        slot = (samples.random >> 32) * samples.accesses >> 32
+    if slot < KEY_SAMPLES_MAX:
+        samples.keys[slot].size = 0
+        put_bytes(&samples.keys[slot], key.data, key.size)
 
 
 @cython.final
@@ -19,21 +32,16 @@ cdef class KeySamples:
             buffer_free(&self.keys[i])
 
     cdef void offer(self, const Command* command, const Parser* parsed) noexcept nogil:
-        cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)
-        cdef uint64_t slot
+        cdef KeyWalk walk
         if not arity_fits(command, parsed.count):
             return
+        if 0 < <size_t>command.only_key < parsed.count:
+            _sample(self, parsed.args[command.only_key])
+            return
+        walk = keys_begin(command, parsed.args, parsed.count)
         while keys_next(&walk):
-            if walk.position == 0 or walk.key.size > KEY_BYTES_MAX:
-                continue
-            slot = self.accesses
-            self.accesses += 1
-            if slot >= KEY_SAMPLES_MAX:
-                self.random = self.random * 6364136223846793005ULL + 1442695040888963407ULL     # Knuth's MMIX
-                slot = (self.random >> 32) * self.accesses >> 32
-            if slot < KEY_SAMPLES_MAX:
-                self.keys[slot].size = 0
-                put_bytes(&self.keys[slot], walk.key.data, walk.key.size)
+            if walk.position:
+                _sample(self, walk.key)
 
     def take(self):
         """Return the number of accesses and the list of sampled keys, and start a new sample."""

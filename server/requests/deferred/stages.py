@@ -20,7 +20,7 @@ from everwrite.server.replication.protocol.request_flags import BOUNDED
 from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, keys_in, question_for, undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
 from everwrite.server.requests.deferred.used_keys import UsedKeys
-from everwrite.server.requests.quorum.global_quorum import TIMEOUT_REPLIES
+from everwrite.server.requests.quorum.global_quorum import TIMEOUT_REPLIES, GlobalQuorum
 from everwrite.server.requests.quorum.remote import request_in, request_of
 from everwrite.server.requests.quorum.repair_waits import once_repaired, read_repaired
 from everwrite.server.requests.quorum.rpc import no_answer, seconds_until
@@ -65,6 +65,7 @@ class Stages:
     watermarks: Watermarks
     home_writes: HomeWrites
     home_runs: HomeRuns
+    across: GlobalQuorum | None = None  # without it, GLOBAL_QUORUM is LOCAL_QUORUM
     is_damaged: Callable[[], bool] = bool  # whether this node has a damaged table
     admit_quorum: Callable[[Sequence[bytes], float], None] = lambda _keys, _deadline: None  # see `ResidencyGate`
 
@@ -195,7 +196,7 @@ class Stages:
         self, command: Command, keys: list[bytes], trace: Trace | None, script: UsedKeys | None, deadline: float
     ) -> bytes | None:
         words, protocol, user, seconds = command.words, command.protocol, command.user, seconds_until(deadline)
-        across = self.coordination.across
+        across = self.across
         if command.level.of_regions:
             self.admit_quorum(keys, deadline)
         if command.level is Level.SERIAL:

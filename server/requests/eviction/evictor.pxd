@@ -18,6 +18,7 @@ from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits
 from everwrite.server.requests.eviction.key_table cimport KeySlot
 from everwrite.server.requests.eviction.usage cimport POOLS, Candidate, Pool, Usage
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorums cimport Quorums
@@ -31,7 +32,7 @@ cdef class Evictor(MemoryLimits):
     cdef Leaders leaders
     cdef Quorums quorums
     cdef Usage usage
-    cdef Call* call                     # the executor's; its `memory` is set while a pool is in use
+    cdef CallFrame frame                # its `call.memory` is set while a pool is in use
     cdef readonly bint active           # a pool is in use
     cdef bint due                       # the next round has to call `prepare` and `evict`
     cdef bint expiry_due                # set once per poll, since a seek in the expiry index can be slow

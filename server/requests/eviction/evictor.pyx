@@ -18,6 +18,7 @@ from everwrite.server.requests.eviction.usage cimport (
     CANDIDATES_MAX, CONFIRMED_MAX, LFU_INITIAL, POOLS, SHARED_POOL, SHARED_USES_BYTES, USE_PERIOD_BITS_MAX,
     USE_PERIOD_BITS_MIN, Candidate, Pool, Ranking, Usage, decayed_counter, excess_of,
 )
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.leaders cimport PARTITIONS_MAX, ROLE_CATCHING_UP
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorums cimport PARTITION_BITS_MAX
@@ -76,7 +77,8 @@ def withhold_uses(KeyFilter withheld not None, bytes uses not None):
 cdef class Evictor(MemoryLimits):
     """The limits of one node, which has none until `configure`."""
 
-    def __cinit__(self, Store store not None, Levels levels not None):
+    def __cinit__(self, Store store not None, Levels levels not None, CallFrame frame not None):
+        self.frame = frame
         self.store = store
         self.levels = levels
         self.leaders = levels.leaders
@@ -135,7 +137,7 @@ cdef class Evictor(MemoryLimits):
             needing_ttl |= (pool != NULL and pool.needs_ttl) << i
         self.store.keyspace.evicting_databases, self.store.keyspace.volatile_databases = evicting, needing_ttl
         self.active = bool(limits)
-        self.call.memory = <void*>self if self.active else NULL
+        self.frame.call.memory = <void*>self if self.active else NULL
         self.due &= self.active
         if regrouped:
             self._recount()

@@ -5,7 +5,7 @@ from everwrite.server.replication.protocol.effects import ForwardAnswered, Forwa
 from everwrite.server.replication.protocol.messages import Forward
 from everwrite.server.requests.reactor.frontend import Frontend
 
-__all__ = ["CommandLinks"]
+__all__ = ["BatchSender", "CommandLinks"]
 
 _Effect: TypeAlias = ForwardReceived | ForwardAnswered | ForwardLost
 _Target: TypeAlias = Callable[[bytes, bool, str, int], object] | tuple[int, int]
@@ -18,19 +18,33 @@ class _Carrier(Protocol):
     def refuse(self, connection: int, reason: str) -> None: ...
 
 @final
-class CommandLinks:
+class BatchSender:
     serving: dict[int, _Target]
     forwarded: dict[str, int]
     request_base: int
-    def __init__(
-        self,
-        frontend: Frontend,
-        carrier: _Carrier,
-        name_of: Callable[[int], str],
-        other: Callable[[_Effect], object],
-    ) -> None: ...
+    def __init__(self, carrier: _Carrier, name_of: Callable[[int], str]) -> None: ...
+    @property
+    def carrier(self) -> _Carrier: ...
     @property
     def calls(self) -> dict[int, Callable[[int, str], object]]: ...
     def next_token(self) -> int: ...
+    def on_served(self, token: int, replies: bytes, more: bool, refused: str, wrote_at: int) -> None: ...
+    def send_call(self, number: int, member: int, token: int) -> bool: ...
+    def send_batch(
+        self,
+        number: int,
+        member: int,
+        level: int,
+        protocol: int,
+        timeout_ns: int,
+        count: int,
+        text: bytes,
+        flags: int,
+        tenure: int = 0,
+    ) -> None: ...
+
+@final
+class CommandLinks:
+    def __init__(self, frontend: Frontend, sender: BatchSender, other: Callable[[_Effect], object]) -> None: ...
     def handle(self, effect: _Effect) -> None: ...
     def serve(self, token: int, forward: Forward, target: _Target) -> None: ...

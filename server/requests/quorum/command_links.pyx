@@ -10,7 +10,7 @@ from everwrite.server.replication.protocol import effects, messages, request_kin
 from everwrite.server.replication.protocol import request_flags
 from everwrite.server.requests.quorum import pending_calls
 
-__all__ = ["CommandLinks"]
+__all__ = ["BatchSender", "CommandLinks"]
 
 cdef object COMMANDS = request_kinds.COMMANDS, FIRST_CALL = pending_calls.FIRST_CALL, Forward = messages.Forward
 cdef object ForwardAnswered = effects.ForwardAnswered, ForwardReceived = effects.ForwardReceived
@@ -23,8 +23,8 @@ cdef enum:
 
 
 @cython.final
-cdef class CommandLinks:
-    """`carrier` is a `Transport`, `name_of` gives a member's name by its number, `other(effect)` gets what is not ours.
+cdef class BatchSender:
+    """`carrier` is a `Transport`, `name_of` gives a member's name by its number.
 
     `serving` says by token where replies go: to a callable of (replies, more, refused, wrote_at), or to the request
     (connection, number) of another node. `forwarded` counts the commands that were sent, by node. `calls` has, by
@@ -32,27 +32,64 @@ cdef class CommandLinks:
     """
 
     cdef readonly dict serving, forwarded, calls
-    cdef object _frontend, _carrier, _name_of, _other
+    cdef readonly object carrier
+    cdef object _name_of
     cdef uint64_t _tokens
     cdef readonly uint64_t request_base     # a batch's number plus this is its id in the region
 
-    def __init__(self, frontend, carrier, name_of, other):
+    def __init__(self, carrier, name_of):
         self.serving, self.forwarded, self.calls = {}, {}, {}
         self.request_base = secrets.randbits(62)
-        self._frontend, self._carrier, self._name_of, self._other = frontend, carrier, name_of, other
-        frontend.set_forwarding(self._send_batch, self._served, self._send_call)
+        self.carrier, self._name_of = carrier, name_of
 
     cpdef uint64_t next_token(self) noexcept:
         """A token for `Frontend.serve_forward`."""
         self._tokens += 1
         return self._tokens
 
+    cpdef on_served(self, token, replies, more, refused, wrote_at):
+        """Pass replies on to the target of `token`."""
+        target = self.serving[token] if more else self.serving.pop(token)
+        if type(target) is tuple:
+            self.carrier.answer((<tuple>target)[0], (<tuple>target)[1], replies, more, refused)
+        else:
+            target(replies, more, refused, wrote_at)
+
+    def send_call(self, number, member, token):
+        """Have a call sent to the member that the reactor has chosen. False: it was cancelled."""
+        if token not in self.calls:
+            return False
+        self.calls[token](number, self._name_of(member))
+        return True
+
+    def send_batch(self, number, member, level, protocol, int64_t timeout_ns, count, text, int flags, tenure=0):
+        """Send a batch to a member."""
+        cdef int64_t timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))
+        node = self._name_of(member)
+        self.forwarded[node] = self.forwarded.get(node, 0) + count
+        request_id = self.request_base + <uint64_t>number if tenure else 0
+        flags |= 0 if flags & BLOCKING else BOUNDED
+        self.carrier.forward(
+            node, Forward(number, COMMANDS, level, protocol, timeout_ms, count, text, flags, 0, request_id, tenure)
+        )
+
+
+@cython.final
+cdef class CommandLinks:
+    """Hands other nodes' batches and replies to `frontend`. `other(effect)` gets the effects that are neither."""
+
+    cdef BatchSender _sender
+    cdef object _frontend, _carrier, _other
+
+    def __init__(self, frontend, BatchSender sender not None, other):
+        self._frontend, self._sender, self._carrier, self._other = frontend, sender, sender.carrier, other
+
     def handle(self, effect):
         """Take what replication says of requests between nodes."""
         if type(effect) is ForwardReceived:
             forward = effect.forward
             if forward.kind == COMMANDS and not <int>forward.flags & BLOCKING:
-                self.serve(self.next_token(), forward, (effect.connection, forward.number))
+                self.serve(self._sender.next_token(), forward, (effect.connection, forward.number))
                 return
         elif type(effect) is ForwardAnswered and (answer := effect.answer).number < FIRST_CALL:
             try:
@@ -63,11 +100,11 @@ cdef class CommandLinks:
         self._other(effect)
 
     cpdef serve(self, token, forward, target):
-        """Run the commands of a `Forward`; their replies go to `target`, as in `serving`."""
+        """Run the commands of a `Forward`; their replies go to `target`, as in `BatchSender.serving`."""
         cdef int flags = <int>forward.flags & ~CONGESTED
         if flags & (BOUNDED | PACED) == BOUNDED and type(target) is tuple:
             flags |= CONGESTED if self._carrier.unsent((<tuple>target)[0]) > CONGESTED_BYTES else 0
-        self.serving[token] = target
+        self._sender.serving[token] = target
         if not self._frontend.is_draining and self._frontend.serve_forward(
             token, forward.level, forward.protocol, <int64_t>forward.timeout_ms * 1_000_000, forward.requests,
             flags=flags, expires=True, request_id=forward.request_id, tenure=forward.tenure,
@@ -75,27 +112,4 @@ cdef class CommandLinks:
             # At once, even in a write stall, which could outlast the deadline.
             self._frontend.serve()
         else:
-            self._served(token, b"", False, "this node accepts no requests now", 0)
-
-    def _served(self, token, replies, more, refused, wrote_at):
-        target = self.serving[token] if more else self.serving.pop(token)
-        if type(target) is tuple:
-            self._carrier.answer((<tuple>target)[0], (<tuple>target)[1], replies, more, refused)
-        else:
-            target(replies, more, refused, wrote_at)
-
-    def _send_call(self, number, member, token):
-        if token in self.calls:
-            self.calls[token](number, self._name_of(member))
-        else:
-            self._frontend.forwarded(number, b"-ERR the call was cancelled\r\n")
-
-    def _send_batch(self, number, member, level, protocol, int64_t timeout_ns, count, text, int flags, tenure=0):
-        cdef int64_t timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))
-        node = self._name_of(member)
-        self.forwarded[node] = self.forwarded.get(node, 0) + count
-        request_id = self.request_base + <uint64_t>number if tenure else 0
-        flags |= 0 if flags & BLOCKING else BOUNDED
-        self._carrier.forward(
-            node, Forward(number, COMMANDS, level, protocol, timeout_ms, count, text, flags, 0, request_id, tenure)
-        )
+            self._sender.on_served(token, b"", False, "this node accepts no requests now", 0)

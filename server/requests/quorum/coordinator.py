@@ -1,28 +1,22 @@
 """Connects the reactor's quorum coordination to replication.
 
 The reactor coordinates every command natively. This module tells it the ring, the members, their acknowledgements and
-the leaders, carries its quorum reads to the replicas, and answers Python's questions about placement.
+the leaders, and answers Python's questions about placement.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
-
-import trio
+from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.tokens import positions_in
-from everwrite.errors import EverwriteError, Recovering, Unavailable
-from everwrite.replica.read_repair import keys_in
+from everwrite.errors import Recovering, Unavailable
 from everwrite.server.common.placement.ring import NODES_MAX, bitmap_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
-from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.effects import (
-    Answered,
     CachesChanged,
     KeysChanged,
     RegionChanged,
@@ -30,14 +24,13 @@ from everwrite.server.replication.protocol.effects import (
 )
 from everwrite.server.requests.quorum.admission_queue import Gate
 from everwrite.server.requests.quorum.leadership import Leadership
-from everwrite.server.requests.quorum.members import Members
 from everwrite.server.requests.routing.hot_cache import HotCache
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.placement.ring import Ring
     from everwrite.server.replication.leadership.machine import Leases
-    from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
+    from everwrite.server.requests.quorum.outbound import Outbound
     from everwrite.server.requests.reactor.frontend import Frontend
 
 __all__ = ["Coordination"]
@@ -48,38 +41,18 @@ TIMESTAMP_MAX: Final = (1 << 64) - 1
 MEMBERS_MAX: Final = NODES_MAX + 1
 
 
-class _Replicas(Protocol):
-    """What asks other replicas: a `Transport`."""
-
-    def ask(self, question: bytes, answers: int, seconds: float, replicas: tuple[str, ...] | None = None) -> int: ...
-    def tell_written(self, node: str, keys: bytes) -> None: ...
-
-
-@dataclass(slots=True)
-class _Outcome:
-    """Of a question in several parts: how many are under way, and what the one that lacks most has brought so far."""
-
-    parts: int
-    received: int = TIMESTAMP_MAX
-    required: int = 0
-
-
 class Coordination:
-    """See the module. `timeout_seconds`: how long an operation may wait that says nothing else.
-
-    `on_write` is `Transport.local_write`.
-    """
+    """See the module. `timeout_seconds`: how long an operation may wait that says nothing else."""
 
     def __init__(
         self,
         store: Database,
         frontend: Frontend,
-        replicas: _Replicas,
+        outbound: Outbound,
         *,
         consistency: Level,
         buckets: Mapping[bytes, Level],
         timeout_seconds: float,
-        on_write: Callable[..., object],
         cache_bytes: int = 0,
         cache_ttl_ms: int = 1,
         cache_unwell_factor: int = 1,
@@ -89,25 +62,19 @@ class Coordination:
         self.region = RegionChanged(("",), (True,), (TIMESTAMP_MAX,))
         # HTTP requests that failed for lack of replicas, by error code; the HTTP routes count them.
         self.refusals: Counter[str] = Counter()
-        # What GLOBAL_QUORUM adds; without it that is LOCAL_QUORUM.
-        self.across: GlobalQuorum | None = None
         # Told of each new ring, with the partitions whose replicas have changed; None: perhaps all.
         self.ring_watchers: list[Callable[[frozenset[int] | None], object]] = []
         # Of a node that takes part in leases.
         self.leases = leases
         self.leadership = Leadership(frontend)
-        self._nursery: trio.Nursery | None = None
         self._store = store
         self._frontend = frontend
-        self._replicas = replicas
-        self._asks: dict[int, Callable[[int], object]] = {}
-        self._on_write = on_write
+        self._transport = outbound.transport
         self._ring: Ring | None = None
         self._filled: frozenset[int] = frozenset()
         # The members by their bits in masks: those of the region, and whom the ring names besides.
-        self.members = Members(frontend, on_write)
+        self.members = outbound.members
         self.name_of = self.members.name_of
-        frontend.on_write = self.members.replicate
         self._caching = frontend.caching
         self._cache_bytes = cache_bytes
         # By whether the region is unwell.
@@ -120,9 +87,7 @@ class Coordination:
         self.gate = Gate(frontend.shedding, on_overuse)
         self.max_age_ms = self._caching.max_age_ms
         self.set_max_ages = self._caching.set_max_ages
-        self._set_levels = partial(
-            frontend.set_levels, self._ask_for_tick, consistency=consistency, timeout_seconds=timeout_seconds
-        )
+        self._set_levels = partial(frontend.set_levels, consistency=consistency, timeout_seconds=timeout_seconds)
         self.set_buckets({})
 
     def set_buckets(self, levels: Mapping[bytes, Level]) -> None:
@@ -131,12 +96,6 @@ class Coordination:
         self._set_levels(buckets=self.buckets)
 
     # -- events of replication ------------------------------------------------------------------------
-
-    def answered(self, answered: Answered) -> None:
-        """An ask is over: other replicas have answered, and what they had is joined."""
-        done = self._asks.pop(answered.token, None)
-        if done is not None:
-            done(answered.received)
 
     def region_changed(self, region: RegionChanged) -> None:
         """Replicas have come, gone, or acknowledged more."""
@@ -157,8 +116,6 @@ class Coordination:
                 self._caching.cache.clear()
             for watcher in self.ring_watchers:
                 watcher(_moved(self._ring, changed.ring))
-            if self.across is not None:
-                self.across.ring_changed()
         self._ring = changed.ring
         self._filled = changed.filled
         self._place()
@@ -269,7 +226,7 @@ class Coordination:
         caching.set_watched(sum(1 << number for number, name in enumerate(members) if name in self._watched))
 
     def _tell_written(self, member: int, keys: bytes) -> None:
-        self._replicas.tell_written(self.members.names[member], keys)
+        self._transport.tell_written(self.members.names[member], keys)
 
     @property
     def node(self) -> str:
@@ -404,11 +361,6 @@ class Coordination:
         """Whether this node's store is bootstrapping, so that it answers at no level."""
         return self._frontend.loading
 
-    async def run(self) -> None:
-        """Host the write-backs of a takeover, until cancelled."""
-        async with trio.open_nursery() as self._nursery:
-            await trio.sleep_forever()
-
     # -- operations -----------------------------------------------------------------------------------
 
     def level_of(self, keys: Iterable[bytes]) -> Level:
@@ -418,11 +370,9 @@ class Coordination:
     def admit(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> None:
         """Check ahead of time, and raise `Unavailable` or `Recovering`, if a command on these keys would be refused.
 
-        `writes`: enough replicas have to be alive for its updates, too.
+        Only this region's replicas count. `writes`: enough replicas have to be alive for its updates, too.
         """
         level = self.level_of(keys) if level is None else level
-        if level.of_regions and self.across is not None:
-            self.across.admit(keys)
         level = level.within_region
         quorums = self._frontend.quorums
         for key in keys:
@@ -446,64 +396,17 @@ class Coordination:
         mask, required = self._frontend.quorums.to_ask(key, level.within_region)
         return required, (self._frontend.quorums.alive & mask).bit_count()
 
-    # -- questions ------------------------------------------------------------------------------------
-
-    def _ask(self, parts: Iterable[tuple[int, int, bytes]], seconds: float, over: Callable[[_Outcome], object]) -> None:
-        """Ask each part's members; `over` is called once for all parts."""
-        outcome = _Outcome(0)
-        for mask, answers, question in parts:
-            own = mask & 1
-            token = self._replicas.ask(question, answers, seconds, self.members.names_in(mask))
-            self._asks[token] = partial(self._part_over, outcome, over, own, own + answers)
-            outcome.parts += 1
-
-    def _part_over(
-        self, outcome: _Outcome, over: Callable[[_Outcome], object], own: int, required: int, received: int
-    ) -> None:
-        if own + received - required < outcome.received - outcome.required:
-            outcome.received, outcome.required = own + received, required
-        outcome.parts -= 1
-        if outcome.parts == 0:
-            over(outcome)
-
-    def _ask_for_tick(self, number: int, level: int, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> None:
-        if self.leadership.shown.catching_up:
-            keys = [key for _, _, question in parts for key in keys_in(question)]
-            self._ask(parts, seconds, partial(self._asked_in_takeover, number, keys, trio.current_time() + seconds))
-        else:
-            self._ask(parts, seconds, partial(self._go_on, number))
-
-    def _asked_in_takeover(self, number: int, keys: list[bytes], deadline: float, outcome: _Outcome) -> None:
-        """What an earlier leader left on a minority is written back to a majority before any command sees it."""
-        assert self.leases is not None
-        assert self._nursery is not None
-        if outcome.received < outcome.required or self.leases.is_replicated(self._context_of(keys)):
-            self._go_on(number, outcome)
-        else:
-            spawn(self._nursery, self._write_back, number, keys, deadline, outcome)
-
-    async def _write_back(self, number: int, keys: list[bytes], deadline: float, outcome: _Outcome) -> None:
-        assert self.across is not None
-        assert self.leases is not None
-        keys = [key for key in dict.fromkeys(keys) if not self.leases.is_replicated(self._context_of([key]))]
-        try:
-            await self.across.hold(keys, deadline - trio.current_time(), large=True)
-        except EverwriteError:
-            outcome.received = outcome.required - 1
-        self._go_on(number, outcome)
+    def is_replicated(self, keys: Sequence[bytes]) -> bool:
+        """Whether a majority holds what earlier leaders wrote of these keys."""
+        return self.leases is None or self.leases.is_replicated(self._context_of(keys))
 
     def note_joined(self, keys: Sequence[bytes]) -> None:
         """This node's states of these keys count toward a quorum, although their logs may not have brought them."""
         if self.leases is not None and self.leases.note_joined(self._context_of(keys)):
-            self._on_write()
+            self._transport.local_write()
 
     def _context_of(self, keys: Sequence[bytes]) -> dict[int, int]:
         return positions_in(self._store.question(keys))
-
-    def _go_on(self, number: int, outcome: _Outcome) -> None:
-        """Run what has waited for a question at once: another turn of the loop would cost more than it."""
-        self._frontend.answered(number, outcome.received, outcome.required)
-        self._frontend.serve()
 
 
 def _moved(before: Ring | None, ring: Ring | None) -> frozenset[int] | None:

@@ -13,10 +13,10 @@ cdef class Members:
     cdef dict _numbers                  # of the other members, by name
     cdef dict _held                     # by the name of each replica
     cdef dict _by_mask
-    cdef object _frontend, _local_write
+    cdef object _local_write
 
-    def __init__(self, frontend, local_write):
-        self._frontend, self._local_write = frontend, local_write
+    def __init__(self, local_write):
+        self._local_write = local_write
         self.names, self._held, self._numbers, self._by_mask = ("",), {"": (1 << 64) - 1}, {}, {}
 
     def set_names(self, tuple names not None):
@@ -33,13 +33,13 @@ cdef class Members:
         """By number, the timestamp up to which each member durably holds this node's updates."""
         return [self._held.get(name, 0) for name in self.names]
 
-    def acknowledged(self, ack):
-        """Take an `Acknowledged`, and release the replies that waited for it."""
+    def acknowledged(self, frontend, ack):
+        """Take an `Acknowledged`, and release the replies of `frontend` that waited for it."""
         node = ack.node
         if node in self._held:
             self._held[node] = ack.timestamp
             if (number := self._numbers.get(node)) is not None:
-                self._frontend.set_acked(number, ack.timestamp)
+                frontend.set_acked(number, ack.timestamp)
 
     def name_of(self, Py_ssize_t member):
         """The name of a member; empty when there is none with this number."""
@@ -51,6 +51,6 @@ cdef class Members:
             self._by_mask[mask] = tuple([name for number, name in enumerate(self.names) if mask >> number & 1])
         return self._by_mask[mask]
 
-    def replicate(self):
-        """Clients have written: send that first to the nodes whose acknowledgements release their replies."""
-        self._local_write(self.names_in(self._frontend.awaited_members()))
+    def replicate(self, awaited):
+        """Clients have written: send that first to the `awaited` members, for which their replies wait."""
+        self._local_write(self.names_in(awaited))

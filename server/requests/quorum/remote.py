@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 from msgspec.structs import replace
@@ -27,6 +27,7 @@ from everwrite.server.replication.replicator.watchdog import Watchdog
 from everwrite.server.requests.quorum.command_links import CommandLinks
 from everwrite.server.requests.quorum.error_replies import exception_of
 from everwrite.server.requests.quorum.node_choice import NodeChoice
+from everwrite.server.requests.quorum.outbound import Outbound
 from everwrite.server.requests.quorum.pending_calls import FIRST_CALL, PendingCalls
 from everwrite.server.requests.quorum.rpc import Outcome, Server, no_answer, not_done, seconds_until
 
@@ -47,15 +48,6 @@ _NO_MEMORY: Final = b"-ERR the node's memory for requests is used up; try again 
 
 # Gets the replies of a virtual connection, whether it was refused, and the members that ran its writes.
 _Done = Callable[[bytes, bool, int], object]
-
-
-class _Carrier(Protocol):
-    """What moves requests and answers: a `Transport`."""
-
-    def forward(self, node: str, forward: Forward) -> None: ...
-    def answer(self, connection: int, number: int, replies: bytes, more: bool = ..., refused: str = ...) -> None: ...
-    def refuse(self, connection: int, reason: str) -> None: ...
-    def unsent(self, connection: int) -> int: ...
 
 
 class _Reply:
@@ -85,7 +77,7 @@ class _Reply:
 
 
 class Remote:
-    """See the module. `name_of` gives the name of a member by the number that the tick knows it by.
+    """See the module. `outbound` is that of `frontend`.
 
     `servers` carries out calls of other nodes, by kind: a payload, and how many seconds it may take, to an answer. An
     `EverwriteError` of theirs says that nothing was done, but for `WriteTimeout`. `choice` is told how long nodes of
@@ -95,10 +87,9 @@ class Remote:
     def __init__(
         self,
         frontend: Frontend,
-        carrier: _Carrier,
+        outbound: Outbound,
         *,
         node: str,
-        name_of: Callable[[int], str],
         choice: NodeChoice,
         watchdog: Watchdog | None = None,
         commits: CommitWaits | None = None,
@@ -110,11 +101,12 @@ class Remote:
         self.servers: dict[int, Server] = {}
         # Frequent calls that never wait, by kind: a payload to its answer. They need no task.
         self.instant_servers: dict[int, Callable[[bytes], bytes]] = {}
-        self._commands = commands = CommandLinks(frontend, carrier, name_of, self._handle_call)
-        self.handle, self.forwarded, self._serving = commands.handle, commands.forwarded, commands.serving
-        self.request_base = commands.request_base
+        self._batches = batches = outbound.batches
+        self._commands = CommandLinks(frontend, batches, self._handle_call)
+        self.handle, self.forwarded, self._serving = self._commands.handle, batches.forwarded, batches.serving
+        self.request_base = batches.request_base
         self._frontend = frontend
-        self._carrier = carrier
+        self._carrier = outbound.transport
         self._node = node
         self._pending = PendingCalls(choice, self.watchdog)
         self._blocked: dict[tuple[int, int], int] = {}  # tokens by connection and number
@@ -179,7 +171,7 @@ class Remote:
 
         Raises `Unavailable` (nothing was done), `ReadTimeout`, or `WriteTimeout` if a write may have been executed.
         """
-        deadline, token = trio.current_time() + seconds, self._commands.next_token()
+        deadline, token = trio.current_time() + seconds, self._batches.next_token()
         outcomes: list[Outcome] = []
 
         def ended(batch: int, outcome: Outcome) -> None:
@@ -192,12 +184,12 @@ class Remote:
         def send(batch: int, node: str) -> None:
             self.call(node, kind, payload, seconds_until(deadline), partial(ended, batch))
 
-        self._commands.calls[token] = send
+        self._batches.calls[token] = send
         try:
             text, flags = request_of([b"EXISTS", key]), CALL | writes * CALL_WRITES
             reply, _ = await self.run_pipeline(text, level, 2, seconds, token=token, flags=flags, roams=True)
         finally:
-            del self._commands.calls[token]
+            del self._batches.calls[token]
         if data := next((each.data for each in outcomes if each.data), None):
             return data
         if outcomes and outcomes[-1].refused and reply.startswith(b"-UNAVAILABLE"):
@@ -266,7 +258,7 @@ class Remote:
     def _run(
         self, text: bytes, level: int, protocol: int, seconds: float, done: _Done, token: int = 0, **options: Any
     ) -> None:
-        token, pieces = token or self._commands.next_token(), []
+        token, pieces = token or self._batches.next_token(), []
 
         def take(replies: bytes, more: bool, refused: str, wrote_at: int) -> None:
             pieces.append(replies)
@@ -301,7 +293,7 @@ class Remote:
 
     def _serve(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         if forward.kind == COMMANDS:
-            self._serve_commands(self._commands.next_token(), forward, answer)
+            self._serve_commands(self._batches.next_token(), forward, answer)
         elif self._nursery is not None and forward.kind in self.instant_servers:
             with _Reply(answer) as reply:
                 reply.data = self.instant_servers[forward.kind](forward.requests)
@@ -319,7 +311,7 @@ class Remote:
             self._answer(connection, forward.number, replies, more, refused)
 
         if forward.count:
-            self._blocked[at] = token = self._commands.next_token()
+            self._blocked[at] = token = self._batches.next_token()
             self._serve_commands(token, forward, answer)
         elif at in self._blocked:
             self._frontend.cancel(self._blocked[at])

@@ -42,7 +42,6 @@ class ReplyRecovery:
         self._neighbours, self._earliest_ms = neighbours, earliest_ms
         self._leaders: dict[int, str] = {}  # by origin
         self._woken = trio.Event()
-        frontend.record_replies(tenures.replies, self.wake)
         pubsub.message_watchers.append(self._record_messages)
         remote.instant_servers[REPLIES] = self._serve
 

@@ -21,7 +21,7 @@ cdef class BusyReplies(BusyHandler):
     cdef Executor executor
     cdef Connections connections
     cdef uint8_t received[RECEIVE_BYTES]    # the round's own buffer may hold the running command
-    cdef object answer_kills                # see `Frontend.set_watchdog`; None: there are no other nodes
+    cdef object answer_kills                # see `Frontend`; None: there are no other nodes
     # Of the script:
     cdef bint is_function
     cdef bint wrote

@@ -61,7 +61,8 @@ cdef inline bint _is_at_rest(const Connection* c) noexcept nogil:
 cdef class BusyReplies(BusyHandler):
     """Serves the clients of `executor` while one of its scripts runs."""
 
-    def __cinit__(self, Executor executor not None):
+    def __cinit__(self, Executor executor not None, answer_kills):
+        self.answer_kills = answer_kills
         self.executor = executor
         self.connections = executor.connections
 

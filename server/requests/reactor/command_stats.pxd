@@ -1,4 +1,4 @@
-"""The counts of commands and replies, per-command statistics, and the commands for SLOWLOG and MONITOR.
+"""The counts of commands, per-command statistics, and the commands for SLOWLOG and MONITOR.
 
 A command is timed from the end of the one before it, so that it costs one reading of the clock.
 """
@@ -47,28 +47,23 @@ cdef class CommandStats:
     cdef public int64_t slow_ns
     cdef public bint monitored
     cdef readonly set monitors
-    cdef public object on_report
+    cdef readonly list watchers
 
-    cdef inline void answer(self, Connection* c) noexcept nogil:
-        """A command has its reply in this round."""
-        self.processed += 1
-        count_commands(c, 1, 1)
+    cdef inline void add(self, Connection* c, size_t commands) noexcept nogil:
+        """Commands have been taken from a connection's input."""
+        self.processed += commands
+        count_commands(c, commands)
 
     cdef inline void refuse(self, Connection* c) noexcept nogil:
-        """The same for one that was not run."""
-        self.answer(c)
+        """The same for one that is answered without being run."""
+        self.add(c, 1)
         self.failed += 1
 
     cdef inline void retract(self, Connection* c, size_t start) noexcept nogil:
-        """Undo `answer`, and remove the reply from `start` on: the command begins again."""
+        """Undo `add`, and remove the reply from `start` on: the command begins again."""
         self.processed -= 1
-        count_commands(c, -1, -1)
+        count_commands(c, -1)
         c.output.size = start
-
-    cdef inline void add(self, Connection* c, size_t commands) noexcept nogil:
-        """Commands whose replies are not part of this round."""
-        self.processed += commands
-        count_commands(c, commands, 0)
 
     cdef inline void call(self, Connection* c, const Command* command) noexcept nogil:
         self.calls[command.index] += 1
@@ -82,6 +77,6 @@ cdef class CommandStats:
     # A command has been dealt with; its reply, if it has one yet, begins at `start`. `ran`: it was not refused or
     # passed on. `text` is the command as it was received.
     cdef void note(self, Connection* c, const Command* command, size_t start, Slice text, bint ran) noexcept nogil
-    # Keep commands for `on_report`: one that was slow, or with a negative duration any number for the monitors.
+    # Keep commands for the `watchers`: one that was slow, or with a negative duration any number for the monitors.
     cdef void report(self, Connection* c, Slice text, int64_t nanoseconds) noexcept nogil
     cdef int deliver(self) except -1

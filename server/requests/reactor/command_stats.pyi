@@ -1,5 +1,5 @@
 from collections.abc import Callable
-from typing import final
+from typing import Final, final
 
 from everwrite.server.requests.connections.client import Client
 
@@ -7,7 +7,7 @@ from everwrite.server.requests.connections.client import Client
 class CommandStats:
     slow_ns: int
     monitored: bool
-    on_report: Callable[[bytes, bool, int, str, str, int, int], object]
+    watchers: Final[list[Callable[[bytes, bool, int, str, str, int, int], object]]]
     @property
     def monitors(self) -> set[Client]: ...
     @property

@@ -27,15 +27,15 @@ cdef dict _INDEXES = {row.name: index for index, row in enumerate(TABLE)}
 cdef class CommandStats:
     """Statistics of the commands that this node executes.
 
-    `on_report(text, has_contexts, database, address, name, unix_ns, nanoseconds)` is called within the tick for each
-    command that took `slow_ns` or longer. While `monitored`, it also gets all received commands, several at a time,
-    with negative `nanoseconds`. `address` is empty for commands that came from another node. `monitors` is for the
-    clients that watch.
+    The `watchers` are called within the tick with (text, has_contexts, database, address, name, unix_ns, nanoseconds)
+    of each command that took `slow_ns` or longer. While `monitored`, they also get all received commands, several at a
+    time, with negative `nanoseconds`. `address` is empty for commands that came from another node. `monitors` is for
+    the clients that watch.
     """
 
     def __cinit__(self, Connections connections not None):
         self.connections = connections
-        self.monitors = set()
+        self.monitors, self.watchers = set(), []
         self.slow_ns = INT64_MAX
         self.tallies = <Tally*>calloc(COMMANDS_MAX, sizeof(Tally))
         if self.tallies == NULL:
@@ -86,7 +86,9 @@ cdef class CommandStats:
                 client = self.connections.clients_by_id.get(get_u64(&reader))
                 name = client.name if client is not None else ""
                 at_ns = get_u64(&reader)
-                self.on_report(text, has_contexts, database, address, name, at_ns, <int64_t>get_u64(&reader))
+                nanoseconds = <int64_t>get_u64(&reader)
+                for watcher in self.watchers:
+                    watcher(text, has_contexts, database, address, name, at_ns, nanoseconds)
         except Exception:
             logging.getLogger("everwrite.frontend").exception("a command could not be reported")
         finally:

@@ -37,7 +37,7 @@ cdef class DiskWaits:
     cdef Buffer parked                  # of ParkedCommand
     cdef int64_t due_ns                 # the earliest of them; 0: there are none
     cdef uint64_t commands_parked
-    cdef object on_damage               # see `Frontend.set_damage_handler`
+    cdef object on_damage               # see `Frontend`
 
     # Whether the parsed command has to wait. `following`: the input behind it. Needs the store's lock.
     cdef bint park(self, Connection* c, const Command* command, Slice following) noexcept nogil

@@ -59,7 +59,8 @@ cdef const char* repair_refusal(const Connection* c) noexcept nogil:
 cdef class DiskWaits:
     """The parked commands of `connections`, which run on `store`."""
 
-    def __cinit__(self, Store store, Connections connections):
+    def __cinit__(self, Store store, Connections connections, on_damage):
+        self.on_damage = on_damage
         self.connections = connections
         self.readahead = Readahead(store)
         buffer_init(&self.parked)

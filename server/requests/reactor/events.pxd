@@ -13,6 +13,7 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
 from everwrite.util.coding cimport Buffer, Slice
 
@@ -33,7 +34,7 @@ cdef class Events:
     cdef bint releasing
     cdef readonly uint64_t dropped
     # Observation of handlers:
-    cdef Call* call                     # the executor's, which has the hooks
+    cdef CallFrame frame                # its `call` has the hooks
     cdef uint8_t watched[COMMANDS_MAX]
     cdef Buffer existed                 # a byte for each key of the observed command
     cdef uint64_t timestamp_before

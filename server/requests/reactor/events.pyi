@@ -2,6 +2,7 @@ from collections.abc import Container
 from typing import final
 
 from everwrite.keys.change_cursor import ChangeCursor
+from everwrite.server.requests.routing.call_frame import CallFrame
 from everwrite.server.requests.routing.held_replies import HeldReplies
 
 @final
@@ -13,7 +14,7 @@ class MessageGate:
 class Events:
     watches_evictions: bool
     changes: ChangeCursor | None
-    def __new__(cls, replies: HeldReplies) -> Events: ...
+    def __new__(cls, replies: HeldReplies, frame: CallFrame) -> Events: ...
     @property
     def staged(self) -> list[tuple[int, bytes, bytes]]: ...
     @property

@@ -24,6 +24,7 @@ from everwrite.server.requests.connections.client cimport Client
 from everwrite.server.requests.connections.connection cimport (
     AWAITS_ATTEMPT, KEPT_BUFFER_BYTES, Connection, is_open, monotonic_ns,
 )
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
 from everwrite.server.requests.routing.leaders cimport ROLE_HOLDER, ROLE_NONE
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, LEVEL_ONE, PARTITION_ANY
@@ -142,7 +143,8 @@ cdef class _Pending:
 cdef class Events:
     """Passes what the commands of a frontend announce to a `pubsub.service.PubSub`."""
 
-    def __cinit__(self, HeldReplies replies not None):
+    def __cinit__(self, HeldReplies replies not None, CallFrame frame not None):
+        self.frame = frame
         self.store = replies.store
         self.connections = replies.connections
         self.replies = replies
@@ -185,11 +187,11 @@ cdef class Events:
         for index in range(COMMANDS_MAX):
             self.watched[index] = index in indexes
             self.scripts[index] = index in scripts
-        self.call.observer = <void*>self
-        self.call.prepare = self.call.observe = NULL
+        self.frame.call.observer = <void*>self
+        self.frame.call.prepare = self.frame.call.observe = NULL
         if indexes or scripts:
-            self.call.prepare = _prepare
-            self.call.observe = _observe
+            self.frame.call.prepare = _prepare
+            self.frame.call.observe = _observe
 
     def watch_expiry(self, bint on):
         """Report the keys that expire from now on to `listener.expired`, or stop to."""

@@ -3,10 +3,9 @@
 cimport cython
 from libc.stdint cimport int64_t, uint8_t
 
-from everwrite.crdt.clock cimport Vector
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.auth.policy cimport Policy
-from everwrite.server.commands.resp.dispatch cimport Call, Command
+from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.replication.protocol.reply_log cimport ReplyLog
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.connections.connections cimport Connections
@@ -20,6 +19,7 @@ from everwrite.server.requests.reactor.redirects cimport Redirects
 from everwrite.server.requests.reactor.shedding cimport Shedding
 from everwrite.server.requests.reactor.store_round cimport StoreRound
 from everwrite.server.requests.routing.blocking cimport Blocking
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.forwarding cimport Forwarder
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
 from everwrite.server.requests.routing.leaders cimport Leaders
@@ -28,7 +28,7 @@ from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
 from everwrite.server.requests.routing.quorums cimport Quorums
 from everwrite.server.requests.routing.script_scope cimport ScriptScope
 from everwrite.server.requests.routing.transactions cimport Transactions
-from everwrite.util.coding cimport Buffer, Slice
+from everwrite.util.coding cimport Slice
 
 
 @cython.final
@@ -55,13 +55,9 @@ cdef class Executor:
     cdef Admission admission
     cdef Evictions evictions
     cdef StoreRound round
-    cdef Buffer retry                   # of `call`
     cdef bint waking                    # it runs the attempts of woken clients
     cdef bint resolves                  # reads of keys with several values go up to Python
-    cdef Call call
-    cdef object host                    # owns `call.host`
-    cdef Buffer scratch
-    cdef Vector seen                    # by the session's command that runs
+    cdef CallFrame frame
     cdef object encode_token            # positions to text; None: Python answers EW.TOKEN
     cdef const Command* token_command
     cdef int prefetched                 # commands of the pipeline, from the current one on

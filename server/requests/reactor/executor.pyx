@@ -2,12 +2,10 @@
 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.stdlib cimport calloc, free
 from libc.string cimport strlen
 
-from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
+from everwrite.crdt.clock cimport vector_dict, vector_lower, vector_raise
 from everwrite.server.commands.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, authorize_nested
-from everwrite.server.commands.handlers.noop_writes cimport NOOP_RUNS, NoopRun
 from everwrite.server.commands.resp.dispatch cimport (
     Call, Command, Family, arity_fits, check_call, command_of, find_command, reply_unknown, run_command,
 )
@@ -16,6 +14,7 @@ from everwrite.server.commands.resp.replies cimport forget_damage, is_word
 from everwrite.server.commands.resp.resp cimport (
     REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_array, reply_bulk, reply_error, reply_integer, reply_raw,
 )
+from everwrite.server.replication.protocol.reply_log cimport ReplyLog
 from everwrite.server.requests.connections.access cimport anonymous_excess, judge_command
 from everwrite.server.requests.connections.buffer_budget cimport REPLY_BYTES_MIN
 from everwrite.server.requests.connections.client cimport (
@@ -28,7 +27,7 @@ from everwrite.server.requests.connections.connection cimport (
     input_waiting, is_dead, is_open, is_parked, is_skipped, monotonic_ns, must_wait, output_waiting,
 )
 from everwrite.server.requests.connections.context cimport adopt_context, carries_contexts, put_vector, strip_context
-from everwrite.server.requests.connections.counts cimport count_call, count_commands, note_command
+from everwrite.server.requests.connections.counts cimport count_call, note_command
 from everwrite.server.requests.connections.databases cimport call_database
 from everwrite.server.requests.connections.pending cimport (
     pending_await, pending_brief, pending_end, pending_limit, pending_readmit,
@@ -65,7 +64,7 @@ from everwrite.server.requests.routing.sessions cimport session_begin
 from everwrite.server.requests.routing.stopped_store cimport correct_disk_error, reply_stopped, stopped_by_damage
 from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_MULTI, fail_transaction
 from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_slice, put_bytes, slice_of
 
 cdef enum:
     COMMANDS_PER_TURN_MAX = 1024        # of one connection, before the others get theirs
@@ -110,23 +109,28 @@ cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t repl
 cdef bint _queues_into_full_database(Executor executor, const Connection* c, const Command* command) noexcept nogil:
     """Whether EXEC would refuse the parsed command for maxmemory. False if another node may run it."""
     cdef Call call
-    if executor.call.memory == NULL or executor.quorums.members > 1 or executor.levels.home_count:
+    if executor.frame.call.memory == NULL or executor.quorums.members > 1 or executor.levels.home_count:
         return False
     if executor.transactions.verb_of(command) != VERB_EFFECT or not arity_fits(command, c.parser.count):
         return False
     executor.round.lock()
     executor.evictions.before_command()
     call.args, call.count, call.database = c.parser.args, c.parser.count, c.transaction.database
-    return (<MemoryLimits>executor.call.memory).refuses(command, &call)
+    return (<MemoryLimits>executor.frame.call.memory).refuses(command, &call)
 
 
 @cython.final
 cdef class Executor:
     """Runs the commands of a frontend's connections, a round at a time, under one lock of the store."""
 
-    def __cinit__(self, HeldReplies replies, Forwarder forwarder, PythonCommands python, Shedding shedding):
+    def __cinit__(
+        self, HeldReplies replies, Forwarder forwarder, PythonCommands python, Shedding shedding, ReplyLog reply_log,
+        on_damage, encode_token,
+    ):
         cdef KeyAdmission keys = forwarder.keys
-        cdef Evictor evictor = Evictor(replies.store, replies.levels)
+        self.frame = forwarder.blocking.frame
+        self.reply_log = reply_log
+        self.encode_token = encode_token
         self.store = replies.store
         self.connections = replies.connections
         self.levels = replies.levels
@@ -137,54 +141,34 @@ cdef class Executor:
         self.forwarder = forwarder
         self.python = python
         self.shedding = shedding
-        self.script_scope = ScriptScope(self.reads, KeySpread(forwarder.routes), keys)
-        self.script_scope.call = &self.call
-        self.script_scope.seen = &self.seen
+        self.script_scope = ScriptScope(self.frame, self.reads, KeySpread(forwarder.routes), keys)
         self.policy = forwarder.policy
-        self.call.policy = <void*>self.policy
-        self.call.authorize = authorize_nested
+        self.frame.call.policy = <void*>self.policy
+        self.frame.call.authorize = authorize_nested
         self.stats = CommandStats(self.connections)
-        self.disk_waits = DiskWaits(self.store, self.connections)
+        self.disk_waits = DiskWaits(self.store, self.connections, on_damage)
         self.redirects = Redirects(forwarder.routes, self.levels)
-        evictor.call = &self.call
-        self.events = Events(replies)
-        self.events.call = &self.call
+        self.events = Events(replies, self.frame)
         self.transactions = forwarder.transactions
         self.blocking = forwarder.blocking
         self.round = StoreRound(self.events)
-        self.evictions = Evictions(evictor, self.round)
+        self.evictions = Evictions(Evictor(self.store, self.levels, self.frame), self.round)
         self.admission = Admission(self.round, keys, self.transactions, shedding)
-        self.transactions.template = self.blocking.template = &self.call
-        buffer_init(&self.retry)
-        self.call.retry = &self.retry
-        buffer_init(&self.scratch)
-        vector_init(&self.seen)
         self.token_command = find_command(bytes_slice(b"EW.TOKEN"))
-        self.call.cursors = &self.admission.cursors
-        self.call.noop_runs = calloc(NOOP_RUNS, sizeof(NoopRun))
-        self.call.scratch = &self.scratch
-        self.call.databases = self.levels.databases
-        if self.call.noop_runs == NULL:
-            raise MemoryError("out of memory")
-
-    def __dealloc__(self):
-        buffer_free(&self.scratch)
-        buffer_free(&self.retry)
-        vector_free(&self.seen)
-        free(self.call.noop_runs)
+        self.frame.call.cursors = &self.admission.cursors
 
     # -- rounds
 
     cdef void begin_round(self, int64_t ends_ns) noexcept nogil:
         self.round.begin(ends_ns)
-        self.call.partition_bits = self.quorums.ring_bits
-        self.call.serving = self.quorums.serving
-        self.call.sharded = self.quorums.sharded
+        self.frame.call.partition_bits = self.quorums.ring_bits
+        self.frame.call.serving = self.quorums.serving
+        self.frame.call.sharded = self.quorums.sharded
 
     cdef void end_round(self) noexcept nogil:
         self.round.end()
-        if self.scratch.capacity > KEPT_BUFFER_BYTES:
-            buffer_free(&self.scratch)
+        if self.frame.scratch.capacity > KEPT_BUFFER_BYTES:
+            buffer_free(&self.frame.scratch)
 
     # -- commands
 
@@ -320,7 +304,9 @@ cdef class Executor:
             self._divert(c, command, verdict, text)
         if is_parked(c):
             return 0
-        if runs and c.batch.token and command != NULL and self.blocking.may_block[command.index] and self.call.blocks:
+        if runs and c.batch.token and command != NULL and self.blocking.may_block[command.index] and (
+            self.frame.call.blocks
+        ):
             # Its sender attempts it again, and the reply that says so is no error.
             self.stats.note(c, NULL, c.output.size, text, runs)
         else:
@@ -338,7 +324,7 @@ cdef class Executor:
         if (sent or c.transaction.results.size) and self._denies(c, command):
             self.stats.note(c, command, start, text, False)
         elif c.session.subscribed and c.session.protocol == 2 and self.events.answer_subscriber(c, command):
-            self.stats.answer(c)
+            self.stats.add(c, 1)
         elif (c.socket.clustered or c.socket.sentinel) and sent and self.redirects.refuses(c, command):
             fail_transaction(c)
             self._refuse(c, self.redirects.error)
@@ -364,7 +350,7 @@ cdef class Executor:
         elif command != NULL:
             note_command(c, command.index)
         if c.request.size == 0:
-            self.stats.answer(c)
+            self.stats.add(c, 1)
         if reply.failed:
             self.connections.drop(c)
         return True
@@ -435,10 +421,9 @@ cdef class Executor:
     cdef void _block(self, Connection* c, size_t start) noexcept nogil:
         """Block a client whose command has found nothing, and remove the reply from `start` on."""
         c.output.size = start
-        count_commands(c, 0, -1)
         pending_end(c)
         discard_credit(c)
-        self.blocking.block(c, 0, self.call.block_ms, buffer_slice(&self.retry))
+        self.blocking.block(c, 0, self.frame.call.block_ms, buffer_slice(&self.frame.retry))
 
     cdef void _refuse(self, Connection* c, const char* why) noexcept nogil:
         reply_error(self.connections.begin_reply(c), why)
@@ -496,37 +481,36 @@ cdef class Executor:
 
     cdef void _execute(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil:
         """Run the command that the connection's parser holds, or hand it up."""
+        cdef Call* call = &self.frame.call
         cdef Reply* reply = self.connections.begin_reply(c)
         cdef size_t start
-        self.stats.answer(c)
-        self.call.args = c.parser.args
-        self.call.count = c.parser.count
-        self.call.reply = reply
-        self.call.database = call_database(c, command, self.levels.databases)
-        self.call.user = buffer_slice(&c.session.user)
-        self.call.client_id = c.id
+        self.stats.add(c, 1)
+        call.args = c.parser.args
+        call.count = c.parser.count
+        call.reply = reply
+        call.database = call_database(c, command, self.levels.databases)
+        call.user = buffer_slice(&c.session.user)
+        call.client_id = c.id
         if command == NULL:
             if is_word(c.parser.args[0], b"POST") or is_word(c.parser.args[0], b"HOST:"):
-                count_commands(c, 0, -1)
                 self.break_off(c, b"ERR this is not an HTTP port")
             else:
-                reply_unknown(&self.call)
+                reply_unknown(call)
         else:
             self.stats.call(c, command)
             if command.family == Family.FAMILY_CONTROL:
                 if command == self.token_command and c.session.causal and c.parser.count == 1 and self._tell_token(c):
                     return
-                if check_call(command, &self.call):
-                    count_commands(c, 0, -1)
+                if check_call(command, call):
                     self.python.hand_up(c, HANDED_BYTES_MAX, False)
                 return
             count_call(c, command.family, self.connections.now_ns)
             if command.family == Family.FAMILY_CONNECTION:
                 start = c.output.size
-                run_command(self.store, command, &self.call)
+                run_command(self.store, command, call)
                 self._take_limit(c)
                 if self.events.has_staged:
-                    self.events.settle(c, &self.call, 0, start, False)
+                    self.events.settle(c, call, 0, start, False)
             elif self.replies.store_failed or stopped_by_damage(self.store):
                 self.stats.failed += 1
                 reply_stopped(reply, self.store, False)
@@ -538,6 +522,7 @@ cdef class Executor:
             self.connections.drop(c)
 
     cdef void _run_on_store(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil:
+        cdef Call* call = &self.frame.call
         cdef size_t start = c.output.size, first, spans = c.held.spans.size
         cdef uint64_t before, settled = self.events.settled
         cdef bint changed, session = c.session.causal and is_data_command(command, &c.parser)
@@ -547,20 +532,20 @@ cdef class Executor:
         before = self.store.keyspace.last_timestamp()
         self.follows_write = before != self.round.timestamp
         if session and carries_contexts(c):
-            reply_array(self.call.reply, 2)
+            reply_array(call.reply, 2)
         first = c.output.size
-        self.retry.size = self.call.blocks = 0
+        self.frame.retry.size = call.blocks = 0
         self.script_scope.begin(c)
         if not command.only_key:
             self.script_scope.spread.begin(command, &c.parser, self.connections.now_ns)
         if not self._call(c, command, level) or (session and self.script_scope.is_trial()) or (
-            self.call.unresolved and self.resolves and command.family == Family.FAMILY_READ
+            call.unresolved and self.resolves and command.family == Family.FAMILY_READ
         ):
-            self.stats.retract(c, start)
             if session:
+                self.stats.retract(c, start)
                 self._defer(c)
             else:
-                self.stats.add(c, 1)
+                c.output.size = start
                 self.python.hand_up(c, HANDED_BYTES_MAX, True)
             return
         self.took_long = command.long_
@@ -575,15 +560,15 @@ cdef class Executor:
             self.stats.retract(c, start)
             return_batch(c, BATCH_REPLY_WITHHELD)
             return
-        correct_disk_error(self.call.reply, first, self.store, command.family == Family.FAMILY_WRITE, changed)
+        correct_disk_error(call.reply, first, self.store, command.family == Family.FAMILY_WRITE, changed)
         if self.blocking.queue_count and (changed or self.blocking.may_block[command.index]):
             self.blocking.note_write(command, &c.parser)
-        if self.call.blocks and self.blocking.may_block[command.index]:
+        if call.blocks and self.blocking.may_block[command.index]:
             if not c.batch.token:
                 self._block(c, first)
                 return
             c.output.size = first
-            self.blocking.reply_blocks(self.call.reply, self.call.block_ms, buffer_slice(&self.retry))
+            self.blocking.reply_blocks(call.reply, call.block_ms, buffer_slice(&self.frame.retry))
         if command.family == Family.FAMILY_WRITE and (changed or level):
             session_note_write(c, self.store.keyspace.last_timestamp())
         if session:
@@ -591,43 +576,44 @@ cdef class Executor:
         if c.batch.request_id and (may_write(command) or c.batch.flags & FLAG_RECORD_READS):
             self.reply_log.record(
                 c.batch.request_id, c.counts.commands - 1, self.store.keyspace.last_timestamp(),
-                slice_of(c.output.data + start, 0 if self.call.reply.failed else c.output.size - start),
+                slice_of(c.output.data + start, 0 if call.reply.failed else c.output.size - start),
             )
         if level or self.store.keyspace.last_timestamp() > self.replies.synced:
             self.replies.note(c, command, text, start, level, changed)
         if session and not carries_contexts(c):
             if c.held.spans.size > spans:
                 # This node's writes join the token when the reply is released.
-                vector_lower(&self.seen, self.store.keyspace.own_origin, 0)
-            self.call.reply.failed |= not session_learn(c, &self.seen, &self.store.keyspace.horizon.base)
+                vector_lower(&self.frame.seen, self.store.keyspace.own_origin, 0)
+            call.reply.failed |= not session_learn(c, &self.frame.seen, &self.store.keyspace.horizon.base)
         pending_end(c)
         # Last, so that the reply does not wait for the evictions.
         self.evictions.after_command()
 
     cdef bint _call(self, Connection* c, const Command* command, int level) noexcept nogil:
         """Run a command's handler. False: it was not run, because its session has to wait."""
+        cdef Call* call = &self.frame.call
         cdef int64_t manual_ms = self.store.clock.manual_ms
         cdef size_t start = c.output.size
         cdef uint64_t before
         cdef bint leased = self.leaders.governs(level, c.batch.flags), ready = True, changed
-        self.call.level = level
-        self.call.leased = leased
+        call.level = level
+        call.leased = leased
         if leased:
             # A pause of the process must not carry the command past the end of the lease.
             self.store.clock.manual_ms = self.leaders.wall_ms
             self.store.clock.ordering = True
         if c.session.causal and is_data_command(command, &c.parser):
-            ready = session_begin(self.store, self.levels, c, command, &self.seen)
+            ready = session_begin(self.store, self.levels, c, command, &self.frame.seen)
         # A session's dependencies are no write of the command.
         before = self.store.keyspace.last_timestamp()
         if ready:
-            self.call.selectable = &c.batch.selectable[0] if c.batch.selects else NULL
-            run_command(self.store, command, &self.call)
-            self.call.selectable = NULL
+            call.selectable = &c.batch.selectable[0] if c.batch.selects else NULL
+            run_command(self.store, command, call)
+            call.selectable = NULL
         if self.events.has_staged:
             # A discarded EVAL_RO may have stored its script.
             changed = self.store.keyspace.last_timestamp() != before and not self.script_scope.stale
-            self.events.settle(c, &self.call, level, start, changed)
+            self.events.settle(c, call, level, start, changed)
         if leased:
             self.store.clock.manual_ms = manual_ms
             self.store.clock.ordering = False
@@ -635,19 +621,19 @@ cdef class Executor:
 
     cdef void _end_session_command(self, Connection* c, size_t start, bint changed) noexcept nogil:
         """Complete `seen` for the reply that begins at `start`, and append it if the command was forwarded."""
-        cdef Reply* reply = self.call.reply
+        cdef Reply* reply = self.frame.call.reply
         cdef size_t first = start + (4 if carries_contexts(c) else 0)
         if first >= c.output.size or c.output.data[first] == b"-":
             # The session must not wait for what may never come of a failed command.
-            self.seen.size = 0
+            self.frame.seen.size = 0
         elif changed:
             reply.failed |= vector_raise(
-                &self.seen, self.store.keyspace.own_origin, self.store.keyspace.last_timestamp()
+                &self.frame.seen, self.store.keyspace.own_origin, self.store.keyspace.last_timestamp()
             ) < 0
         if carries_contexts(c):
-            self.scratch.size = 0
-            reply.failed |= put_vector(&self.scratch, &self.seen) != 0
-            reply_bulk(reply, buffer_slice(&self.scratch))
+            self.frame.scratch.size = 0
+            reply.failed |= put_vector(&self.frame.scratch, &self.frame.seen) != 0
+            reply_bulk(reply, buffer_slice(&self.frame.scratch))
 
     cdef bint _tell_token(self, Connection* c) noexcept with gil:
         """Answer EW.TOKEN within the round, so that it leaves with the reply before it. False: it was not."""
@@ -658,17 +644,18 @@ cdef class Executor:
         except Exception:
             # The handler runs into the same error, and reports it.
             return False
-        reply_bulk(self.call.reply, bytes_slice(token))
+        reply_bulk(self.frame.call.reply, bytes_slice(token))
         return True
 
     cdef void _take_limit(self, Connection* c) noexcept nogil:
         """Go by how long a command says that its client waits."""
-        if self.call.limits_all:
-            session_set_deadline(c, self.call.limit_ns)
+        cdef Call* call = &self.frame.call
+        if call.limits_all:
+            session_set_deadline(c, call.limit_ns)
             connection_stamp(c)
-        elif self.call.limit_ns:
-            pending_limit(c, self.call.limit_ns)
-        self.call.limit_ns = self.call.limits_all = 0
+        elif call.limit_ns:
+            pending_limit(c, call.limit_ns)
+        call.limit_ns = call.limits_all = 0
 
     cdef void _defer(self, Connection* c) noexcept nogil:
         """Let Python see to a command: no single node answers for all that it is about, or its session has to wait."""
@@ -682,7 +669,6 @@ cdef class Executor:
         discard_credit(c)
         if goes_back:
             # Waiting here would hold up the other clients of the batch.
-            count_commands(c, 0, 1)
             reply_integer(&self.connections.reply_writer, 0)
         else:
             if c.batch.request_id:
@@ -694,7 +680,6 @@ cdef class Executor:
     cdef void break_off(self, Connection* c, const char* error) noexcept nogil:
         self.connections.touch(c)
         self.stats.protocol_errors += 1
-        count_commands(c, 0, 1)
         self.connections.reply_writer.out = &c.output
         self.connections.reply_writer.failed = 0
         self.connections.reply_writer.limit = c.output.size + REPLY_BYTES_MIN

@@ -7,7 +7,6 @@ Thread safety: none; everything is called from the thread of the trio loop. Othe
 """
 
 cimport cython
-from cpython.ref cimport PyObject
 from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport memset
@@ -21,6 +20,7 @@ from everwrite.server.commands.scripting.interpreter cimport Interpreter
 from everwrite.server.common.util.alarm cimport Alarm
 from everwrite.server.common.util.poller cimport Interest, poller_add
 from everwrite.server.replication.protocol.reply_log cimport ReplyLog
+from everwrite.server.replication.replicator.syncer cimport Syncer
 from everwrite.server.replication.replicator.watchdog cimport Watchdog
 from everwrite.server.requests.connections.client cimport session_adopt, session_raise, session_select
 from everwrite.server.requests.connections.connection cimport (
@@ -43,6 +43,7 @@ from everwrite.server.requests.reactor.redirects cimport Redirects
 from everwrite.server.requests.reactor.rounds cimport TICK_NS_MAX, Rounds
 from everwrite.server.requests.reactor.shedding cimport Shedding
 from everwrite.server.requests.routing.blocking cimport Blocking, Waiter, WaitQueue
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.followers cimport Followers
 from everwrite.server.requests.routing.forwarding cimport Forwarder
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
@@ -87,6 +88,26 @@ cdef class Frontend:
     answered with an error.
 
     `clients_max` bounds the connections; `buffer_bytes_max` the memory of all their buffers together.
+
+    `peers` is an `Outbound`, through which it reaches other nodes; None: there are none. It gets these calls:
+
+    - `replicate(members)`: clients have changed the store. `members` is as `awaited_members`.
+    - `ask(number, level, parts, seconds)`, once a tick and level for quorum reads. Each part (mask, answers, question)
+      is for `answers` other members of the mask. `answered` has to follow within so many seconds.
+    - `send_batch(number, member, level, protocol, timeout_ns, count, text, flags)`. `forwarded` has to follow until
+      `more` is False, or `forward_lost`. With a `reply_log`, the target's tenure may be a further argument.
+    - `send_call(number, member, token)` in its place for a batch with the flag CALL. False: the call was cancelled.
+    - `on_orphaned()`: the target of a batch with a tenure has failed, and the batch waits for `resolve`.
+    - `on_served`: see `serve_forward`.
+
+    Args:
+        host: The node's services for command handlers, as `StoreCall.host`.
+        syncer: Commits the log at the durability `always`; by default it starts its own. `close_all` closes it.
+        reply_log: Records the replies to other nodes' writes.
+        watchdog: Commands wait beyond the request timeout during its grace periods.
+        answer_kills: A busy script calls it for the requests of other nodes; see `Monitors.answer_kills`.
+        on_damage: Called when a command meets a damaged table. If it returns True, the command is retried.
+        encode_token: Gives the text of a session's token for its positions, to answer EW.TOKEN within a round.
     """
 
     cdef readonly Quorums quorums
@@ -111,7 +132,8 @@ cdef class Frontend:
     cdef Executor executor
     cdef Admission admission
     cdef Rounds rounds
-    cdef public object on_write         # `serve` calls it when clients have changed the store
+    cdef CallFrame frame
+    cdef object peers
     cdef uint64_t ticks
     cdef Alarm alarm
     cdef Source alarm_source
@@ -119,7 +141,12 @@ cdef class Frontend:
     cdef int64_t expire_ns
     cdef dict pauses                    # by holder: whether writes and reads are paused
 
-    def __cinit__(self, Store store not None, handler, *, clients_max=10000, buffer_bytes_max=1 << 30):
+    def __cinit__(
+        self, Store store not None, handler, *, peers=None, host=None, Syncer syncer=None, ReplyLog reply_log=None,
+        Watchdog watchdog=None, answer_kills=None, on_damage=None, encode_token=None, clients_max=10000,
+        buffer_bytes_max=1 << 30,
+    ):
+        self.peers = peers
         self.pauses = {}
         self.stalls = Stalls()
         self.quorums = Quorums()
@@ -127,16 +154,19 @@ cdef class Frontend:
         self.shedding = Shedding()
         self.connections = Connections(clients_max, buffer_bytes_max)
         self.leaders = Leaders(self.quorums, store.clock)
-        self.levels = Levels(self.leaders)
+        self.levels = Levels(self.leaders, Watchdog() if watchdog is None else watchdog)
+        self.frame = CallFrame(self.levels, host)
         self.leaders.last_led = max(store.keyspace.last_timestamp(), 1)
         self.routes = Routes(self.quorums, self.leaders)
-        self.reads = QuorumReads(store, self.connections, self.levels, self.leaders)
-        self.replies = HeldReplies(store, self.connections, self.levels, self.leaders)
+        self.reads = QuorumReads(store, self.connections, self.levels, self.leaders, peers)
+        self.replies = HeldReplies(store, self.connections, self.levels, self.leaders, syncer)
         self.followers = Followers(self.replies)
-        self.blocking = Blocking(store, self.connections, self.levels, self.routes)
+        self.blocking = Blocking(store, self.connections, self.levels, self.routes, self.frame, peers)
         self.forwarder = Forwarder(self.connections, self.levels, self.routes, self.reads, self.blocking)
         self.python = PythonCommands(self.connections, handler)
-        self.executor = Executor(self.replies, self.forwarder, self.python, self.shedding)
+        self.executor = Executor(
+            self.replies, self.forwarder, self.python, self.shedding, reply_log, on_damage, encode_token
+        )
         self.pipelined = Pipelined(self.executor)
         self.events = self.executor.events
         self.admission = self.executor.admission
@@ -148,8 +178,8 @@ cdef class Frontend:
         self.rounds = Rounds(self.executor)
         self.scripts = Interpreter(store)
         self.scripts.scope = self.executor.script_scope
-        self.scripts.busy_handler = BusyReplies(self.executor)
-        self.executor.call.scripts = <void*>self.scripts
+        self.scripts.busy_handler = BusyReplies(self.executor, answer_kills)
+        self.frame.call.scripts = <void*>self.scripts
         self.alarm = Alarm()
         self.alarm_source.kind = SourceKind.SOURCE_WAKE
         self.alarm_source.descriptor = self.alarm.descriptor
@@ -167,10 +197,10 @@ cdef class Frontend:
         self.connections.wake_up()
 
     def serve(self):
-        """Tick, unless a tick is at work, and act on the result: call `on_write`, and announce what is left to do."""
+        """Tick, unless a tick is at work, then have its writes replicated, and announce what is left to do."""
         cdef int state = 0 if self.connections.ticking else self.tick()
-        if state & WROTE and self.on_write is not None:
-            self.on_write()
+        if state & WROTE and self.peers is not None:
+            self.peers.replicate(self.followers.awaited())
         if state & MORE:
             self.connections.wake_up()
 
@@ -236,7 +266,7 @@ cdef class Frontend:
         self.forwarder.queue.expire(now)
         self.reads.expire(now)
         if self.followers.note_slow(now):
-            self.rounds.wrote = True    # for `on_write`, which sends to them
+            self.rounds.wrote = True    # for `replicate`, which sends to them
             self.connections.wake_up()
         self.replies.expire(now)
         self.replies.release()
@@ -454,43 +484,19 @@ cdef class Frontend:
         """Whether the running command will be rolled back without a reply, because of its undeclared keys."""
         return self.executor.script_scope.is_trial()
 
-    def set_host(self, host):
-        """Give command handlers the node's services, as `StoreCall.host`."""
-        self.executor.host = host
-        self.executor.call.host = <PyObject*>host
-
-    def set_token_encoder(self, encode):
-        """Answer EW.TOKEN within a round: `encode(positions)` gives the text of a session's token."""
-        self.executor.encode_token = encode
-
     # -- levels and quorums
 
-    def set_levels(self, asker, *, consistency, double timeout_seconds, buckets=None):
-        """Say whom to ask, the level of commands that name none, and how long a command may wait (seconds).
+    def set_levels(self, *, consistency, double timeout_seconds, buckets=None):
+        """Set the level of commands that name none, and how long a command may wait (seconds).
 
-        `buckets`: the level of such commands by prefix of their keys. `asker(number, level, parts, seconds)` is called
-        once a tick and level for quorum reads. Each part (mask, answers, question) is sent to `answers` other members
-        of the mask; `answered` is called for all of them, once, within so many seconds.
+        `buckets`: the level of such commands by prefix of their keys.
         """
-        self.reads.asker = asker
         self.levels.configure(consistency, buckets or {}, timeout_seconds)
-
-    def set_watchdog(self, Watchdog watchdog not None, answer_kills=None):
-        """Let commands wait beyond the request timeout during the grace periods of `watchdog`.
-
-        A busy script calls `answer_kills` for the requests of other nodes; see `Monitors.answer_kills`.
-        """
-        self.levels.watchdog = watchdog
-        (<BusyReplies>self.scripts.busy_handler).answer_kills = answer_kills
-
-    def set_damage_handler(self, on_damage):
-        """Call `on_damage()` when a command meets a damaged table. If it returns True, the command is retried."""
-        self.executor.disk_waits.on_damage = on_damage
 
     def bar_keys(self, barred, explain, explain_record):
         """Refuse or forward commands on the keys of a `KeyFilter`; None: there are no rules. See `KeyGate`."""
         self.admission.gate = None if barred is None else KeyGate(barred, explain, explain_record)
-        self.executor.call.gate = NULL if barred is None else <void*>self.admission.gate
+        self.frame.call.gate = NULL if barred is None else <void*>self.admission.gate
         if barred:
             self.blocking.wake_barred(barred)
 
@@ -611,10 +617,6 @@ cdef class Frontend:
         """The `Syncer` whose commits release held replies; None unless the durability is `always`."""
         return self.replies.syncer
 
-    def awaits_sync(self, timestamp):
-        """Whether a reply may still be waiting for this node's fsync of its writes up to `timestamp`."""
-        return self.replies.synced < min(timestamp, self.replies.sync_wanted)
-
     def renew_lease(self, int64_t until_ns, ceiling):
         """This node's lease ends at this time of `time.monotonic_ns`, and allows timestamps below `ceiling`."""
         cdef bint lapsed = self.leaders.until_ns <= monotonic_ns()
@@ -644,17 +646,6 @@ cdef class Frontend:
         return found
 
     # -- forwarding
-
-    def set_forwarding(self, send_batch, on_served, send_call=None):
-        """Say who carries batches, and who is told what other nodes' batches were answered.
-
-        `send_batch(number, member, level, protocol, timeout_ns, count, text, flags)` sends a batch to the member of
-        that number; later `forwarded` and at last `forwarded(..., more=False)`, or `forward_lost`, is called for it.
-        For `on_served` see `serve_forward`. A batch with the flag CALL goes to `send_call(number, member, token)`.
-        """
-        self.forwarder.exchange.send_call = send_call
-        self.forwarder.exchange.send_batch = self.blocking.send_batch = send_batch
-        self.forwarder.exchange.on_served = self.blocking.on_served = on_served
 
     def set_routes(self, list coordinators not None, *, list moved=None):
         """Say who coordinates each partition: members' numbers in the order of preference; after `set_ring`.
@@ -695,14 +686,6 @@ cdef class Frontend:
         if not self.blocking.answered(number, b""):
             self.forwarder.exchange.lost(number, sent)
         self._settle()
-
-    def record_replies(self, ReplyLog log not None, on_orphaned):
-        """Record replies to other nodes' writes in `log`, and have this node's recorded.
-
-        `send_batch` then gets the target's tenure as a further argument. If the target of such a batch fails,
-        `on_orphaned()` is called, and the batch waits for `resolve`.
-        """
-        self.executor.reply_log, self.forwarder.exchange.on_orphaned = log, on_orphaned
 
     def unanswered(self):
         """The recorded batches under way: (number, the target's origin, tenure, age in seconds, orphaned, commands).
@@ -819,8 +802,8 @@ cdef class Frontend:
             "bytes_received": self.rounds.bytes_received,
             "bytes_sent": connections.traffic.bytes_sent,
             "buffer_bytes": connections.budget.used,
-            "keyspace_hits": executor.call.hits,
-            "keyspace_misses": executor.call.misses,
+            "keyspace_hits": self.frame.call.hits,
+            "keyspace_misses": self.frame.call.misses,
             "expired_keys": executor.store.keyspace.expired_keys,
             "scan_cursors": self.admission.cursors.used,
             "stalls": self.stalls.count,

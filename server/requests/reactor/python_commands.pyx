@@ -10,7 +10,6 @@ from everwrite.server.requests.connections.connection cimport (
     KEPT_BUFFER_BYTES, PENDING_DEFERRED, PENDING_HANDED, PENDING_NONE, Connection, is_dead, list_push, monotonic_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
-from everwrite.server.requests.connections.counts cimport count_commands
 from everwrite.server.requests.connections.latency cimport latency_note
 from everwrite.server.requests.connections.pending cimport pending_end, pending_enter
 from everwrite.server.requests.connections.subscriptions cimport is_subscription, may_chain
@@ -46,7 +45,6 @@ cdef class PythonCommands:
             failed |= put_slice(&self.handed_args, c.parser.args[i])
             if failed or self.handed_args.size - mark > bytes_max:
                 self.handed_args.size = mark
-                count_commands(c, 0, 1)
                 pending_end(c)
                 if failed:
                     reply_error(&self.connections.reply_writer, b"OOM out of memory; the command was not run")

@@ -13,7 +13,7 @@ from everwrite.server.requests.connections.connection cimport (
     RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, input_waiting, is_blocked, is_dead, is_deferred,
     is_open, monotonic_ns, must_wait, output_waiting,
 )
-from everwrite.server.requests.connections.counts cimport record_latency
+from everwrite.server.requests.connections.counts cimport record_latency, round_replies
 from everwrite.server.requests.connections.sockets cimport (
     close_after_output, connection_receive, discard_input, note_activity, note_full_input, socket_broken,
 )
@@ -217,8 +217,7 @@ cdef class Rounds:
 
     cdef void _finish_round(self) noexcept nogil:
         """Commit what the round wrote, then send the replies that need not wait."""
-        cdef size_t i
-        cdef uint64_t _n
+        cdef size_t i, replies, _n
         cdef int status = self._commit()
         cdef int64_t now = monotonic_ns()
         cdef Connection* c
@@ -226,14 +225,15 @@ cdef class Rounds:
             c = self.connections.take_touched(i)
             if is_dead(c):
                 continue
-            if status < 0 and c.counts.replies:
+            replies = round_replies(c) if status < 0 else 0
+            if replies:
                 # Reads of this round may have seen what is not durable: none of its replies goes out.
                 c.output.size = c.counts.mark
                 self.connections.reply_writer.out = &c.output
                 self.connections.reply_writer.failed = 0
                 self.connections.reply_writer.limit = c.output.size + REPLY_BYTES_MAX
-                self.executor.stats.failed += c.counts.replies
-                for _n in range(c.counts.replies):
+                self.executor.stats.failed += replies
+                for _n in range(replies):
                     reply_stopped(&self.connections.reply_writer, self.executor.store, True)
                 self.replies.let_go(c)
                 if self.connections.reply_writer.failed:

@@ -22,9 +22,7 @@ cdef class BatchExchange:
     cdef Leaders leaders
     cdef Routes routes
     cdef Caching caching
-    cdef object send_batch, send_call
-    cdef object on_served
-    cdef object on_orphaned
+    cdef object peers                   # see `Frontend`
     cdef dict tenures                   # (origin, start) of each member's newest tenure
     cdef Pacing pacing
     cdef Waves waves

@@ -63,7 +63,8 @@ cdef inline int64_t _held_until(const Batch* batch) noexcept nogil:
 cdef class BatchExchange:
     """Sends the batches of a `ForwardQueue`, and delivers their replies."""
 
-    def __cinit__(self, ForwardQueue queue):
+    def __cinit__(self, ForwardQueue queue, peers):
+        self.peers = peers
         self.queue = queue
         self.connections = queue.connections
         self.leaders = queue.leaders
@@ -83,7 +84,7 @@ cdef class BatchExchange:
             if loops:
                 self.answered(token, replies, more, refused)
             else:
-                self.on_served(token, replies, more, refused, wrote_at)
+                self.peers.on_served(token, replies, more, refused, wrote_at)
         now, self.due_ns = monotonic_ns(), 0
         self.pacing.release(now)
         self.queue.gathered_writes = False
@@ -151,7 +152,8 @@ cdef class BatchExchange:
         self.queue.counters.batches += 1
         if flags & FLAG_CALL and batch.member != MEMBER_GONE:
             c = batch.slots[0].connection
-            self.send_call(batch.number, batch.member, c.batch.token if c != NULL else 0)
+            if not self.peers.send_call(batch.number, batch.member, c.batch.token if c != NULL else 0):
+                self.answered(batch.number, b"-ERR the call was cancelled\r\n", False, "")
             return 0
         if batch.member == 0:
             memset(&served, 0, sizeof(served))
@@ -177,9 +179,11 @@ cdef class BatchExchange:
         ):
             batch.origin, batch.tenure = self.tenures.get(batch.member, (0, 0))
         if batch.tenure == 0:
-            self.send_batch(batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text, flags)
+            self.peers.send_batch(
+                batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text, flags
+            )
             return 0
-        self.send_batch(
+        self.peers.send_batch(
             batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text,
             flags | (FLAG_RECORD_READS if batch.overtakes else 0), batch.tenure,
         )
@@ -209,7 +213,7 @@ cdef class BatchExchange:
         self.queue.counters.refused += len(refused) > 0
         if status == 0 and batch.orphaned:
             batch.refused = True
-            self.on_orphaned()
+            self.peers.on_orphaned()
             return
         would_defer = batch.tenure and batch.answered < batch.count and refused == WOULD_DEFER
         if would_defer and batch.slots[batch.answered] != NULL:
@@ -228,7 +232,7 @@ cdef class BatchExchange:
             return
         if sent and batch.tenure:
             batch.orphaned = True
-            self.on_orphaned()
+            self.peers.on_orphaned()
             return
         batch_unlink(&self.queue.batches, batch)
         with nogil:

@@ -23,6 +23,7 @@ from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.commands.resp.resp cimport Parser, Reply
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.util.coding cimport Buffer, Slice
@@ -67,9 +68,8 @@ cdef class Blocking:
     cdef Connections connections
     cdef Levels levels
     cdef Routes routes
-    cdef const Call* template           # the executor's
-    cdef object send_batch
-    cdef object on_served
+    cdef CallFrame frame
+    cdef object peers                   # see `Frontend`
     cdef bint may_block[COMMANDS_MAX]
     cdef uint8_t kinds[COMMANDS_MAX]
     cdef Parser parser

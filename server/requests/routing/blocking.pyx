@@ -24,11 +24,11 @@ from everwrite.server.requests.connections.connection cimport (
     is_blocked, is_dead, is_open, monotonic_ns, unix_ns,
 )
 from everwrite.server.requests.connections.connections cimport Connections
-from everwrite.server.requests.connections.counts cimport count_commands
 from everwrite.server.requests.connections.pending cimport pending_await, pending_enter
 from everwrite.server.requests.connections.sockets cimport forget_input_age
 from everwrite.server.requests.connections.tls cimport peer_closed
 from everwrite.server.requests.routing.batches cimport next_batch_number
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.peer_replies cimport OUTCOME_BLOCKS, OUTCOME_UNROUTED, outcome_of
@@ -136,7 +136,9 @@ cdef class WaitQueue:
 cdef class Blocking:
     """The blocked clients of this node, and the waits that it serves for itself and other nodes."""
 
-    def __cinit__(self, Store store, Connections connections, Levels levels, Routes routes):
+    def __cinit__(self, Store store, Connections connections, Levels levels, Routes routes, CallFrame frame, peers):
+        self.frame = frame
+        self.peers = peers
         self.store = store
         self.connections = connections
         self.levels = levels
@@ -191,7 +193,6 @@ cdef class Blocking:
             self._block_remotely(c)
             return
         pending_await(c, AWAITS_NOTHING)
-        count_commands(c, 0, 1)
         if put_bytes(&c.output, c.captured.data, c.captured.size) < 0:
             self.connections.drop(c)
         buffer_reset(&c.captured)
@@ -309,7 +310,8 @@ cdef class Blocking:
         header = _HEADER.pack(waiter.rank[0], min(waiter.database, <int>DATABASES), waiter.placed)
         text = header + (_INSTANCE.pack(waiter.database) if is_instance(waiter.database) else b"") + waiter.text
         waiter.placed = True
-        self.outbox.append((self.send_batch, (waiter.number, target, waiter.level, 2, REQUEST_NS, 1, text, flags)))
+        batch = waiter.number, target, waiter.level, 2, REQUEST_NS, 1, text, flags
+        self.outbox.append((self.peers.send_batch, batch))
         return 0
 
     cdef int _retry_later(self, Waiter waiter) except -1:
@@ -355,9 +357,8 @@ cdef class Blocking:
         cdef uint64_t key_hash
         cdef WaitQueue queue
         if waiter.place > HERE and self.sent.pop(waiter.number, None) is not None:
-            self.outbox.append(
-                (self.send_batch, (waiter.number, waiter.place, waiter.level, 2, REQUEST_NS, 0, b"", FLAG_BLOCKING))
-            )
+            batch = waiter.number, waiter.place, waiter.level, 2, REQUEST_NS, 0, b"", FLAG_BLOCKING
+            self.outbox.append((self.peers.send_batch, batch))
         for queue in waiter.queues or ():
             key_hash = queue.key_hash
             queues = self.queues[key_hash]
@@ -425,7 +426,7 @@ cdef class Blocking:
         cdef Connection* c = waiter.connection
         self._end(waiter)
         if c == NULL:
-            self.outbox.append((self.on_served, (waiter.token, reply, False, refused, 0)))
+            self.outbox.append((self.peers.on_served, (waiter.token, reply, False, refused, 0)))
         elif put_bytes(&c.captured, <const char*>reply, len(reply)) < 0:
             self.connections.drop(c)
         else:
@@ -528,7 +529,7 @@ cdef class Blocking:
 
     cdef int _try_command(self, Waiter waiter, WaitQueue queue) except -1:
         """Run a waiter's command and roll it back. Returns a `Trial`."""
-        cdef Call call = self.template[0]
+        cdef Call call = self.frame.call
         cdef Buffer output, scratch, retry
         cdef Reply reply
         cdef bint writes = waiter.command.family == FAMILY_WRITE
@@ -658,7 +659,7 @@ cdef class Blocking:
                 database = -1
             waiter = self._waiter(text[start:], database, ticket) if is_database_id(database) else None
         if waiter is None:
-            self.outbox.append((self.on_served, (token, MALFORMED, False, "", 0)))
+            self.outbox.append((self.peers.on_served, (token, MALFORMED, False, "", 0)))
             return
         waiter.token = token
         waiter.placed = placed

@@ -14,7 +14,6 @@ from everwrite.server.requests.connections.connection cimport (
     FLAG_CONTEXT, OUTPUT_SOFT_BYTES_MAX, Connection, Slot, monotonic_ns, output_waiting,
 )
 from everwrite.server.requests.connections.context cimport has_context
-from everwrite.server.requests.connections.counts cimport count_commands
 from everwrite.server.requests.connections.databases cimport ALREADY_STORED, stored_command
 from everwrite.server.requests.routing.batches cimport Batch
 from everwrite.server.requests.routing.hot_cache cimport Entry, HotCache
@@ -154,7 +153,6 @@ cdef class Caching:
             return CACHED_HELD
         if put_bytes(&c.output, self.reply.data, self.reply.size) < 0:
             return CACHED_NOTHING
-        count_commands(c, 0, 1)
         return CACHED_REPLIED
 
     cdef int _max_age_ms(self, const Connection* c, const Command* command, const Parser* parsed) noexcept nogil:

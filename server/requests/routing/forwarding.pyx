@@ -55,7 +55,7 @@ cdef inline bint _names_instance(Forwarder forwarder, const Command* command) no
 
 @cython.final
 cdef class Forwarder:
-    """Sends commands to the nodes that run them, and serves other nodes' batches; see `Frontend.set_forwarding`."""
+    """Sends commands to the nodes that run them, and serves other nodes' batches through `peers`; see `Frontend`."""
 
     def __cinit__(self, Connections connections, Levels levels, Routes routes, QuorumReads reads, Blocking blocking):
         self.connections = connections
@@ -65,7 +65,7 @@ cdef class Forwarder:
         self.keys = KeyAdmission(routes, levels)
         self.reads = reads
         self.blocking = blocking
-        self.transactions = Transactions(connections)
+        self.transactions = Transactions(connections, levels)
         self.policy = Policy()
         buffer_init(&self.built)
         buffer_init(&self.queued)
@@ -74,7 +74,7 @@ cdef class Forwarder:
         self.caching = Caching()
         self.caching.databases = levels.databases
         self.queue = ForwardQueue(connections, levels, routes, reads, self.caching)
-        self.exchange = BatchExchange(self.queue)
+        self.exchange = BatchExchange(self.queue, blocking.peers)
 
     def __dealloc__(self):
         parser_free(&self.scout)
@@ -158,7 +158,7 @@ cdef class Forwarder:
         """Answer the command that the connection's parser holds."""
         pending_end(c)
         cancel_repeat(c)
-        count_commands(c, 1, 1)
+        count_commands(c, 1)
         if put_bytes(&c.output, reply.data, reply.size) < 0:
             self.connections.drop(c)
 
@@ -283,7 +283,7 @@ cdef class Forwarder:
             return
         pending_end(c)
         cancel_repeat(c)
-        count_commands(c, commands, 0)
+        count_commands(c, commands)
         self.ahead = at - first
         self.exchange.waves.gathered += c.run.last != NULL and c.run.last.writes
         self.queue.counters.commands += elsewhere

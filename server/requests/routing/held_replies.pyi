@@ -1,10 +1,13 @@
 from typing import Self, final
 
 from everwrite.replica.store import Store
+from everwrite.server.replication.replicator.syncer import Syncer
 from everwrite.server.requests.connections.connections import Connections
 from everwrite.server.requests.routing.leaders import Leaders
 from everwrite.server.requests.routing.levels import Levels
 
 @final
 class HeldReplies:
-    def __new__(cls, store: Store, connections: Connections, levels: Levels, leaders: Leaders) -> Self: ...
+    def __new__(
+        cls, store: Store, connections: Connections, levels: Levels, leaders: Leaders, syncer: Syncer | None
+    ) -> Self: ...

@@ -51,9 +51,9 @@ cdef inline size_t _span_count(const Connection* c) noexcept nogil:
 
 @cython.final
 cdef class HeldReplies:
-    """Holds the replies of `connections`. Raises OSError if the syncer cannot be set up."""
+    """Holds the replies of `connections`. Without a `syncer` it starts one if need be. Raises OSError."""
 
-    def __cinit__(self, Store store, Connections connections, Levels levels, Leaders leaders):
+    def __cinit__(self, Store store, Connections connections, Levels levels, Leaders leaders, Syncer syncer):
         self.store = store
         self.connections = connections
         self.levels = levels
@@ -62,7 +62,7 @@ cdef class HeldReplies:
         if not store.committer.sync_always:
             self.synced = UINT64_MAX
             return
-        self.syncer = Syncer(store)
+        self.syncer = Syncer(store) if syncer is None else syncer
         self.source.kind = SourceKind.SOURCE_SYNCER
         self.source.descriptor = self.syncer.descriptor
         if poller_add(connections.poller, self.source.descriptor, &self.source, Interest.WATCH_READ) < 0:

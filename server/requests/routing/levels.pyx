@@ -24,9 +24,9 @@ from everwrite.util.coding cimport Slice, buffer_slice
 cdef class Levels:
     """The default level, the levels and home regions of buckets, and the request timeout."""
 
-    def __cinit__(self, Leaders leaders not None):
+    def __cinit__(self, Leaders leaders not None, Watchdog watchdog not None):
         self.leaders = leaders
-        self.watchdog = Watchdog()
+        self.watchdog = watchdog
         self.configure(LEVEL_LOCAL_QUORUM, {}, 2.0)
         self.set_homes({})
         self.set_key_map(KeyMap())

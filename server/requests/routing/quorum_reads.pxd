@@ -86,7 +86,7 @@ cdef class QuorumReads:
     cdef Levels levels
     cdef Quorums quorums
     cdef Leaders leaders
-    cdef object asker
+    cdef object peers
     cdef Parser scout                   # looks at the commands that may be asked for together
     cdef Buffer questions[LEVELS]       # by level: what this tick's commands ask for
     cdef Buffer dividers[LEVELS]        # when sharded: for each item of it the read set to ask

@@ -48,10 +48,11 @@ cdef bint _asks_again(QuorumReads reads, Connection* c, int64_t now) noexcept no
 
 @cython.final
 cdef class QuorumReads:
-    """Gathers questions for `asker`; see `Frontend.set_levels`."""
+    """Gathers questions for `peers.ask`; see `Frontend`."""
 
-    def __cinit__(self, Store store, Connections connections, Levels levels, Leaders leaders):
+    def __cinit__(self, Store store, Connections connections, Levels levels, Leaders leaders, peers):
         cdef int level
+        self.peers = peers
         self.store = store
         self.connections = connections
         self.levels = levels
@@ -273,7 +274,7 @@ cdef class QuorumReads:
                 buffer_free(question)
             self.questions_sent += 1
             seconds = max(0, self.question_deadlines[level] - monotonic_ns()) / 1e9
-            self.asker(self.question_numbers[level], level, parts, seconds)
+            self.peers.ask(self.question_numbers[level], level, parts, seconds)
         return 0
 
     cdef list _parts_of(self, int level):

@@ -10,6 +10,7 @@ from everwrite.crdt.clock cimport Vector
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
 from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.key_admission cimport KeyAdmission
 from everwrite.server.requests.routing.key_spread cimport KeySpread
 from everwrite.server.requests.routing.leaders cimport Leaders
@@ -24,9 +25,8 @@ cdef class ScriptScope(KeyScope):
     cdef Quorums quorums
     cdef Leaders leaders
     cdef Levels levels
-    cdef const Call* call               # the executor's: the outermost command
+    cdef CallFrame frame
     cdef const Connection* connection   # that it is from
-    cdef Vector* seen                   # the executor's, for a command in a session
     cdef QuorumReads reads
     cdef KeySpread spread
     cdef KeyAdmission admission

@@ -2,11 +2,13 @@
 
 cimport cython
 
+from everwrite.crdt.clock cimport Vector
 from everwrite.replica.read_repair cimport put_dependencies
 from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
 from everwrite.server.requests.connections.connection cimport BATCH_NOT_SERVED, Connection, monotonic_ns
 from everwrite.server.requests.connections.virtual_connections cimport return_batch
+from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.key_admission cimport (
     KEYS_ABOVE_LEVEL, KEYS_ADMITTED, KEYS_AWAY, KEYS_CROSS_SETS, KEYS_MOVING, KEYS_UNFETCHED, KeyAdmission, KeyUse,
 )
@@ -46,7 +48,8 @@ class _Fetch(NamedTuple):
 cdef class ScriptScope(KeyScope):
     """Acts on the verdicts of `admission` while a command runs."""
 
-    def __cinit__(self, QuorumReads reads not None, KeySpread spread not None, KeyAdmission admission not None):
+    def __cinit__(self, CallFrame frame, QuorumReads reads, KeySpread spread, KeyAdmission admission):
+        self.frame = frame
         self.admission = admission
         self.spread = spread
         self.quorums = reads.quorums
@@ -65,7 +68,7 @@ cdef class ScriptScope(KeyScope):
             or self.connection.batch.traced
             or self.levels.home_count
             or self.levels.bucket_count
-            or (self.call.leased and self.leaders.least_role < ROLE_LEADER)
+            or (self.frame.call.leased and self.leaders.least_role < ROLE_LEADER)
         )
 
     cdef const char* refusal(self, Slice key, bint writes) noexcept nogil:
@@ -87,8 +90,8 @@ cdef class ScriptScope(KeyScope):
     cdef int _use(self, Slice key, bint writes, bint chosen) noexcept nogil:
         """The KeyVerdict on an undeclared key. One that is admitted may make the run stale."""
         cdef KeyUse use
-        use.call, use.key, use.writes, use.chosen = self.call, key, writes, chosen
-        cdef int verdict = self.admission.judge(self.connection, self.call.command, &use)
+        use.call, use.key, use.writes, use.chosen = &self.frame.call, key, writes, chosen
+        cdef int verdict = self.admission.judge(self.connection, self.frame.call.command, &use)
         if self.connection.batch.traced and (verdict == KEYS_ADMITTED or verdict == KEYS_UNFETCHED):
             self._trace(&key, writes, 0)
         if verdict == KEYS_UNFETCHED:
@@ -101,7 +104,8 @@ cdef class ScriptScope(KeyScope):
 
     cdef void note_session(self, Slice key, bint changed) noexcept nogil:
         # A traced command's reads are followed in Python.
-        if (self.connection.session.causal and not session_read(self.reads.store, self.levels, key, self.seen)) or (
+        cdef Vector* seen = &self.frame.seen
+        if (self.connection.session.causal and not session_read(self.reads.store, self.levels, key, seen)) or (
             changed and put_dependencies(self.reads.store, key, &self.connection.session.seen, True) < 0
         ):
             self.stale = self.lacks = True

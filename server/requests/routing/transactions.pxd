@@ -13,6 +13,7 @@ from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.commands.resp.resp cimport Parser, Reply
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.util.coding cimport Buffer, Slice
 
 
@@ -37,7 +38,7 @@ cdef inline void fail_transaction(Connection* c) noexcept nogil:
 @cython.final
 cdef class Transactions:
     cdef Connections connections
-    cdef const Call* template           # the executor's
+    cdef Levels levels
     cdef uint8_t verbs[COMMANDS_MAX]
     cdef Parser parser                  # of commands that are replayed
     cdef Buffer key

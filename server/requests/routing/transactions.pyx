@@ -19,8 +19,8 @@ from everwrite.server.requests.connections.connection cimport (
     AWAITS_NOTHING, AWAITS_RESULTS, AWAITS_VERSIONS, Connection, Transaction, buffer_reset,
 )
 from everwrite.server.requests.connections.connections cimport Connections
-from everwrite.server.requests.connections.counts cimport count_commands
 from everwrite.server.requests.connections.pending cimport pending_await, pending_limit
+from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport write_decimal
@@ -79,7 +79,8 @@ cdef void _reply_unknown_subcommand(Call* call, const Command* container) noexce
 cdef class Transactions:
     """The transactions of the clients of `connections`. Their state is in each `Connection`."""
 
-    def __cinit__(self, Connections connections):
+    def __cinit__(self, Connections connections, Levels levels):
+        self.levels = levels
         self.connections = connections
         parser_init(&self.parser)
         buffer_init(&self.key)
@@ -103,7 +104,7 @@ cdef class Transactions:
         call.args = parsed.args
         call.count = parsed.count
         call.reply = reply
-        call.databases, call.selectable = self.template.databases, NULL
+        call.databases, call.selectable = self.levels.databases, NULL
         if verb == VERB_EXEC and parsed.count > 1:
             self.end(c)
             reply_error(
@@ -271,7 +272,7 @@ cdef class Transactions:
         cdef Transaction* t = &c.transaction
         cdef Reply writer = _writer(out)
         cdef uint8_t database[24]
-        cdef int view = view_of(self.template.databases, c.session.database)
+        cdef int view = view_of(self.levels.databases, c.session.database)
         reply_array(&writer, 4 + t.key_count)
         _put_word(&writer, b"EW.EXEC" if t.writes else b"EW.EXEC_RO")
         reply_bulk(&writer, slice_of(database, write_decimal(database, view)))
@@ -306,7 +307,6 @@ cdef class Transactions:
             reply_raw(&writer, t.results.data, t.result_at)
         elif c.pending.awaits == AWAITS_RESULTS:
             reply_raw(&writer, c.captured.data, c.captured.size)
-        count_commands(c, 0, c.pending.awaits != AWAITS_NOTHING)
         pending_await(c, AWAITS_NOTHING)
         buffer_reset(&c.captured)
         self._replay(c, &writer)

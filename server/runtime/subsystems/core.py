@@ -21,6 +21,7 @@ from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.ring_setup import announced_address, ring_setup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.replication import Replicator
+from everwrite.server.replication.replicator.syncer import Syncer
 from everwrite.server.requests.conflicts.journal import Journal
 
 __all__ = ["Core"]
@@ -38,6 +39,8 @@ class Core:
         healing: HealingRecord | None = None,
     ) -> None:
         self.config, self.store, self.policies, self.journal = config, store, policies, journal
+        # For the replies to clients. Replication has a syncer of its own.
+        self.syncer = syncer = Syncer(store) if store.durability == "always" else None
         damage = TableDamage(config.data)
         self.overuse = Overuse()
         self.identity = Identity(config.cluster, config.region, config.node)
@@ -61,6 +64,7 @@ class Core:
             topology=Topology.parse(config.topology),
             clock=self.clock,
             is_damaged=damage.poll,
+            awaits_sync=lambda timestamp: syncer is not None and syncer.owes(timestamp),
             keep_void=journal.keep_void,
         )
         self.replicator.peers.own_address = announced_address(config)

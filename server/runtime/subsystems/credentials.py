@@ -5,8 +5,7 @@ from __future__ import annotations
 from everwrite.server.common.settings.cert_rotation import Rotation
 from everwrite.server.common.settings.token_keys import SessionTokens
 from everwrite.server.runtime.subsystems.core import Core
-from everwrite.server.runtime.subsystems.messaging import Messaging
-from everwrite.server.runtime.subsystems.redis_server import RedisServer
+from everwrite.server.runtime.subsystems.peering import Peering
 
 __all__ = ["Credentials"]
 
@@ -14,7 +13,6 @@ __all__ = ["Credentials"]
 class Credentials:
     """Supplies the transport with current certificates, and the frontend with signed session tokens."""
 
-    def __init__(self, core: Core, redis: RedisServer, messaging: Messaging) -> None:
-        self.certificates = Rotation(core.config, messaging.transport.use_certificates)
+    def __init__(self, core: Core, peering: Peering) -> None:
+        self.certificates = Rotation(core.config, peering.transport.use_certificates)
         self.tokens = SessionTokens(core.config, core.store.store_id)
-        redis.frontend.set_token_encoder(self.tokens.encode)

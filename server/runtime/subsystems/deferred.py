@@ -41,6 +41,6 @@ def assemble_intake(
     writes = HomeWrites(runs, forwarder, coordination, remote, direct)
     stages = Stages(
         store, frontend, coordination, remote, routing.serial, homes, forwarder, guard, sessions, multi_node.watermarks,
-        writes, runs, is_damaged=core.replicator.refetches.is_damaged, admit_quorum=gate.admit_quorum,
+        writes, runs, routing.across, core.replicator.refetches.is_damaged, gate.admit_quorum,
     )  # fmt: skip
     return Intake(stages, seconds, Elsewhere(gate, remote, direct))

@@ -58,7 +58,7 @@ class Failover:
         transport, coordination, remote = messaging.transport, routing.coordination, routing.remote
         health = Health(config.region, config.node, trio.current_time())
         addresses = AddressBook(config.region, config.node)
-        replicas = ReplicaCheck(coordination, membership, Level.parse(config.consistency))
+        replicas = ReplicaCheck(coordination, membership, routing.across, Level.parse(config.consistency))
         self._rejoin = Rejoin(
             store,
             membership,

@@ -41,8 +41,7 @@ def assemble_eviction(
         carrier,
         lambda: core.membership.residency.active,
     )
-    add_eviction(redis.control, eviction)
-    redis.control.parameters.change_settings = partial(set_limits, configuration, planner)
+    add_eviction(redis.control, eviction, partial(set_limits, configuration, planner))
     configuration.followers.append(eviction.follow)
     eviction.follow(configuration.document.settings)
     return eviction

@@ -1,19 +1,12 @@
-"""Traffic between nodes: the replicator's transport, waits for acknowledgements, and pub/sub."""
+"""Traffic between nodes that concerns clients: pub/sub, script kills, and the arrival of changes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
-
-import trio
-
-from everwrite.server.common.settings import certs
 from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.replication.replicator.kafka_carrier import kafka_tunnel
-from everwrite.server.replication.replicator.transport import Transport
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.peering import Peering
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.services.admin.pubsub_hooks import add_pubsub
 from everwrite.server.services.admin.script_kills import ScriptKills
@@ -21,28 +14,13 @@ from everwrite.server.services.admin.script_kills import ScriptKills
 __all__ = ["Messaging"]
 
 
-SWEEP_INTERVAL_SECONDS: Final = 1.0
-
-
 class Messaging:
-    """Connects the replicator and pub/sub to the node's peers."""
+    """Connects the frontend and pub/sub to the node's peers."""
 
-    def __init__(self, core: Core, redis: RedisServer) -> None:
+    def __init__(self, core: Core, peering: Peering, redis: RedisServer) -> None:
         config, store = core.config, core.store
-        self._replicator = replicator = core.replicator
-        self._waits: dict[int, tuple[Callable[[int], object], Callable[[], bool]]] = {}
-        self._swept_at = trio.current_time()
-        self.transport = Transport(
-            replicator,
-            commit=store.commit,
-            commit_blocks=config.durability == "always",
-            server_context=certs.server_context(config.certs) if config.certs is not None else None,
-            client_context=certs.client_context(config.certs) if config.certs is not None else None,
-            on_resolve=self._resolved,
-            tunnel=kafka_tunnel(config),
-            on_overuse=core.overuse.note,
-        )
-        redis.frontend.set_watchdog(self.transport.watchdog, self.transport.monitors.answer_kills)
+        replicator, self.transport, self.outbound = core.replicator, peering.transport, peering.outbound
+        self.wait_for_regions = peering.wait_for_regions
         redis.control.add(ScriptKills(redis.frontend, self.transport.monitors.request_kill).handlers())
         self.arrivals = Arrivals(store, self.transport.admits_states)
         residency = core.membership.residency
@@ -59,32 +37,3 @@ class Messaging:
         )
         add_pubsub(redis.control, self.pubsub)
         redis.control.start_diagnostics(self.pubsub.pushes.send)
-
-    def wait_for_regions(
-        self,
-        timestamp: int,
-        regions: int,
-        timeout_seconds: float,
-        done: Callable[[int], object],
-        gone: Callable[[], bool],
-    ) -> None:
-        """Call `done(n)` later, once: `n` other regions hold this node's updates up to `timestamp`.
-
-        It is at least `regions`, or less after `timeout_seconds`. When `gone()` has become true it need not.
-        """
-        self._waits[self.transport.wait(timestamp, regions, timeout_seconds)] = done, gone
-
-    def sweep_waits(self) -> None:
-        """Forget the waits of clients that have gone, at most once a second: a wait may last an hour."""
-        if not self._waits or trio.current_time() < self._swept_at + SWEEP_INTERVAL_SECONDS:
-            return
-        self._swept_at = trio.current_time()
-        for token in [token for token, (_, gone) in self._waits.items() if gone()]:
-            self._replicator.waits.cancel(token)
-            del self._waits[token]
-
-    def _resolved(self, token: int, regions: int) -> None:
-        # Resolved at the very moment at which it was found to be gone: then it isn't there any more.
-        done, _ = self._waits.pop(token, (None, None))
-        if done is not None:
-            done(regions)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from everwrite.bindings import register_access, siblings, stream_access
@@ -11,13 +10,12 @@ from everwrite.server.common.process.descriptors import ClientBudget
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.common.settings.policies import Policies
+from everwrite.server.common.settings.token_keys import SessionTokens
 from everwrite.server.common.settings.version import Release
 from everwrite.server.control.region_health.health_agent import HealthAgent
 from everwrite.server.control.rings.ring_host import LocalRing
 from everwrite.server.replication.protocol.messages import Basis
 from everwrite.server.replication.protocol.reports import known_stores
-from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.server.requests.conflicts.resolvers import Resolvers
 from everwrite.server.requests.deferred.intake import Intake
 from everwrite.server.requests.pubsub.service import PubSub
@@ -27,6 +25,7 @@ from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.requests.scatter.scatter import Scatter
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
+from everwrite.server.runtime.subsystems.peering import Peering
 from everwrite.server.services.admin.access import Access
 from everwrite.server.services.admin.acl_commands import AclCommands
 from everwrite.server.services.admin.control import Control
@@ -41,18 +40,29 @@ class RedisServer:
     The subsystems that commands use need the frontend themselves, so `connect` supplies them afterwards.
     """
 
-    def __init__(self, node: Lifecycle, core: Core, budget: ClientBudget) -> None:
+    def __init__(
+        self, node: Lifecycle, core: Core, peering: Peering, tokens: SessionTokens, budget: ClientBudget
+    ) -> None:
         self.config = config = core.config
         self.store = store = core.store
-        self.status = node.status
+        self.status, self.wait_for_regions = node.status, peering.wait_for_regions
+        self.policies, self.journal = core.policies, core.journal
+        transport, tenures = peering.transport, core.replicator.tenures
         self.control: Control = Control(self)
         self.frontend: Frontend = Frontend(
             store,
             self.control,
+            peers=peering.outbound,
+            host=self,
+            syncer=core.syncer,
+            reply_log=None if tenures is None else tenures.replies,
+            watchdog=transport.watchdog,
+            answer_kills=transport.monitors.answer_kills,
+            on_damage=core.healer.suspect,
+            encode_token=tokens.encode,
             clients_max=budget.redis_clients,
             buffer_bytes_max=memory_shares(memory_capacity()).redis_buffers,
         )
-        self.frontend.set_host(self)
         close_handshakes = partial(self.frontend.close_anonymous, in_handshake=True)
         self.tls = ClientTls(config.tls, close_handshakes) if config.tls is not None else None
         self.frontend.scripts.time_limit_ms = config.script_time_limit_ms
@@ -70,22 +80,19 @@ class RedisServer:
         self,
         *,
         pubsub: PubSub,
-        wait_for_regions: Callable[[int, int, float, Callable[[int], object], Callable[[], bool]], None],
         coordination: Coordination,
         remote: Remote,
         ring: LocalRing,
         scatter: Scatter,
         intake: Intake,
-        policies: Policies,
         resolvers: Resolvers,
-        journal: Journal,
         health: HealthAgent,
     ) -> None:
         """Supply the services that commands use. Call it before the first command runs."""
-        self.pubsub, self.wait_for_regions = pubsub, wait_for_regions
+        self.pubsub = pubsub
         self.coordination, self._remote, self.ring = coordination, remote, ring
         self.scatter, self.intake = scatter, intake
-        self.policies, self.resolvers, self.journal = policies, resolvers, journal
+        self.resolvers = resolvers
         self.health = health
 
     def _follow_regions(self, core: Core) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
 from everwrite.server.common.settings.consistency import Level
@@ -21,6 +23,7 @@ from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
 from everwrite.server.requests.quorum.local_quorum import LocalReplicas
 from everwrite.server.requests.quorum.node_choice import NodeChoice
+from everwrite.server.requests.quorum.quorum_answers import QuorumAnswers
 from everwrite.server.requests.quorum.region_calls import Reach
 from everwrite.server.requests.quorum.remote import Remote
 from everwrite.server.requests.quorum.reply_recovery import ReplyRecovery
@@ -38,24 +41,22 @@ class Routing:
     def __init__(self, core: Core, redis: RedisServer, messaging: Messaging) -> None:
         self._core, self._frontend, self._pubsub = core, redis.frontend, messaging.pubsub
         config, store, replicator = core.config, core.store, core.replicator
-        frontend, transport = redis.frontend, messaging.transport
+        frontend, transport, outbound = redis.frontend, messaging.transport, messaging.outbound
         self.coordination = Coordination(
             store,
             frontend,
-            transport,
+            outbound,
             consistency=Level.parse(config.consistency),
             buckets={
                 b.prefix.encode(): Level.parse(b.consistency) for b in config.buckets if b.consistency is not None
             },
             timeout_seconds=config.request_timeout_ms / 1000,
-            on_write=transport.local_write,
             cache_bytes=config.cache_bytes,
             cache_ttl_ms=config.cache_ttl_ms,
             cache_unwell_factor=config.cache_unwell_factor,
             leases=replicator.leases,
             on_overuse=core.overuse.note,
         )
-        replicator.leases.awaits_sync = frontend.awaits_sync
         if config.join or replicator.membership.ring is None:  # until it is told a ring, or finds a stored one
             self.coordination.without_ring(config.partitions)
         self.residency = ResidencyGate(core.membership, frontend)
@@ -66,9 +67,8 @@ class Routing:
             commits = CommitWaits(tenures.gate, lambda: transport.perform(replicator.path.take_effects()))
         self.remote = Remote(
             frontend,
-            transport,
+            outbound,
             node=config.node,
-            name_of=self.coordination.name_of,
             choice=choice,
             watchdog=transport.watchdog,
             commits=commits,
@@ -86,6 +86,7 @@ class Routing:
                 lambda: store.wall_ms() - config.max_clock_drift_ms,
             )
             self.coordination.leadership.tenure_watchers.append(self.recovery.leaders_changed)
+            outbound.orphan_watchers.append(self.recovery.wake)
         self.homes = homes = self._homes(messaging)
         self.generations = Generations(homes.table)
         self.fence_guard = FenceGuard(store, self.coordination, homes, self.generations)
@@ -127,8 +128,9 @@ class Routing:
             on_accepted=messaging.pubsub.accepted,
         )
         self.remote.servers.update({REGION: across.serve, HOLD: across.take, **serial.servers})
-        self.coordination.across, self.serial = across, serial
-        self.coordination.ring_watchers.append(serial.ring_changed)
+        self.across, self.serial = across, serial
+        self.answers = QuorumAnswers(frontend, outbound.questions, self.coordination, across)
+        self.coordination.ring_watchers.extend([serial.ring_changed, lambda _moved: across.ring_changed()])
         self.forwarder = HomeForwarder(
             store, homes, messaging.arrivals, self.coordination, self.remote, across,
             joined=transport.local_write, tunnelled=tunnelled,
@@ -161,8 +163,8 @@ class Routing:
     def subscribe(self, transport: Transport) -> None:
         """Take the replicator's effects from now on."""
         subscribe, coordination = transport.subscribe, self.coordination
-        subscribe(effects.Acknowledged, coordination.members.acknowledged)
-        subscribe(effects.Answered, coordination.answered)
+        subscribe(effects.Acknowledged, partial(coordination.members.acknowledged, self._frontend))
+        subscribe(effects.Answered, self.answers.answered)
         subscribe(effects.RegionChanged, coordination.region_changed)
         subscribe(effects.RingChanged, coordination.ring_changed)
         subscribe(effects.CachesChanged, coordination.cache_changed)

@@ -204,7 +204,7 @@ class Diagnostics:
         self._slow_log = SlowLog()
         self._spikes = LatencySpikes(stalls)
         self._monitors = stats.monitors
-        stats.on_report = self._report
+        stats.watchers.append(self._report)
         self._set_thresholds(self._slow_log.threshold_us, self._spikes.threshold_ms)
         parameters.add("slowlog-max-len", lambda: str(self._slow_log.entries.maxlen), self._slow_log.resize)
         parameters.add(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.server.common.settings.memory_settings import EVICTION_POLICIES, NO_EVICTION, limit_path, normalize_limit
 from everwrite.server.services.admin.info import human_bytes
-from everwrite.server.services.admin.parameters import ClusterParameter, parse_number
+from everwrite.server.services.admin.parameters import ChangeSettings, ClusterParameter, parse_number
 
 if TYPE_CHECKING:
     from everwrite.server.requests.eviction.service import Eviction
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 __all__ = ["add_eviction"]
 
 
-def add_eviction(control: Control, eviction: Eviction) -> None:
-    """Register the parameters and the fields of INFO. `control.parameters.change_settings` has to be set too."""
+def add_eviction(control: Control, eviction: Eviction, change: ChangeSettings) -> None:
+    """Register the parameters, which `change` sets, and the fields of INFO."""
     evicted_before = 0
 
     def reset() -> None:
@@ -36,7 +36,7 @@ def add_eviction(control: Control, eviction: Eviction) -> None:
         for field, (name, parse) in enumerate((("maxmemory", _parse_size), ("maxmemory-policy", _parse_policy))):
             path = limit_path(database, name)
             parameter = ClusterParameter(
-                path, partial(current, database, field), partial(parse, own=database is not None)
+                path, partial(current, database, field), partial(parse, own=database is not None), change
             )
             control.parameters.cluster[name if database is None else path] = parameter
     control.statistics_resets.append(reset)

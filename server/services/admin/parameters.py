@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.services.admin.host import Handlers, Host
 
-__all__ = ["ClusterParameter", "Parameters", "parse_number"]
+__all__ = ["ChangeSettings", "ClusterParameter", "Parameters", "parse_number"]
 
 INT_MAX: Final = (1 << 31) - 1
 LONG_MAX: Final = (1 << 63) - 1
@@ -90,15 +90,20 @@ class Parameter(NamedTuple):
     set: Callable[[str], object]
 
 
+ChangeSettings = Callable[[Mapping[str, str | None]], Awaitable[object]]
+
+
 class ClusterParameter(NamedTuple):
     """A cluster setting as a parameter. `get` gives an empty text if it is unset, and CONFIG GET omits it then.
 
     `parse` gives the setting's value, or None to remove it, and raises ValueError with the reason for a bad one.
+    `change` sets such values in the whole cluster, by path, and raises `EverwriteError`.
     """
 
     path: str
     get: Callable[[], str]
     parse: Callable[[str], str | None]
+    change: ChangeSettings
 
 
 class Parameters:
@@ -106,10 +111,7 @@ class Parameters:
 
     Attributes:
         cluster: The parameters that are cluster settings, by name.
-        change_settings: Changes those in the whole cluster, by path; raises `EverwriteError`.
     """
-
-    change_settings: Callable[[Mapping[str, str | None]], Awaitable[object]]
 
     def __init__(self, host: Host) -> None:
         self.cluster: dict[str, ClusterParameter] = {}
@@ -213,7 +215,8 @@ class Parameters:
         reply: object = OK
         changes = [(self.cluster[name], value) for name, value in settings.items()]
         try:
-            await self.change_settings({parameter.path: value for parameter, value in changes})
+            for change in dict.fromkeys(each.change for each, _ in changes):
+                await change({each.path: value for each, value in changes if each.change is change})
         except EverwriteError as error:
             # Applications set their policy whenever they start, and must also start during a partition.
             unchanged = all(each.parse(each.get()) == new for each, new in changes)

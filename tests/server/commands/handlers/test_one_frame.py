@@ -22,7 +22,7 @@ COMMANDS = (
 def test_each_write_command_logs_at_most_one_group(tmp_path):
     with ticking(tmp_path) as host:
         node, served, split = Leveled(host), [], []
-        host.frontend.set_forwarding(None, lambda *reply: served.append(reply))
+        host.peers.on_served = lambda *reply: served.append(reply)
 
         def run(*commands):
             host.frontend.serve_forward(1, 1, 2, 0, b"".join(request(*each.split()) for each in commands))

@@ -37,9 +37,9 @@ def replica_reasons(ring: Ring | None, alive: str, level: Level, *, recovering: 
         raise Unavailable("no majority", required=2, alive=1)
 
     region = RegionChanged(tuple("abcd"), tuple(name in alive for name in "abcd"), (0,) * 4, recovering)
-    coordination: Any = SimpleNamespace(region=region, across=SimpleNamespace(admit=admit))
+    coordination: Any = SimpleNamespace(region=region)
     membership: Any = SimpleNamespace(ring=ring, lost=None)
-    return Readiness(ReplicaCheck(coordination, membership, level)).reasons()
+    return Readiness(ReplicaCheck(coordination, membership, SimpleNamespace(admit=admit), level)).reasons()
 
 
 @pytest.mark.parametrize(

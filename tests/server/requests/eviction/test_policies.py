@@ -44,7 +44,7 @@ def test_parameters_and_refusals_are_those_of_redis(limited: Both) -> None:
 )
 def test_a_partition_refuses_only_a_config_set_that_changes_a_limit(node: Region, error: Exception) -> None:
     limit(node, "1mb", "allkeys-lru")
-    node.host.control.parameters.change_settings = AsyncMock(side_effect=error)
+    node.host.change_settings = AsyncMock(side_effect=error)
     assert node("config", "set", "maxmemory", 1 << 20, "maxmemory-policy", "allkeys-lru") == b"OK"
     assert b"cut off" in node("config", "set", "maxmemory", "2mb")
 

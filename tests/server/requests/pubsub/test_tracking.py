@@ -228,7 +228,7 @@ def test_reads_of_a_transaction_are_tracked_from_its_end(both: Both) -> None:
 def test_an_invalidation_precedes_the_replies_after_the_write(tmp_path: Path, durability: str, mode: tuple) -> None:
     with served(tmp_path, durability) as host, host.connect() as reader, host.connect() as other:
         # The report at the end of a tick is too late for the commands of its later rounds.
-        host.frontend.on_write = None
+        host.peers.replicate = lambda _members: None
         reader.ask("hello", 3)
         reader.ask("client", "tracking", "on", *mode)
         for writer in (other, reader) * 5:

@@ -20,6 +20,7 @@ from everwrite.server.replication.protocol.effects import Answered, RegionChange
 from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.local_quorum import LocalReplicas
 from everwrite.server.requests.quorum.node_choice import NodeChoice
+from everwrite.server.requests.quorum.quorum_answers import QuorumAnswers
 from everwrite.server.requests.quorum.remote import Remote, request_of
 from everwrite.server.requests.routing.hot_cache import HotCache
 from tests.support.serving import Serving, ticking
@@ -49,6 +50,9 @@ class Replicas:
         self.asked.append(Asked(question, answers, seconds, replicas))
         return len(self.asked) - 1
 
+    def local_write(self, *_: object) -> None:
+        pass
+
 
 def make_ring(epoch: int, assignments: Callable[[int], Assignment], names: Iterable[str] = NAMES) -> Ring:
     """A ring of 16 partitions."""
@@ -76,17 +80,18 @@ class Node:
         self.store = host.store
         self.frontend = host.frontend
         self.replicas = Replicas()
+        outbound = host.use_transport(self.replicas)
         self.coordination = Coordination(
             host.store,
             host.frontend,
-            self.replicas,
+            outbound,
             consistency=Level.LOCAL_QUORUM,
             buckets={b"one:": Level.ONE, b"all:": Level.ALL},
             timeout_seconds=2.0,
-            on_write=lambda *_: None,
         )
         nobody: Any = None
-        self.remote = Remote(host.frontend, nobody, node="a", name_of=str, choice=NodeChoice(dict))
+        self.remote = Remote(host.frontend, outbound, node="a", choice=NodeChoice(dict))
+        self.answers = QuorumAnswers(host.frontend, outbound.questions, self.coordination, nobody)
         self.local = LocalReplicas(self.coordination, self.remote, 2.0)
 
     def region(self, acked: dict[str, int] | None = None, *, dead: str = "", names: str = NAMES, **more: bool) -> None:
@@ -143,9 +148,9 @@ def test_the_replicas_of_each_key_are_asked(node: Node) -> None:
             ([ABC], 1, ("a", "b", "c")),
             ([ABE], 1, ("a", "b", "e")),
         ]
-        node.coordination.answered(Answered(1, 1))
+        node.answers.answered(Answered(1, 1))
 
-    steps = answer, lambda: node.coordination.answered(Answered(0, 1))
+    steps = answer, lambda: node.answers.answered(Answered(0, 1))
     assert during(node, lambda: node.local.read_quorum([ABC, ABE], 60.0), *steps) is None
 
 
@@ -153,8 +158,8 @@ def test_the_part_that_lacks_most_is_told(node: Node) -> None:
     error = during(
         node,
         lambda: node.local.read_quorum([ABC, ABE], 60.0),
-        lambda: node.coordination.answered(Answered(0, 1)),
-        lambda: node.coordination.answered(Answered(1, 0)),
+        lambda: node.answers.answered(Answered(0, 1)),
+        lambda: node.answers.answered(Answered(1, 0)),
     )
     assert isinstance(error, ReadTimeout)
     assert (error.received, error.required) == (1, 2)
@@ -167,11 +172,11 @@ def test_another_ring_is_asked_anew(node: Node) -> None:
 
     def change() -> None:
         node.ring(moved)
-        node.coordination.answered(Answered(0, 1))
+        node.answers.answered(Answered(0, 1))
 
     def answer() -> None:
         assert [asked.replicas for asked in node.replicas.asked] == [("a", "b", "c"), ("a", "d", "e")]
-        node.coordination.answered(Answered(1, 1))
+        node.answers.answered(Answered(1, 1))
 
     assert during(node, lambda: node.local.read_quorum([ABC], 60.0), change, answer) is None
 
@@ -179,7 +184,7 @@ def test_another_ring_is_asked_anew(node: Node) -> None:
 def test_another_ring_may_take_a_key_away(node: Node) -> None:
     def lose() -> None:
         node.ring(make_ring(1, spread), EVERYTHING - {0})
-        node.coordination.answered(Answered(0, 1))
+        node.answers.answered(Answered(0, 1))
 
     assert isinstance(during(node, lambda: node.local.read_quorum([ABC], 60.0), lose), Recovering)
 
@@ -254,7 +259,7 @@ def test_whom_the_region_does_not_know_yet_counts_as_down(node: Node) -> None:
 def test_a_write_waits_for_the_replicas_of_its_key_and_follows_the_ring(node: Node) -> None:
     joining = Assignment(("a", "b", "c"), ("c", "d", "e"), Phase.JOINING)
     steps = (
-        lambda: node.coordination.answered(Answered(0, 1)),
+        lambda: node.answers.answered(Answered(0, 1)),
         lambda: node.region({"d": HELD, "e": HELD}),
         lambda: node.ring(make_ring(2, lambda p: joining if p == 0 else spread(p))),
         lambda: node.region({"b": HELD, "d": HELD}),
@@ -267,8 +272,8 @@ def test_a_write_waits_for_the_replicas_of_its_key_and_follows_the_ring(node: No
 def test_answers_of_others_last_longer_while_the_region_is_unwell(tmp_path: Path) -> None:
     with ticking(tmp_path) as host:
         coordination = Coordination(
-            host.store, host.frontend, Replicas(), consistency=Level.ONE, buckets={}, timeout_seconds=2.0,
-            on_write=lambda *_: None, cache_bytes=1 << 20, cache_ttl_ms=100, cache_unwell_factor=5,
+            host.store, host.frontend, host.peers, consistency=Level.ONE, buckets={}, timeout_seconds=2.0,
+            cache_bytes=1 << 20, cache_ttl_ms=100, cache_unwell_factor=5,
         )  # fmt: skip
         caching = host.frontend.caching
         coordination.keep_answers(unwell=True)

@@ -28,9 +28,9 @@ from tests.support.serving import ticking
 from tests.support.stores import open_store
 
 
-def links_that_break(frontend: Any = None) -> Links:
+def links_that_break(host: Any = None) -> Links:
     """To nodes that are lost as soon as they have a request."""
-    return Links(lambda _node, forward: ForwardLost(forward.number, sent=True), frontend)
+    return Links(lambda _node, forward: ForwardLost(forward.number, sent=True), host)
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ async def test_a_refused_call_is_parked_until_its_key_has_another_leader(node: L
         with scope:
             answers.append(await links.remote.route(b"k", HOME, b"", writes=True, seconds=60, level=Level.LOCAL_QUORUM))
 
-    links, scope, answers = Links(reply, node.frontend), trio.CancelScope(), []
+    links, scope, answers = Links(reply, node.host), trio.CancelScope(), []
     node.follow(1)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(call)
@@ -65,7 +65,7 @@ async def test_a_refused_call_is_parked_until_its_key_has_another_leader(node: L
 
 
 def test_an_operation_at_serial_that_was_passed_on_is_passed_on_once(node: Leased) -> None:
-    links = links_that_break(node.frontend)
+    links = links_that_break(node.host)
     node.follow(1)
     coordination: Any = SimpleNamespace(serves=lambda _key: False, partition_of=lambda _key: 0)
     reach = Reach(

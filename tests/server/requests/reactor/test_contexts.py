@@ -19,9 +19,8 @@ from tests.support.serving import Peer, request, ticking
 
 @pytest.fixture
 def leader(tmp_path: Path) -> Iterator[Leased]:
-    with ticking(tmp_path / "leader") as host:
+    with ticking(tmp_path / "leader", encode_token=encode_token) as host:
         node = Leased(host)
-        node.frontend.set_token_encoder(encode_token)
         node.lead()
         yield node
 

@@ -585,14 +585,14 @@ async def test_serving_in_trio(tmp_path: Path) -> None:
 async def test_the_loop_reports_writes_and_ends_when_closed(tmp_path: Path) -> None:
     writes = 0
 
-    def on_write() -> None:
+    def on_write(_members: int) -> None:
         nonlocal writes
         writes += 1
 
     with everwrite.open(tmp_path, "os") as store:
         host = Serving(store)
         async with trio.open_nursery() as nursery:
-            host.frontend.on_write = on_write
+            host.peers.replicate = on_write
             nursery.start_soon(serve_frontend, host.frontend)
             await converse(host.port, 5)
             assert writes == 5

@@ -35,7 +35,8 @@ def test_writes_behind_a_quorum_timeout_are_not_run(node):
     node.lead()
     served, count = [], 3000  # more than one turn runs
     text = b"".join(request("SET", number, "v") for number in range(count))
-    links = CommandLinks(node.frontend, None, None, None)
+    links = CommandLinks(node.frontend, node.host.peers.batches, None)
+    node.host.peers.on_served = node.host.peers.batches.on_served
     links.serve(1, Forward(1, COMMANDS, Level.LOCAL_QUORUM, 2, 50, count, text, 0), lambda *got: served.append(got))
     node.tick(lambda: served and not served[-1][1])
     replies = b"".join(piece for piece, *_ in served)

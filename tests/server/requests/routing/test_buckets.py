@@ -142,7 +142,7 @@ def test_the_connections_level_goes_before_and_can_be_taken_back(region: Region)
 def test_what_is_forwarded_takes_the_level_along(region: Region) -> None:
     sent: list[tuple[int, bytes]] = []
     frontend = region.host.frontend
-    frontend.set_forwarding(lambda *batch: sent.append((batch[2], batch[6])), lambda *_: None)
+    region.host.peers.send_batch = lambda *batch: sent.append((batch[2], batch[6]))
     frontend.set_reachable(0b110)
     masks = [0b110] * 16
     frontend.set_ring(1, 4, bytes(2), masks, masks, [0] * 16)

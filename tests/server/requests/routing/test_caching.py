@@ -157,7 +157,7 @@ def test_no_other_level_and_no_error_is_kept(node: Node) -> None:
 @pytest.fixture
 def bucket(node: Node) -> Node:
     """The default level is LOCAL_QUORUM, and the bucket `k` allows cached reads. Another node owns its keys."""
-    node.frontend.set_levels(silent, consistency=Level.LOCAL_QUORUM, timeout_seconds=60)
+    node.frontend.set_levels(consistency=Level.LOCAL_QUORUM, timeout_seconds=60)
     node.frontend.caching.set_max_ages({b"k": 60_000})
     owned_by(node, OWNER)
     return node

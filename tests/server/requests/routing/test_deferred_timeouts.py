@@ -18,12 +18,6 @@ from tests.support.serving import Peer, request, ticking
 TIMEOUT_SECONDS = 0.02
 
 
-def busy(node: Leased, limit_seconds: float = 3600.0) -> None:
-    watchdog = Watchdog(limit_seconds, 3600.0)
-    watchdog.note_stall()
-    node.frontend.set_watchdog(watchdog)
-
-
 def outwait(node: Leased) -> None:
     end = time.monotonic() + 2 * TIMEOUT_SECONDS
     node.tick(lambda: time.monotonic() > end)
@@ -37,11 +31,16 @@ def reply(node: Leased, peer: Peer) -> bytes:
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Leased]:
-    with ticking(tmp_path) as host:
-        node = Leased(host, timeout_seconds=TIMEOUT_SECONDS)
-        busy(node)
-        yield node
+def busy_seconds() -> float:
+    return 3600.0
+
+
+@pytest.fixture
+def node(tmp_path: Path, busy_seconds: float) -> Iterator[Leased]:
+    watchdog = Watchdog(busy_seconds, 3600.0)
+    with ticking(tmp_path, watchdog=watchdog) as host:
+        watchdog.note_stall()
+        yield Leased(host, timeout_seconds=TIMEOUT_SECONDS)
 
 
 @pytest.fixture
@@ -96,8 +95,8 @@ def test_a_relay_gives_up_before_its_sender(node: Leased) -> None:
 
 
 @pytest.mark.parametrize("leads", [True, False])
+@pytest.mark.parametrize("busy_seconds", [TIMEOUT_SECONDS])
 def test_the_wait_ends_at_the_busy_timeout(node: Leased, peer: Peer, leads: bool) -> None:
-    busy(node, TIMEOUT_SECONDS)
     if leads:
         node.lead()
     peer.send(request("SET", "k", "v"))

@@ -52,10 +52,10 @@ class Node:
         self.frontend = host.frontend
         self.sent: list[Batch] = []
         self.served: list[tuple[int, bytes, bool, str, int]] = []
-        self.frontend.set_forwarding(
-            lambda *batch: self.sent.append(Batch(*batch)), lambda *reply: self.served.append(reply)
-        )
-        self.frontend.set_levels(lambda *_: None, consistency=Level.ONE, timeout_seconds=3600)
+        host.peers.send_batch = lambda *batch: self.sent.append(Batch(*batch))
+        host.peers.on_served = lambda *reply: self.served.append(reply)
+        host.peers.ask = lambda *_: None
+        self.frontend.set_levels(consistency=Level.ONE, timeout_seconds=3600)
         self.frontend.set_reachable(0b110)
         self._epoch = 0
         self.route(set(), [[1, 2]] * PARTITIONS)

@@ -258,7 +258,7 @@ def test_unanswered_questions_are_refused_and_change_nothing(region: Region) -> 
 
 def test_a_question_lasts_as_long_as_the_most_patient_of_its_commands(region: Region) -> None:
     with region.host.connect() as peer, region.host.connect() as other, region.host.connect() as third:
-        region.host.frontend.set_levels(region._ask, consistency=Level.LOCAL_QUORUM, timeout_seconds=2)
+        region.host.frontend.set_levels(consistency=Level.LOCAL_QUORUM, timeout_seconds=2)
         other.send(request("GET", "k"))
         peer.send(request("EW.DEADLINE", 3_600_000) + request("GET", "k"))
         third.send(request("EW.DEADLINE", 1) + request("GET", "k"))
@@ -275,7 +275,7 @@ def test_a_question_lasts_as_long_as_the_most_patient_of_its_commands(region: Re
 
 def test_no_client_makes_a_write_wait_longer_for_acknowledgements_than_any(region: Region) -> None:
     with region.host.connect() as peer:
-        region.host.frontend.set_levels(region._ask, consistency=Level.LOCAL_QUORUM, timeout_seconds=0.05)
+        region.host.frontend.set_levels(consistency=Level.LOCAL_QUORUM, timeout_seconds=0.05)
         peer.send(request("EW.DEADLINE", 3_600_000) + request("SET", "k", "v"))
         region.tick(lambda: region.asked)
         region.answer()

@@ -29,7 +29,8 @@ class Mixed(Node):
     def __init__(self, host: object, level: Level = Level.ONE) -> None:
         super().__init__(host)  # type: ignore[arg-type]
         self.asked: list[tuple[int, int, list[tuple[int, int, bytes]], float]] = []
-        self.frontend.set_levels(lambda *ask: self.asked.append(ask), consistency=level, timeout_seconds=3600)
+        self.host.peers.ask = lambda *ask: self.asked.append(ask)
+        self.frontend.set_levels(consistency=level, timeout_seconds=3600)
         self.route(OWN, COORDINATORS)
 
     def acknowledge(self) -> None:

@@ -170,7 +170,7 @@ def test_waiting_commands_end_with_their_client(node, connect):
 
 @pytest.mark.parametrize("own_deadline", [False, True])
 def test_only_a_clients_own_deadline_runs_while_it_does_not_read(node, connect, own_deadline):
-    node.frontend.set_levels(lambda *_: None, consistency=Level.ONE, timeout_seconds=0.2)
+    node.frontend.set_levels(consistency=Level.ONE, timeout_seconds=0.2)
     frozen = connect(b"")
     if own_deadline:
         frozen.send(request("EW.DEADLINE", 200, "EACH"))

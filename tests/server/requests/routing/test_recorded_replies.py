@@ -3,7 +3,6 @@
 import pytest
 
 from everwrite.replica.ordered_writes import OrderedWrites
-from everwrite.server.replication.protocol.reply_log import ReplyLog
 from everwrite.server.replication.protocol.request_flags import RECORD_READS, WOULD_DEFER
 from everwrite.server.requests.homes.home_table import ARRIVING
 from tests.support.leased import BITS, PARTITIONS, Leased
@@ -16,10 +15,9 @@ DEPOSED = b"-WRITETIMEOUT the leader lost its lease before this write was acknow
 
 @pytest.fixture
 def node(tmp_path):
-    with ticking(tmp_path) as host:
+    with ticking(tmp_path, records=True) as host:
         node = Leased(host)
-        node.log = ReplyLog(host.store, 60.0)
-        node.frontend.record_replies(node.log, lambda: None)
+        node.log = host.reply_log
         node.frontend.set_tenures({0: (10, 50), 1: (11, 100), 2: (12, 200)})
         yield node
 

@@ -1,0 +1,62 @@
+"""Lets the commands go on whose quorum reads have been answered."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import trio
+
+from everwrite.errors import EverwriteError
+from everwrite.server.common.util.spawning import spawn
+
+if TYPE_CHECKING:
+    from everwrite.server.replication.protocol.effects import Answered
+    from everwrite.server.requests.quorum.coordinator import Coordination
+    from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
+    from everwrite.server.requests.quorum.questions import Question, Questions
+    from everwrite.server.requests.reactor.frontend import Frontend
+
+__all__ = ["QuorumAnswers"]
+
+
+class QuorumAnswers:
+    """In a takeover, what an earlier leader left on a minority is written back before any command sees it."""
+
+    def __init__(
+        self, frontend: Frontend, questions: Questions, coordination: Coordination, across: GlobalQuorum
+    ) -> None:
+        self._frontend, self._questions, self._coordination, self._across = frontend, questions, coordination, across
+        self._nursery: trio.Nursery | None = None
+        coordination.leadership.tenure_watchers.append(self._roles_changed)
+
+    async def run(self) -> None:
+        """Host the write-backs, until cancelled."""
+        async with trio.open_nursery() as self._nursery:
+            await trio.sleep_forever()
+
+    def answered(self, answered: Answered) -> None:
+        """Other replicas have answered a part of a question, and what they had is joined."""
+        if (question := self._questions.answered(answered)) is None:
+            return
+        keys = question.keys
+        if keys is None or question.received < question.required or self._coordination.is_replicated(keys):
+            self._go_on(question)
+        else:
+            assert self._nursery is not None
+            spawn(self._nursery, self._write_back, question, keys)
+
+    def _roles_changed(self, _tenures: object) -> None:
+        self._questions.in_takeover = bool(self._coordination.leadership.shown.catching_up)
+
+    async def _write_back(self, question: Question, keys: list[bytes]) -> None:
+        keys = [key for key in dict.fromkeys(keys) if not self._coordination.is_replicated([key])]
+        try:
+            await self._across.hold(keys, question.deadline - trio.current_time(), large=True)
+        except EverwriteError:
+            question.received = question.required - 1
+        self._go_on(question)
+
+    def _go_on(self, question: Question) -> None:
+        """Run the commands at once: another turn of the loop would cost more than they do."""
+        self._frontend.answered(question.number, question.received, question.required)
+        self._frontend.serve()
