@@ -16,10 +16,10 @@ from operator import or_
 from typing import Final
 
 from everwrite.replica.store import take_timestamp
-from everwrite.server.replication.leadership.claims import Claims
 from everwrite.server.replication.leadership.election import Election
 from everwrite.server.replication.leadership.grantor import Grantor
 from everwrite.server.replication.leadership.holder import Holder, Vote
+from everwrite.server.replication.leadership.known_leaders import KnownLeaders
 from everwrite.server.replication.leadership.positions import Positions
 from everwrite.server.replication.leadership.replica_sets import (
     ReplicaSets,
@@ -87,7 +87,7 @@ class Leases:
         # An earlier process of this node may have led; its writes that survive are in this store.
         self._grantor = Grantor(self._duration, floor=max(store.applied.values(), default=0))
         self._holder = holder
-        self._takeover, self._claims = Takeover(), Claims(self._duration)
+        self._takeover, self._leaders = Takeover(), KnownLeaders(self._duration)
         self._election = Election(self._node, self._duration, rng, settings.busy_timeout)
         self.positions = Positions(store, membership.identity.region, committed)
         self._counters: Counter[str] = Counter()
@@ -100,7 +100,7 @@ class Leases:
         self._leaderless_until = -math.inf if membership.leased else math.inf
         self._yielding = False
         self._paced_until = -math.inf
-        # The last request: its number, when it was sent, and the partitions that it wanted and claimed.
+        # The last request: its number, when it was sent, and the partitions that it wanted and led.
         self._round = 0
         self._sent_at = self._changed_at = -math.inf
         self._sent = 0, 0
@@ -158,14 +158,14 @@ class Leases:
         if isinstance(message, LeaseRequest):
             grant = self._grant(now, hello.node, hello.origin, message)
             self._send(link, grant)
-            dropped = self._claims.claim(now, hello.node, decode_mask(message.leading), decode_mask(grant.granted))
+            dropped = self._leaders.announce(now, hello.node, decode_mask(message.leading), decode_mask(grant.granted))
             self._election.released(dropped)
             if message.willing and standing:
                 self._election.rival(now, self._sets, hello.node, decode_mask(message.wanted), willing=self._willing())
             content: tuple[object, ...] = (message.wanted, message.leading, grant.granted, grant.fresh)
         else:
             self._count(now, hello.node, link.session.connection, message)
-            self._claims.relay(now, hello.node, decode_mask(message.relays))
+            self._leaders.relay(now, hello.node, decode_mask(message.relays))
             content = (message.granted, message.fresh, message.relays, message.probation, message.epoch)
         self._election.heard(now, hello.node, decode_mask(message.able) if message.willing else 0)
         at, content = (hello.node, type(message)), (*content, message.able, message.willing, link.session.connection)
@@ -182,7 +182,7 @@ class Leases:
         """A node of the region is alive, but its event loop is stalled: it neither renews nor grants leases."""
         self._notice_pause(now)
         self._election.excuse_lapse(now)
-        if self._claims.renew(now, node):
+        if self._leaders.renew(now, node):
             self._grantor.prolong(now, origin)
 
     def _step_soon(self, now: float) -> None:
@@ -256,7 +256,7 @@ class Leases:
             granted = fresh = 0
         else:
             granted, fresh = self._grantor.request(now, origin, wanted, request.ceiling, request.issued)
-        leaders, alive = self._claims.direct(now, RECENT * self._interval), self._living
+        leaders, alive = self._leaders.direct(now, RECENT * self._interval), self._living
         relays = sum([partitions for leader, partitions in leaders.items() if leader != node and leader in alive])
         settled = request.positions and now >= self._leaderless_until
         return LeaseGrant(
@@ -308,15 +308,15 @@ class Leases:
         self._notice_pause(now)
         self._yielding &= now < self._probation_until and not self._holder.tenure
         self._living = alive = self._alive(now)
-        self._election.note_leaders(sets, {**self._claims.direct(now), self._node: self._holder.tenure})
+        self._election.note_leaders(sets, {**self._leaders.direct(now), self._node: self._holder.tenure})
         renewed = self._advance(now, sets, alive)
-        holder, claims = self._holder, self._claims.direct(now)
-        direct, relayed = self._routes(now, sets, alive, claims)
-        claimed = sum(claims.values())
+        holder, leaders = self._holder, self._leaders.direct(now)
+        direct, relayed = self._routes(now, sets, alive, leaders)
+        led = sum(leaders.values())
         taken = holder.tenure | self._grantor.promised(now, besides=self._store.origin)
-        taken |= claimed | sum(relayed.values())
+        taken |= led | sum(relayed.values())
         self._election.stand(now, sets, self._able() & ~taken, alive, willing=self._willing())
-        unrouted = claimed & ~sum(direct.values())
+        unrouted = led & ~sum(direct.values())
         wanted = holder.tenure | self._election.standing
         needed = bool(wanted or relayed or unrouted)
         if (wanted, holder.valid) != self._sent or renewed or (needed and self._renews(now)):
@@ -345,7 +345,7 @@ class Leases:
             self._counters["elections_won"] += 1
             self._log(logging.INFO, "leading", f"elected leader of {plural(begun.bit_count(), 'partition')}")
         lapsed = holder.tenure & ~holder.valid
-        rivals = sum(self._claims.direct(now, RECENT * self._interval).values()) if lapsed else 0
+        rivals = sum(self._leaders.direct(now, RECENT * self._interval).values()) if lapsed else 0
         tenures = self._tenures
         assert tenures is not None
         tenures.sealing.keep(holder.tenure & ~begun)
@@ -470,7 +470,7 @@ class Leases:
             self._request_at() if requests else None,
             self._holder.next_time(now),
             self._grantor.next_expiry(now, besides=self._store.origin),
-            self._claims.next_expiry(now),
+            self._leaders.next_expiry(now),
             self._election.next_time(),
             # A pause of this process shows only as a late timer.
             now + RECENT * self._interval,
@@ -485,23 +485,23 @@ class Leases:
 
     def _notice_pause(self, now: float) -> None:
         if (late := now - self._due_at) > self._interval:
-            self._claims.excuse(late)
+            self._leaders.excuse(late)
             self._election.excuse_lapse(now)
             self._due_at = now
 
     # -- what the shell is told --------------------------------------------------------------------
 
     def _routes(
-        self, now: float, sets: ReplicaSets, alive: set[str], claims: dict[str, int]
+        self, now: float, sets: ReplicaSets, alive: set[str], leaders: dict[str, int]
     ) -> tuple[dict[str, int], dict[str, int]]:
         """The partitions of each leader that this node can reach, and the others by a node that can reach theirs."""
         others = sets.all & ~self._holder.valid
-        direct = {node: mask & others for node, mask in claims.items() if node in alive and mask & others}
+        direct = {node: mask & others for node, mask in leaders.items() if node in alive and mask & others}
         if not (unrouted := others & ~sum(direct.values())):
             return direct, {}
         # This node would have heard a leader that it can reach: what a relay says of that one is out of date.
         unrouted &= ~unanimous(sets.reads, dict.fromkeys((self._node, *alive), sets.all), unrouted)
-        return direct, self._claims.relayed(now, alive, unrouted)
+        return direct, self._leaders.relayed(now, alive, unrouted)
 
     def _show_leaders(self, begun: int, direct: dict[str, int], relayed: dict[str, int]) -> None:
         holder, takeover = self._holder, self._takeover

@@ -95,7 +95,7 @@ class Reporter:
         absent: Callable[[], dict[str, int]],
     ) -> None:
         self.recovered = False
-        self.paused = False  # what the vector claims isn't all here yet: see replicator/bootstrap.py
+        self.paused = False  # what the vector covers isn't all here yet: see replicator/bootstrap.py
         self.uncommitted = False  # it waits for a commit, which must not block the caller
         self.clock_ms = 0  # the wall clock in the newest report
         self.wanted_ms = 0  # the clock that this node asks the others to report

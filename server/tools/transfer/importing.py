@@ -454,14 +454,14 @@ class _ServerImport:
             self._scope = self._scope._replace(coverage=await_coverage(self._source.connection, self._report))
         self._report.verified = 0
         found = differences(self._source.entries(), self._target, self._report, self._scope)
-        self._claim(position)
+        self._take_checkpoint(position)
         for database, batch in batches(
             each._replace(value=None) if why == ONLY_IN_TARGET else each for each, why in found
         ):
             if absent := [key for key, entry in batch.items() if entry.value is None]:
                 batch = {key: entry for key, entry in batch.items() if entry.value is not None}
                 batch |= {entry.key: entry for entry in self._read_again(database, absent)}
-            self._claim(position)
+            self._take_checkpoint(position)
             self._loader.replace(batch.values())
             self._report.recopied += len(batch)
         self._report_evictions(position)
@@ -470,7 +470,7 @@ class _ServerImport:
             self._loader.load_code(wanted.values())
         return started
 
-    def _claim(self, position: Position) -> None:
+    def _take_checkpoint(self, position: Position) -> None:
         position.applied += 1  # so that the save notices another process
         self._checkpoint.save(position)
 
