@@ -273,6 +273,21 @@ def test_missing_certificates_are_named(tmp_path: Path, certificates: Path) -> N
     run(main)
 
 
+def test_a_node_that_cannot_be_built_closes_its_conflict_journal(tmp_path: Path, certificates: Path) -> None:
+    shutil.copytree(certificates, own := tmp_path / "certificates")
+    settings, _ = pair(tmp_path, own)
+    shutil.rmtree(own)
+
+    async def test() -> None:
+        with everwrite.open(settings.data) as store:
+            with pytest.raises(ConfigError):
+                Node(settings, store)
+            assert (settings.data / "conflicts").is_dir()
+            everwrite.open(settings.data / "conflicts").close()
+
+    run(test)
+
+
 def test_after_a_failed_sync_the_node_stops(tmp_path: Path) -> None:
     files = MemoryFiles()
     store = everwrite.open(tmp_path / "data", files=files)

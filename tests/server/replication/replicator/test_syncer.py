@@ -80,6 +80,21 @@ def test_a_commit_makes_the_log_durable_and_reports_the_own_timestamp(store: Dat
         assert (syncer.collect(), readable(syncer, 0), is_durable(store)) == (store.last_timestamp, False, True)
 
 
+def test_a_commit_is_owed_from_its_request_until_it_is_collected(store: Database, device: Device) -> None:
+    with closing(Syncer(store)) as syncer:
+        store.system_set(b"entry", b"", wait=False)
+        written = store.last_timestamp
+        assert not syncer.owes(written)
+        device.open.clear()
+        syncer.submit()
+        assert device.entered.wait(TIMEOUT)
+        assert (syncer.collect(), syncer.owes(written)) == (0, True)
+        device.open.set()
+        assert readable(syncer)
+        assert syncer.owes(written)
+        assert (syncer.collect(), syncer.owes(written), syncer.owes(written + 1)) == (written, False, False)
+
+
 def test_requests_during_a_commit_coalesce_and_reads_go_on(
     store: Database, device: Device, batches: list[bytes]
 ) -> None:

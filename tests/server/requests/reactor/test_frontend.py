@@ -364,6 +364,28 @@ def test_a_failed_commit_answers_no_write_and_no_read_that_saw_it() -> None:
         host.frontend.close_all()
 
 
+@pytest.mark.parametrize(
+    ("commands", "replies"),
+    [
+        (["GET none", "HGETALL none", "UNKNOWN", "GET"], 4),
+        (["MULTI", "INCR n", "LRANGE none 0 -1", "EXEC"], 4),
+        (["PING", "BLPOP none 0"], 1),
+    ],
+)
+def test_a_failed_commit_replaces_each_reply_of_its_round_once(commands: list[str], replies: int) -> None:
+    files = MemoryFiles()
+    files.fail("map", times=-1)  # a mapped log has no write that could fail
+    with everwrite.open("/db", "os", files=files, background=False) as store:
+        host = Serving(store)
+        with host.connect() as peer:
+            assert ask(host, peer, "SET", "k", "old") == b"+OK\r\n"
+            files.fail("write", errno.EIO)
+            peer.send(b"".join(request(*each.split()) for each in ("SET k new", *commands)))
+            run(host, lambda: host.frontend.failed)
+            assert [each[:9] for each in peer.arrived()] == [b"-MISCONF "] * (1 + replies)
+        host.frontend.close_all()
+
+
 @pytest.mark.parametrize("durability", ["os", "always"])
 def test_a_store_that_damage_has_stopped_gives_transient_errors(durability: str) -> None:
     files = MemoryFiles()

@@ -15,7 +15,7 @@ from everwrite.server.replication.protocol.request_flags import (
     REPLY_WITHHELD,
 )
 from everwrite.server.replication.protocol.request_kinds import COMMANDS
-from everwrite.server.requests.quorum.command_links import CommandLinks
+from everwrite.server.requests.quorum.command_links import BatchSender, CommandLinks
 from everwrite.server.requests.reactor.pipelined import split_replies
 from tests.server.requests.routing.test_forwarding import MIB, PARTITIONS, Node
 from tests.support.serving import request, ticking
@@ -110,7 +110,9 @@ def test_a_link_with_a_backlog_is_congested(target, flags, unsent, expected):
         def answer(self, connection, number, replies, more, refused):
             answers.append((replies, refused))
 
-    links = CommandLinks(target.frontend, Carrier(), None, None)
+    sender = BatchSender(Carrier(), None)
+    target.host.peers.on_served = sender.on_served
+    links = CommandLinks(target.frontend, sender, None)
     links.serve(1, Forward(1, COMMANDS, Level.ONE, 2, 60_000, 1, GET, flags), (1, 1))
     assert answers == [expected]
 
