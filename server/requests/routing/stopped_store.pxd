@@ -10,6 +10,11 @@ from everwrite.server.commands.resp.resp cimport Reply
 
 cdef bint stopped_by_damage(Store store) noexcept nogil
 cdef void reply_stopped(Reply* reply, Store store, bint may_have_written) noexcept nogil
-# Replace the error at `at` with a transient one if damage has stopped the store, or if it reports damage or a full disk
-# and the command has `changed` keys.
-cdef void correct_disk_error(Reply* reply, size_t at, Store store, bint writes, bint changed) noexcept nogil
+cdef void correct_error_at(Reply* reply, size_t at, Store store, bint writes, bint changed) noexcept nogil
+
+
+cdef inline void correct_disk_error(Reply* reply, size_t at, Store store, bint writes, bint changed) noexcept nogil:
+    """Make an error at `at` a transient one if damage has stopped the store, or if it reports damage or a full disk
+    and the command has `changed` keys."""
+    if at < reply.out.size and reply.out.data[at] == c'-':
+        correct_error_at(reply, at, store, writes, changed)

@@ -37,9 +37,7 @@ cdef bint _is_about_disk(Slice error, Store store) noexcept nogil:
     )
 
 
-cdef void correct_disk_error(Reply* reply, size_t at, Store store, bint writes, bint changed) noexcept nogil:
-    if at >= reply.out.size or reply.out.data[at] != c'-':
-        return
+cdef void correct_error_at(Reply* reply, size_t at, Store store, bint writes, bint changed) noexcept nogil:
     if stopped_by_damage(store):
         reply.out.size = at
         reply_stopped(reply, store, writes or changed)
