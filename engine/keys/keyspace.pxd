@@ -145,6 +145,7 @@ cdef class Keyspace:
     cdef Horizon horizon                # what every member is known to hold: part of every key's context
     # By scope (b"": common), a horizon's vector and its `stability.holders`. Replaced as a whole, under the lock.
     cdef dict held_by
+    cdef object fences                  # its `Fences` (replica/fences.pyx) while it has any, else None
     cdef Vector nothing
     cdef LeafSet unfilled               # leaves of which this store may lack anything: there, the horizon says nothing
     cdef KeyFilter unheld               # keys of which the same holds, also for `applied`; None: there are none

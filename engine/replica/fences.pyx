@@ -28,10 +28,7 @@ from everwrite.crdt.need import LateWrite
 from everwrite.crdt.parts import as_body
 from everwrite.errors import Unavailable
 
-__all__ = ["Fences", "refuse_late_states"]
-
-FENCED = {}
-"""By keyspace, its `Fences` while it has any."""
+__all__ = ["Fences", "has_passed_fence", "refuse_late_states"]
 
 # What follows the dot of a skipped change: no previous update, a system key, and no parts.
 _SKIPPED_CHANGE = bytes(8) + as_body([bytes([SPACE_SYSTEM]) + b"skipped"])
@@ -42,19 +39,18 @@ cdef class Fences:
     """The fences of `store`.
 
     `must_join(key, origin)` decides on a late state that also has earlier writes which this store lacks. `origin` is
-    that of the change which needs the state, or 0. It is called with the store's lock. So is the attribute
-    `exempts(key)`, if set: no fence applies to such a key.
+    that of the change which needs the state, or 0. It is called with the store's lock. So is `exempts(key)`:
+    no fence applies to such a key.
     """
 
     cdef Keyspace keys
     cdef Buckets places
     cdef list rows
     cdef dict by_store, ends
-    cdef object must_join
-    cdef public object exempts
+    cdef object must_join, exempts
 
-    def __init__(self, Store store not None, must_join=None):
-        self.keys, self.must_join, self.ends = store.keyspace, must_join, {}
+    def __init__(self, Store store not None, must_join=None, exempts=None):
+        self.keys, self.must_join, self.exempts, self.ends = store.keyspace, must_join, exempts, {}
         self.configure({})
 
     def configure(self, guards):
@@ -66,9 +62,7 @@ cdef class Fences:
             for guard in row:
                 self.by_store.setdefault(guard.store_id, []).append(guard)
                 self.ends[guard.end_entry] = known.get(guard.end_entry)
-        FENCED[self.keys] = self
-        if not self.by_store:
-            del FENCED[self.keys]
+        self.keys.fences = self if self.by_store else None
 
     def is_passed(self, applied):
         """Whether a vector reaches beyond a cut."""
@@ -237,9 +231,14 @@ cdef class Fences:
         return found
 
 
+def has_passed_fence(Store store not None):
+    """Whether the store's applied vector passes over late writes, which some node may still have."""
+    return (fences := store.keyspace.fences) is not None and fences.is_passed(store.applied)
+
+
 def refuse_late_states(Store store not None, states):
     """Raise Unavailable if one of these key states includes a late write, so that no quorum acknowledges it."""
-    if (fences := FENCED.get(store.keyspace)) is not None and any(map(fences.late_in, states)):
+    if (fences := store.keyspace.fences) is not None and any(map(fences.late_in, states)):
         raise Unavailable(
             "the key has writes of a former home, which the new one has yet to repair: try again (required 1, alive 0)",
             required=1, alive=0,

@@ -45,7 +45,6 @@ from everwrite.crdt.clock import merge
 from everwrite.crdt.horizons import decode_horizon
 from everwrite.crdt.need import Need
 from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, StorageError
-from everwrite.replica.fences import FENCED
 from everwrite.replica.frames import log_basis_floor, room_for
 from everwrite.replica.whole_writes import edits_as_writes
 
@@ -133,7 +132,7 @@ cdef class Receiver:
                     note_gap(self.keys, skipped)
                 blanked = _blank_void(self.keys, envelope)
                 ready = envelope.content if blanked is None else bytes_slice(blanked)
-                if (fences := FENCED.get(self.keys)) is not None and fences.concerns(envelope.spans):
+                if (fences := self.keys.fences) is not None and fences.concerns(envelope.spans):
                     blanked = fences.screen(slice_bytes(ready))
                     ready = bytes_slice(blanked)
                 dependency = None if waived is None else cut_at_dependency(self.keys, &ready, waived)
@@ -426,7 +425,7 @@ cdef class Receiver:
                 needs = self._group_needs(body, set(), used)
             if needs:
                 return needs[0]
-            for key in used if (fences := FENCED.get(self.keys)) is not None else ():
+            for key in used if (fences := self.keys.fences) is not None else ():
                 if fences.refusal(states[key][0], origin := origins[key]):
                     # The link starts again, and pulls the key once its sender is repaired.
                     self.staging.drop_kept(key, list(self.staging.kept[key]))
@@ -549,7 +548,7 @@ cdef class Receiver:
         """
         cdef Slice state
         cdef int status, refusal = 0
-        if (fences := FENCED.get(self.keys)) is not None:
+        if (fences := self.keys.fences) is not None:
             admitted, whole, refusal = fences.screen_states(data[:size] if size else b"", whole)
             data, size = <bytes>admitted, len(admitted)
         with nogil:

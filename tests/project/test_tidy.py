@@ -120,12 +120,8 @@ def test_native_functions_take_the_gil_only_where_they_say_so() -> None:
     assert not places, "give the block a function of its own, `noexcept with gil`"
 
 
-# Left from before the rule; do not add to them.
-CALLBACK_SLOTS = {"Membership.awaits_repair"}
-
-
 def callback_slots(modules: list[ast.Module]) -> set[str]:
-    """Callable attributes for which `__init__` sets a placeholder, and that other code assigns; as `Class.name`."""
+    """Callable attributes that other code assigns, since `__init__` sets a placeholder or nothing; as `Class.name`."""
     nodes = [node for module in modules for node in ast.walk(module)]
     assignments = (each for node in nodes if isinstance(node, ast.Assign) for each in ast.walk(node))
     stores = (node for node in assignments if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
@@ -146,6 +142,9 @@ def callback_slots(modules: list[ast.Module]) -> set[str]:
                     )
                     if is_annotated or f"self.{name}(" in ast.unparse(owner):
                         found.add(f"{owner.name}.{name}")
+            declared = {ast.unparse(each.target) for each in owner.body if isinstance(each, ast.AnnAssign)}
+            unset = declared & assigned - {each.attr for each in ast.walk(init) if isinstance(each, ast.Attribute)}
+            found |= {f"{owner.name}.{name}" for name in unset if f"self.{name}(" in ast.unparse(owner)}
     return found
 
 
@@ -153,7 +152,12 @@ def test_objects_get_their_callbacks_when_they_are_constructed() -> None:
     # A callback that is assigned later is a dependency that the layer test cannot see.
     paths = [path for path in CODE if path.suffix == ".py" and name_of(path).startswith("server/")]
     found = callback_slots([ast.parse(path.read_bytes()) for path in paths])
-    assert not found - CALLBACK_SLOTS, "pass it to the constructor, or subscribe to a list if it announces an event"
+    assert not found, "pass it to the constructor, or subscribe to a list if it announces an event"
+
+
+def test_the_native_request_path_has_no_slots_for_python_to_fill() -> None:
+    paths = [path for path in CODE if name_of(path).startswith("server/requests/")]
+    assert not matches(re.compile(r"cdef public object "), paths)
 
 
 @pytest.mark.parametrize(
@@ -162,6 +166,7 @@ def test_objects_get_their_callbacks_when_they_are_constructed() -> None:
         ("self.done = bool", True),
         ("self.count, self.done = 0, None", True),
         ("self.done: Callable[[], None] | None = None", True),
+        ("pass\n done: Callable[[], None]", True),
         ("self.done = done", False),
     ],
 )

@@ -130,8 +130,6 @@ class Membership:
         self.unmet: frozenset[tuple[str, str]] = frozenset()
         # Whether what lies behind this node's applied vector, of what it holds, is here if it is anywhere.
         self.vouches = False
-        # Whether that vector passes over a former owner's late writes, which some node may still have.
-        self.awaits_repair: Callable[[], bool] = bool
         # What is told: `filled`, and what isn't held any more but is yet to be handed off.
         self._told: frozenset[int] = frozenset()
         self.unverified: frozenset[int] = frozenset()  # announced in `RingState`; see replicator/horizon_trust.py

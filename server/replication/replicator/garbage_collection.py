@@ -31,6 +31,7 @@ from everwrite.crdt.stability import (
     report_name,
     scoped_announcement_name,
 )
+from everwrite.replica.fences import has_passed_fence
 from everwrite.server.common.placement.residency import Phase, restricted_keys
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.membership import Membership
@@ -116,8 +117,10 @@ class Collection:
         """Of each region the ring that this node goes by; empty when its applied vector doesn't tell what it holds."""
         membership = self._membership
         rings = membership.rings()
-        if not membership.vouches or membership.awaits_repair() or {peer.region for peer in self._peers} - rings.keys():
+        if not membership.vouches or {peer.region for peer in self._peers} - rings.keys():
             return {}
+        if membership.database is not None and has_passed_fence(membership.database):
+            return {}  # behind the horizon, a former owner's late writes could not be told apart
         if membership.residency.own.undrained:
             return {}  # behind the horizon, keys that only this node has would pass for deleted
         if self._epochs_of[0] is not rings:

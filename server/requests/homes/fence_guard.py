@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.crdt.database_keys import recorded_key
-from everwrite.replica.fences import Fences
+from everwrite.replica.fences import Fences, has_passed_fence
 from everwrite.server.requests.homes.homes import refused
 
 if TYPE_CHECKING:
@@ -34,8 +34,7 @@ class FenceGuard:
     def __init__(self, store: Database, coordination: Coordination, homes: Homes, generations: Generations) -> None:
         self._store, self._homes, self._table, self._region = store, homes, homes.table, homes.region
         self._coordination, self._generations = coordination, generations
-        self.fences = Fences(store, self._must_join)
-        self.fences.exempts = self._is_beyond_owner
+        self.fences = Fences(store, self._must_join, self._is_beyond_owner)
         self.repaired: dict[tuple[bytes, int], dict[int, int]] = {}
         self.repairing: set[tuple[bytes, int]] = set()
         self._guards: object = None
@@ -45,7 +44,7 @@ class FenceGuard:
 
     def holds_horizon(self) -> bool:
         """Whether garbage collection has to wait, since a late write behind the horizon could not be told apart."""
-        return bool(self._guards) and self.fences.is_passed(self._store.applied)
+        return has_passed_fence(self._store)
 
     def may_lead(self) -> bool:
         """False while this node may have late writes to keys that its region owns: at a leader they would take effect.

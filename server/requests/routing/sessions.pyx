@@ -12,7 +12,6 @@ from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.util.coding cimport Slice
 
-from everwrite.replica.fences import FENCED
 
 cdef enum:
     HOME_ARRIVING = 2
@@ -49,7 +48,7 @@ cdef bint _may_be_superseded(Store store, Levels levels, Slice key) noexcept wit
     """Whether this replica of a key may be outside its owner's history. The slow path then waits, or refuses."""
     if levels.homes.level(key) == HOME_ARRIVING:
         return True
-    fences = FENCED.get(store.keyspace)
+    fences = store.keyspace.fences
     return fences is not None and key.size <= KEY_BYTES_MAX and fences.is_tainted(key.data[: key.size])
 
 

@@ -138,7 +138,6 @@ class Regions:
             written=transport.local_write,
         )
         self.fences, self.standby, self.takeovers = self._takeovers(core, messaging, routing, jobs, late_sets)
-        membership.awaits_repair = routing.fence_guard.holds_horizon
         self.operations = Operations(
             self.residency, self.erasures, self.fences, self.takeovers, self.drains, scopes,
             HomeMoves(self.homes, self.mover, self.move_sync, place, living),
