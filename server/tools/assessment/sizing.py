@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
+from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.tools.assessment.trial import Volumes
 from everwrite.server.tools.assessment.usage import Load
 
@@ -21,7 +22,9 @@ _LOG_KEPT_BYTES: Final = GIB
 _DISK_RESERVE_BYTES: Final = GIB
 # A node's replacement is filled in about 9 hours at the default `fill_bytes_per_second`.
 _NODE_BYTES_MAX: Final = 500 * GIB
-_BLOCK_CACHE_BYTES_MAX: Final = 24 * GIB
+_BLOCK_CACHE_BYTES_MAX: Final = 16 * GIB
+_BLOCK_CACHE_SHARE_MAX: Final = 0.5
+_MEMORY_BYTES_MIN: Final = 4 * GIB
 # The leader's CPU for one command without a pipeline, beyond twice the time of Redis's handler.
 _READ_SECONDS: Final = 14e-6
 _WRITE_SECONDS: Final = 32e-6
@@ -87,9 +90,16 @@ def size_cluster(data: Volumes, load: Load | None) -> tuple[Sizes, Machines]:
     groups = max(math.ceil(data.tables / _NODE_BYTES_MAX), 1 if leaders <= 1 else max(math.ceil(leaders / 2), 2))
     # With room to double, as far as the cache can hold the data at all.
     cache = _round_up(min(2 * max(data.live, data.tables) / groups, _BLOCK_CACHE_BYTES_MAX), 256 * MIB)
-    memory = max(_round_up(1.25 * cache + 2 * GIB, GIB), 4 * GIB)
     disk = _round_up(3 * data.tables / groups + _LOG_KEPT_BYTES + _DISK_RESERVE_BYTES, 10 * GIB)
-    return sizes, Machines(REPLICAS * groups, 2, memory, disk, cache)
+    return sizes, Machines(REPLICAS * groups, 2, _memory_for(cache), disk, cache)
+
+
+def _memory_for(block_cache: int) -> int:
+    """The least memory in which a node's other shares fit too, and a full cache causes no memory pressure."""
+    memory = max(_round_up(block_cache / _BLOCK_CACHE_SHARE_MAX, GIB), _MEMORY_BYTES_MIN)
+    while memory_shares(memory)._replace(block_cache=block_cache).total > memory:
+        memory += GIB
+    return memory
 
 
 def _round_up(size: float, step: int) -> int:

@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from everwrite.errors import AuthenticationError, ConfigError, FormatError
 from everwrite.server.commands.rdb.files import write_file
 from everwrite.server.commands.rdb.values import Entry, List, Set
+from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.tools.assessment import census, findings
 from everwrite.server.tools.assessment.assessing import Options, assess
 from everwrite.server.tools.assessment.sizing import GIB, size_cluster
@@ -136,6 +137,13 @@ def test_much_data_or_load_shards_a_region():
         return size_cluster(Volumes(tables=tables), Load(reads))[1].nodes
 
     assert (nodes(GIB, 1000), nodes(1200 * GIB, 1000), nodes(GIB, 60_000), nodes(GIB, 200_000)) == (3, 9, 6, 9)
+
+
+@pytest.mark.parametrize("gibibytes", [0, 1, 2, 5, 400])
+def test_a_node_s_memory_holds_its_cache_and_its_other_shares(gibibytes):
+    _, machines = size_cluster(Volumes(tables=gibibytes * GIB), None)
+    shares = memory_shares(machines.memory_bytes)._replace(block_cache=machines.block_cache_bytes)
+    assert shares.total <= machines.memory_bytes <= 32 * GIB
 
 
 def test_commands_settings_and_users_are_compared():
