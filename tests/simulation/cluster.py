@@ -53,6 +53,7 @@ class ClusterPath(RequestPath):
             patch.object(config_agent, "random", SimpleNamespace(Random=lambda: random)),
         ):
             self.regions = Regions(core, self, messaging, routing, self.multi_node)
+        core.policies.follow(self.regions.configuration.policies())
         checks = core.replicator.hello_checks
         checks[:] = [partial(self._check_hello, check) for check in checks]
         watchers = core.replicator.peers.connection_watchers
