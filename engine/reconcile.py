@@ -50,6 +50,7 @@ from everwrite.crdt.batch import STATES, decode_batch, encode_batch
 from everwrite.crdt.clock import compare, covers
 from everwrite.crdt.horizons import Horizon, as_horizon
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
+from everwrite.crdt.need import Joining
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.crdt.parts import as_body
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
@@ -357,7 +358,8 @@ class Initiator:
             answer = _expect((yield Entries(since, left[0])), States)
             if (left := answer.left) and not answer.batch:
                 raise ProtocolError("malformed answer: it brings nothing of what was asked for")
-            self._join(answer)
+            if (yield from self._join(answer)):
+                raise ProtocolError("malformed answer: it has a part of a state without the parts before it")
 
     def _converse(self) -> _Talk[None]:
         partitions, bits, placement = self._partitions, self._bits, self._contents.placement
@@ -453,22 +455,29 @@ class Initiator:
         held = exchange.contexts(self._store, keys)
         offers = {key: context for key, context in zip(keys, held, strict=True) if context}
         answer = _expect((yield Offer(np.array(hashes, np.uint64), offers, horizon)), States)
-        self._join(answer)
+        again = yield from self._join(answer)
         if len(keys) < len(hashes):
             self._note_others(answer, keys)
         # Of a key that was collected here, the state is that nothing is left of it.
         if not horizon and not set(answer.wanted) <= offers.keys():
             raise ProtocolError("malformed answer: it wants keys that weren't offered")
         wanted, left = ([key for key in each if key not in self._withheld] for each in (answer.wanted, answer.left))
-        while wanted or left:
+        while wanted or left or again:
+            if again:
+                yield Push(b"", [])  # makes the responder drop the state that it has resumed
+                left = again + [key for key in left if key not in again]
             batch, taken = yield from self._outbox.collect(wanted)
             self._counts["sent"] += taken
             fetched, left = left[:OFFERED_MAX], left[OFFERED_MAX:]
-            wanted = wanted[taken:]
             answer = _expect((yield Push(batch, fetched)), States)
-            self._join(answer)
+            again = yield from self._join(answer)
+            if restarts := self._outbox.has_resumed and list(answer.wanted) == wanted[:1] != []:
+                self._outbox.release()
+                self._counts["sent"] -= taken
+            else:
+                wanted = wanted[taken:]
             fewer = answer.batch or len(answer.left) < len(fetched)
-            if answer.wanted or not set(answer.left) <= set(fetched) or (fetched and not fewer):
+            if (answer.wanted and not restarts) or not set(answer.left) <= set(fetched) or (fetched and not fewer):
                 raise ProtocolError("malformed answer: it brings nothing of what was asked for")
             left = list(answer.left) + left
 
@@ -484,13 +493,14 @@ class Initiator:
             known = set(keys)
             self._others += [key for key in dict.fromkeys([*states, *answer.left]) if key not in known][:room]
 
-    def _join(self, answer: States) -> None:
-        count, refusals = _join(self._store, answer.batch, self._scope)
+    def _join(self, answer: States) -> Generator[None, Any, list[bytes]]:
+        count, refusals, again = yield from _join(self._store, answer.batch, self._scope)
         self._counts["joined"] += count
         for key, refusal in refusals.items():
             self._refused.add(partition := self._store.placement.partition_of(key, self._bits))
             if refusal > 1:
                 self._unapplied.add(partition)
+        return again
 
 
 class Responder:
@@ -534,8 +544,8 @@ class Responder:
             case Offer():
                 answer = yield from self._offered(message)
             case Push():
-                _join(self._store, message.batch, self._scope)
-                answer = yield from self._states([key for key in message.fetch if key not in self._withheld], [])
+                _, _, again = yield from _join(self._store, message.batch, self._scope)
+                answer = yield from self._states([key for key in message.fetch if key not in self._withheld], again)
             case Entries():
                 answer = yield from self._entries(message)
             case _:
@@ -625,10 +635,12 @@ class _Outbox:
         self._key: bytes | None = None
         self._parts: StateParts | None = None
         self._sent = 0
+        self.has_resumed = False  # whether it has skipped parts of the last large state
 
     def collect(self, keys: list[bytes]) -> Generator[None, Any, tuple[bytes, int]]:
         """A batch with states of the first of these keys, or with a part of one, and how many keys it finishes."""
         if not keys:
+            self.release()
             return b"", 0
         if self._parts is None or keys[0] != self._key:
             states, taken = self._read(self._store, keys, STATES_BYTES)
@@ -640,6 +652,7 @@ class _Outbox:
                 yield
             self._key, self._parts = keys[0], parts
             self._sent = min(self._received.pop(parts.name, 0), len(parts) - 1)
+            self.has_resumed = self._sent > 0
         batch = self._pack([self._parts[self._sent]])
         self._sent += 1
         if self._sent < len(self._parts):
@@ -655,17 +668,26 @@ class _Outbox:
         return encode_batch(STATES, [], len(states), as_body(states)) if states else b""
 
 
-def _join(store: Store, packed: bytes, scope: object) -> tuple[int, dict[bytes, int]]:
-    """Join and commit the states or parts of a message. Returns their number, and the refusals of fences by key."""
+def _join(
+    store: Store, packed: bytes, scope: object
+) -> Generator[None, Any, tuple[int, dict[bytes, int], list[bytes]]]:
+    """Join and commit the states or parts of a message.
+
+    Returns their number, the refusals of fences by key, and the key whose state has to start again, if any: its sender
+    has skipped parts that this store has dropped since.
+    """
     if not packed:
-        return 0, {}
+        return 0, {}, []
     batch = decode_batch(packed)
     if batch.kind != STATES:
         raise ProtocolError("malformed message: its batch is not one of states; nothing of it was joined")
-    exchange.check_resumed(store, batch.body)
-    _, _, refusals = exchange.join_state_batch(store, batch.body, batch.count, scope)
+    if exchange.lacks_earlier_parts(store, batch.body):
+        return 0, {}, exchange.keys_of(batch.body, 1)
+    while isinstance(joined := exchange.join_state_batch(store, batch.body, batch.count, scope, True), Joining):
+        while joined.step():
+            yield
     store.commit_log()
-    return batch.count, refusals
+    return batch.count, joined[2], []
 
 
 def _expect(message: Message, wanted: type[_M]) -> _M:

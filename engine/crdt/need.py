@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-__all__ = ["Damaged", "Dependency", "Guard", "LateWrite", "Need", "Prerequisite"]
+__all__ = ["Damaged", "Dependency", "Guard", "Joining", "LateWrite", "Need", "Prerequisite"]
 
 
 class Need(NamedTuple):
@@ -34,6 +34,16 @@ class Dependency(NamedTuple):
 
 class Damaged:
     """A change needs a damaged table block, and waits for the repair."""
+
+
+class Joining(NamedTuple):
+    """Large states are being joined in steps. Take these, and then repeat the call that has returned this."""
+
+    steps: tuple[Callable[[], bool], ...]
+
+    def step(self) -> bool:
+        """Take a step of each join. Returns whether more are needed. Raises StorageError; it can be repeated then."""
+        return sum(step() for step in self.steps) > 0
 
 
 class LateWrite(NamedTuple):

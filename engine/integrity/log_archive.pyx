@@ -9,7 +9,7 @@ from libc.stdint cimport uint8_t, uint64_t
 from everwrite.crdt.change cimport Change, change_parse, change_validate, is_state
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_free, vector_init, vector_raise
 from everwrite.crdt.partitions cimport PartitionSet
-from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_UNHELD
+from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_JOIN, FRAME_UNHELD
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards, merge_change
 from everwrite.replica.frame_iterator cimport (
@@ -28,7 +28,7 @@ from everwrite.util.status cimport Status, check
 from everwrite.wal.reader cimport WalReader
 
 from everwrite.errors import CorruptionError
-from everwrite.replica.frames import refuse_newer_frame
+from everwrite.replica.frames import refuse_newer_frame, room_for
 
 
 def read_frames(Store store not None, uint64_t start, uint64_t limit, size_t bytes_max, bytes gap not None):
@@ -184,8 +184,13 @@ cdef class Replay:
             within &= change.dot.timestamp <= self.cut
         if found < 0 or not FRAME_CHANGES <= frame.kind <= FRAME_UNHELD:
             raise self._damaged()
-        while next_body(&frame, &body) == 1:
-            self._change(body, within)
+        if frame.kind != FRAME_JOIN:
+            while next_body(&frame, &body) == 1:
+                self._change(body, within)
+            return 0
+        with room_for(self.keys, <object>self.pieces.spool):
+            while next_body(&frame, &body) == 1:
+                self._change(body, within)
         return 0
 
     cdef int _change(self, Slice body, bint within) except -1:

@@ -229,7 +229,7 @@ cdef class SalvageStore(StoreMapping):
             if self.purged.get(change.key.data[1 : change.key.size], 0) > position:
                 return True
         if body.size > FRAME_STATES_BYTES:
-            pieces = log_pieces(self.keyspace, [body.data[: body.size]])
+            pieces = log_pieces(self.keyspace, [body.data[: body.size]], 0)
         with nogil:
             status = self.keyspace.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1))
             if status >= 0:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import msgpack
 
-from everwrite.crdt.change cimport Change, change_parse
+from everwrite.crdt.change cimport Change, change_check, change_parse
 from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_free, vector_init, vector_load, vector_raise
 from everwrite.crdt.digest cimport LEAF_BITS, LEAVES, sum_add
 from everwrite.crdt.horizons cimport Horizon
@@ -19,6 +19,7 @@ from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.integrity.lost_keys cimport KeyRanges, LostKeyFilter, MergedTables
 from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_PIECE
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.merge cimport apply_change
 from everwrite.replica.checkpoint cimport encode_checkpoint, restore_checkpoint
 from everwrite.replica.frame_iterator cimport (
     LogFrame, Pieces, assemble_frame, next_body, next_change, next_dot, open_frame, pieces_free, pieces_init,
@@ -30,18 +31,33 @@ from everwrite.replica.log_reader cimport LogReader
 from everwrite.replica.recovery cimport rebuild_memory
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport Lsm
+from everwrite.storage.spool cimport Spool
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_left,
+)
 from everwrite.util.status cimport Status, check, fault_corrupt
 
+from everwrite.replica.frames import room_for
 from everwrite.storage import manifest as manifests
 
 __all__ = ["LiveTables", "TablePatch", "changed_keys"]
 
 
 @cython.final
+cdef class _SpooledState:
+    """A state that was logged in pieces, and may be too large for memory."""
+
+    cdef Spool spool
+    cdef Change change
+
+
+@cython.final
 cdef class _LostFrames:
-    """Iterates over a log's frames without the changes of other keys, whose dots only raise the applied vector."""
+    """Iterates over a log's frames without the changes of other keys, whose dots only raise the applied vector.
+
+    A frame is bytes. The states in its pieces come before it, each as a `_SpooledState`.
+    """
 
     cdef LogReader reader
     cdef Keyspace keys
@@ -51,8 +67,10 @@ cdef class _LostFrames:
     cdef Pieces pieces
     cdef Buffer frame
     cdef Vector seen
+    cdef list queued
 
     def __cinit__(self):
+        self.queued = []
         pieces_init(&self.pieces)
         buffer_init(&self.frame)
         vector_init(&self.seen)
@@ -68,6 +86,8 @@ cdef class _LostFrames:
     def __next__(self):
         cdef Slice payload
         cdef int status
+        if self.queued:
+            return self.queued.pop(0)
         with nogil:
             while True:
                 status = self.reader.next(self.end, &payload)
@@ -80,7 +100,8 @@ cdef class _LostFrames:
             status = fault_corrupt(b"log", 0, b"a frame of the log can't be decoded")
         if check(status) == 0:
             raise StopIteration
-        return slice_bytes(payload)
+        self.queued.append(slice_bytes(payload))
+        return self.queued.pop(0)
 
     @property
     def position(self):
@@ -95,35 +116,51 @@ cdef class _LostFrames:
         cdef LogFrame frame = open_frame(payload[0])
         cdef Slice body
         cdef Dot dot
-        cdef bint has_changes = False
+        cdef bint has_changes = False, has_pieces = False
         self.frame.size = 0
         cdef int status = assemble_frame(&frame, &self.pieces, self.keys.lsm) or put_u8(&self.frame, FRAME_CHANGES)
         while status == Status.OK and frame.kind == FRAME_CLAIM and (status := next_dot(&frame, &dot)) == 1:
             status = min(vector_raise(&self.seen, dot.origin, dot.timestamp), 0)
+        while status == Status.OK and reader_left(&frame.joined) and (status := next_body(&frame, &body)) == 1:
+            status, has_changes, has_pieces = self._add(body, True), True, True
         while status == Status.OK and (status := next_body(&frame, &body)) == 1:
-            status, has_changes = self._add(body), True
+            status, has_changes = self._add(body, False), True
         if status < 0 or frame.kind == FRAME_PIECE:
             return status
         if not has_changes:
             return 1
         payload[0] = buffer_slice(&self.frame)
-        return self.frame.size > 1
+        return self.frame.size > 1 or has_pieces
 
-    cdef int _add(self, Slice body) noexcept nogil:
+    cdef int _add(self, Slice body, bint is_spooled) noexcept nogil:
         cdef Change change
         if change_parse(body, &change) < 0:
             return Status.ERR_DECODE
         if vector_raise(&self.seen, change.dot.origin, change.dot.timestamp) < 0:
             return Status.ERR_MEMORY
         if self.lost.has(change.key) and (self.scope is None or self.scope.has_entry(change.key)):
-            return put_slice(&self.frame, body)
+            return self._queue(&change) if is_spooled else put_slice(&self.frame, body)
         return min(vector_raise(&self.keys.applied, change.dot.origin, change.dot.timestamp), 0)
 
+    cdef int _queue(self, const Change* change) noexcept with gil:
+        cdef _SpooledState state
+        try:
+            state = _SpooledState()
+            state.spool, state.change = <Spool>self.pieces.spool, change[0]
+            self.queued.append(state)
+        except MemoryError:
+            return Status.ERR_MEMORY
+        return Status.OK
 
-def changed_keys(bytes frame not None):
-    """The user keys that a frame of `TablePatch.frames` changes."""
-    cdef LogFrame entries = open_frame(bytes_slice(frame))
+
+def changed_keys(frame not None):
+    """The user keys that an item of `TablePatch.frames` changes."""
+    cdef LogFrame entries
     cdef Change change
+    if type(frame) is _SpooledState:
+        change = (<_SpooledState>frame).change
+        return [change.key.data[1 : change.key.size]] if change.key.data[0] == SPACE_USER else []
+    entries = open_frame(bytes_slice(frame))
     found = []
     while check(next_change(&entries, &change)):
         if change.key.data[0] == SPACE_USER:
@@ -185,7 +222,7 @@ cdef class TablePatch:
         self.keys.applied.size = 0
         vector_load(&self.keys.applied, applied)
         for frame in frames:
-            if not changes_only or frame[0] in (FRAME_CHANGES, FRAME_CLAIM):
+            if not changes_only or type(frame) is _SpooledState or frame[0] in (FRAME_CHANGES, FRAME_CLAIM):
                 self._apply(frame)
             if self.keys.lsm.wants_freeze():
                 self.flush()
@@ -196,10 +233,20 @@ cdef class TablePatch:
         for frame in frames:
             self._apply(frame)
 
-    cdef int _apply(self, bytes frame) except -1:
+    cdef int _apply(self, frame) except -1:
+        cdef _SpooledState state
         cdef Pieces pieces
-        pieces_init(&pieces)
-        return check(replay_frame(self.keys, &pieces, bytes_slice(frame)))
+        cdef int status
+        if type(frame) is bytes:
+            pieces_init(&pieces)
+            return check(replay_frame(self.keys, &pieces, bytes_slice(frame)))
+        state = frame
+        with room_for(self.keys, state.spool), nogil:
+            if change_check(&state.change) < 0:
+                status = fault_corrupt(b"log", 0, b"a change in the log can't be decoded")
+            else:
+                status = apply_change(self.keys, state.change.body)
+        return check(status)
 
     def retain(self, wanted):
         """Remove the user keys for which `wanted(key)` is false."""

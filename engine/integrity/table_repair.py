@@ -301,7 +301,8 @@ class TableRepair:
     def _switch(self, tables: list[_File], number: int) -> None:
         """Check that the log replays on the rebuilt keys, and change the manifest. New files count from `number`."""
         summary, infos = self._patch.summary(), []
-        checkpoint = {name: value for name, value in self._checkpoint.items() if name != "reserved_keys"}
+        # The copies may lack what an unfinished resync has brought.
+        checkpoint = {name: each for name, each in self._checkpoint.items() if name not in ("reserved_keys", "resyncs")}
         checkpoint |= {name: summary[name] for name in ("digest", "live_keys", "reserved_keys") if name in summary}
         checkpoint["clock"] = max(checkpoint["clock"], summary["clock"])
         # The copies lack the winning deletes behind their horizons.
@@ -425,7 +426,8 @@ class TableRepair:
         try:
             for frame in frames:
                 keys.update(changed_keys(frame))
-                absences.feed(position, frame)
+                if isinstance(frame, bytes):
+                    absences.feed(position, frame)
         except StorageError as error:
             # The log of a closed store ends at its first invalid frame, which recovery judges.
             if self._live or not is_damage(error):

@@ -6,12 +6,14 @@ none; a kind that has an entry has a collection in the head; the collection's co
 elements. A cleared collection's entries are not its elements; see freeing.pxd.
 """
 
+from libc.stdint cimport int64_t
+
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.state cimport Element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk
-from everwrite.util.coding cimport Buffer, Slice
+from everwrite.util.coding cimport Buffer, Reader, Slice
 
 
 # An element that is alive as somebody would write it anew: its name and value, each with its length before it. Of
@@ -37,3 +39,13 @@ cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* par
 # a kind's byte and a name; NULL or empty: the first. 1 if an element is left, which `place` then names; 0; or an error.
 cdef int encode_head(Keyspace keys, Buffer* into, Dot dot) noexcept nogil
 cdef int encode_elements(Keyspace keys, Buffer* into, Buffer* place, size_t size_max) noexcept nogil
+
+
+cdef enum:
+    SWEPT_ELEMENT_COST = 128    # what an element takes of a budget, beside its bytes
+
+# Join the elements of one kind with `theirs`, a full state's parts (NULL: a clear), from the name in `place` (NULL: the
+# first) on. 1 if `budget` bytes are used up first: `theirs` and `place` then tell where to go on. 0, or an error.
+cdef int sweep_some(
+    Keyspace keys, int kind, const Seen* seen, Reader* theirs, Buffer* place, int64_t budget
+) noexcept nogil

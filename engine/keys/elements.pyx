@@ -1,6 +1,6 @@
 """The loaded key's elements; see elements.pxd for the invariants."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, Part, dot_at, part_next, put_change
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare
@@ -25,6 +25,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport before_clear, element_after, element_before
 from everwrite.keys.packing cimport choose_packing, clear_pack, store_element
 from everwrite.keys.sizes cimport awaits_measuring
+from everwrite.keys.swept cimport adopt_sweep
 from everwrite.storage.lsm cimport UNFILTERED, Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
@@ -327,8 +328,13 @@ cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* par
     """`_sweep` for every kind in the mask that this side or, with `parts`, the other has elements of."""
     if parts == NULL and clear_pack(keys, mask, seen):
         return Status.OK
-    cdef int status = (defer_clear(keys, mask, seen) or before_clear(keys, mask)) if parts == NULL else Status.OK
-    cdef int kind
+    cdef int kind, status
+    if parts == NULL:
+        status = defer_clear(keys, mask, seen) or before_clear(keys, mask)
+    elif (status := adopt_sweep(keys)) != 0:
+        return min(status, 0)
+    elif parts.size == 0:
+        status = defer_clear(keys, mask, seen)  # the state of a deleted key
     if status < 0:
         return status
     for kind in range(Kind.KIND_SET, Kind.KIND_LAST + 1):
@@ -358,45 +364,58 @@ cdef int _skips_sweep(Keyspace keys, int kind, const Slice* parts) noexcept nogi
 
 
 cdef int _sweep(Keyspace keys, int kind, const Seen* seen, const Slice* parts) noexcept nogil:
-    """Join every element of one kind with what the other side has of it.
-
-    `parts` NULL: the other side has no element (a clear). Else they are a full state's
-    encoded parts, in the order of the iteration, and both sequences are walked together.
-    """
-    cdef Walk walk
+    """Join every element of one kind with a full state's encoded `parts`; NULL: with a clear."""
     cdef Reader r
+    if parts == NULL:
+        return sweep_some(keys, kind, seen, NULL, NULL, INT64_MAX)
+    r = reader_of(parts[0])
+    choose_packing(keys, kind, parts.size)
+    return sweep_some(keys, kind, seen, &r, NULL, INT64_MAX)
+
+
+cdef int sweep_some(
+    Keyspace keys, int kind, const Seen* seen, Reader* theirs, Buffer* place, int64_t budget
+) noexcept nogil:
+    """Both sides are sorted by name, and are walked together."""
+    cdef Walk walk
+    cdef Reader ahead
     cdef Part part
     cdef Slice name
     cdef int order, more_theirs = 0, status = Status.OK
-    if parts != NULL:
-        r = reader_of(parts[0])
-        more_theirs = _next_of_kind(&r, kind, &part)
-        choose_packing(keys, kind, parts.size)
+    if theirs != NULL:
+        ahead = theirs[0]
+        more_theirs = _next_of_kind(&ahead, kind, &part)
     cdef int at_mine = keys.walk_elements(kind, &walk)
+    if at_mine == 0 and place != NULL:
+        at_mine = put_bytes(&walk.edge, place.data, place.size)
     # A clear changes nothing in an element that is not live.
-    walk.now_ms = live_elements_view(kind) if parts == NULL else UNFILTERED
+    walk.now_ms = live_elements_view(kind) if theirs == NULL else UNFILTERED
     at_mine = at_mine or walk_next(&walk, keys.lsm, &name)
     while at_mine >= 0 and more_theirs >= 0 and (at_mine or more_theirs):
         order = -1 if not more_theirs else (1 if not at_mine else slice_compare(name, part.name))
+        keys.name = name if order <= 0 else part.name
+        if budget <= 0:
+            place.size = 0
+            status = put_bytes(place, keys.name.data, keys.name.size) or 1
+            break
+        budget -= SWEPT_ELEMENT_COST + keys.name.size + (part.value.size if order >= 0 else 0)
         element_clear(&keys.element)
         element_clear(&keys.their_element)
-        keys.name = name if order <= 0 else part.name
         status = element_key(&keys.element_key, keys.loaded_key(), kind, keys.name)
         if order <= 0:
             status = status or walk_element(&walk, keys.lsm, &keys.element)
         if order >= 0:
             status = status or element_decode(&keys.their_element, part.value)
-        status = status or merge_element(keys, kind, order <= 0, seen)
+        status = min(status or merge_element(keys, kind, order <= 0, seen), 0)
         if status < 0:
             break
         if order >= 0:
-            more_theirs = _next_of_kind(&r, kind, &part)
+            theirs[0] = ahead
+            more_theirs = _next_of_kind(&ahead, kind, &part)
         if order <= 0:
             at_mine = walk_next(&walk, keys.lsm, &name)
     walk_free(&walk, keys.lsm)
-    if status < 0:
-        return status
-    return at_mine if at_mine < 0 else (more_theirs if more_theirs < 0 else Status.OK)
+    return status or min(at_mine, more_theirs, 0)
 
 
 cdef int _next_of_kind(Reader* r, int kind, Part* part) noexcept nogil:

@@ -20,6 +20,7 @@ from everwrite.util.status cimport Status
 
 cdef enum:
     HINT_SLOTS = 4096
+    SCANNED_FOR_HINT_MAX = 1 << 16      # elements of a state: more would take too long for one step
 
 
 cdef struct IncrementHint:
@@ -87,7 +88,9 @@ cdef int update_hint(Keyspace keys, const Change* change, Sum sum_before, uint64
     hint = _hint_slot(keys)
     if count_before and _is_tagged(hint, sum_before):
         hint[0] = IncrementHint(keys.head.sum, hint.none and not _may_increment(change))
-    elif count_before < DEFERRED_ELEMENTS_MIN <= count:
+    elif count_before < DEFERRED_ELEMENTS_MIN <= count and (
+        count <= SCANNED_FOR_HINT_MAX or not change.flags & CHANGE_FULL_STATE
+    ):
         found = count_before or _may_increment(change)
         found = found and (
             _find_increment(keys, KIND_MAP) or _find_increment(keys, KIND_SORTED_SET)

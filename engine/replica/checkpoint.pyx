@@ -31,13 +31,15 @@ cdef Horizon _checkpoint_vectors(dict checkpoint, str field):
     return Horizon(checkpoint[field], checkpoint.get("scoped_" + field))
 
 
-cdef object encode_checkpoint(Keyspace keys, position):
+cdef object encode_checkpoint(Keyspace keys, position, resyncs=None):
     partitions, holders = {}, current_holders(keys)
     if keys.horizon.scopes:
         partitions["scoped_horizon"], partitions["scoped_holders"] = keys.horizon.scopes, holders.scopes
     # Without a horizon, the time of the next opening is the floor.
     if keys.horizon.base.size and keys.policies_since > max(keys.horizon.common.values()):
         partitions["basis_floor"] = keys.policies_since
+    if resyncs:
+        partitions["resyncs"] = resyncs
     if keys.selective:
         partitions["partitions"] = [leaf_set_bytes(&keys.unfilled), leaf_set_bytes(&keys.left)]
     if keys.unheld is not None:

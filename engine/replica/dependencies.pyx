@@ -51,6 +51,15 @@ cdef object cut_at_dependency(Keyspace keys, Slice* body, waived):
         vector_free(&scan.waived)
 
 
+cdef bint is_independent(Slice body, const Vector* applied) noexcept nogil:
+    cdef DependencyScan scan
+    vector_init(&scan.applied)
+    vector_init(&scan.waived)
+    cdef bint found = vector_merge(&scan.applied, applied) < 0 or _scan_groups(None, &body, &scan) != 0
+    vector_free(&scan.applied)
+    return not found
+
+
 cdef int _scan_groups(Keyspace keys, Slice* body, DependencyScan* scan) noexcept nogil:
     """1 if `scan.missing` was found, 0 if nothing is missing, or an error; as the two functions below."""
     cdef Reader groups = reader_of(body[0])
@@ -115,6 +124,8 @@ cdef inline int _scan_dot(Keyspace keys, const Change* change, Dot dot, Dependen
     cdef int status
     if vector_covers(&scan.applied, dot.origin, dot.timestamp) or vector_get(&scan.waived, dot.origin >> 16):
         return 0
+    if keys is None:
+        return 1
     # It may have come as a state, ahead of its log.
     status = keys.load(SPACE_USER, slice_of(change.key.data + 1, change.key.size - 1))
     scan.missing = dot

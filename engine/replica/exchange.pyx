@@ -10,7 +10,7 @@ from libc.stdint cimport uint8_t, uint64_t
 from everwrite.crdt.change cimport PART_HEAD, Change, Part, change_parse, is_part, part_next
 from everwrite.crdt.state cimport SPACE_USER, Head, head_context_dict, head_decode, head_free, head_init
 from everwrite.keys.elements cimport spell_out_context
-from everwrite.replica.inbound cimport validate_batch
+from everwrite.replica.decoded_batch cimport validate_batch
 from everwrite.replica.state_parts cimport encode_small_state, snapshot_parts
 from everwrite.replica.store cimport Store
 from everwrite.storage.spool cimport spooled_slice
@@ -124,19 +124,26 @@ def keys_of(bytes body not None, size_t limit):
     return list(keys)
 
 
-def check_resumed(Store store not None, bytes body not None):
-    """Raise ProtocolError if a batch of states begins with a part whose predecessors are not here."""
+def lacks_earlier_parts(Store store not None, bytes body not None):
+    """Whether a batch of states begins with a part whose predecessors are not here."""
     cdef Reader r = reader_of(slice_of(<const uint8_t*>body, len(body)))
     cdef Slice first = get_slice(&r)
-    if not r.failed:
-        check_part_follows(store, first.data[: first.size])
+    return not r.failed and _is_out_of_turn(store, position_of(first.data[: first.size]))
 
 
 def check_part_follows(store not None, bytes state not None):
-    """The same for one state or part. For senders that send parts in order, and may resume where a hello has said."""
-    at = position_of(state)
-    if at is not None and at.number > 0 and at.number > store.unfinished_transfers().get(at.name, 0):
+    """Raise ProtocolError for such a part. For senders that send in order, and may resume where a hello has said."""
+    if _is_out_of_turn(store, at := position_of(state)):
         raise ProtocolError(f"part {at.number} of a key state has arrived without the parts before it")
+
+
+cdef bint _is_out_of_turn(store, at) except -1:
+    return at is not None and at.number > 0 and at.number > store.unfinished_transfers().get(at.name, 0)
+
+
+def join_in_steps(Store store not None):
+    """From now on, `Store.apply_batch` and `Store.apply_in_order` return a `Joining` for a large state."""
+    store.receiver.joins.in_steps = True
 
 
 cdef uint64_t _newest_of(const uint8_t* data, size_t size, uint64_t origin) noexcept nogil:
@@ -180,12 +187,12 @@ cdef bint _brings_news(Store store, const uint8_t* data, size_t size) except -1:
     return False
 
 
-def join_state_batch(Store store not None, bytes body not None, size_t count, scope not None):
+def join_state_batch(Store store not None, bytes body not None, size_t count, scope not None, bint in_steps=False):
     """Join `count` states of keys or parts of states, as in a batch of states; durable after `Store.commit_log`.
 
     What is held already is neither joined nor logged again. `scope`: whatever no other conversation has, to tell its
     parts of states by. Returns (how many states brought news, the keys, with space bytes, whose parts are complete,
-    the `Fences.refusal` of each user key whose state was kept out).
+    the `Fences.refusal` of each user key whose state was kept out). With `in_steps`, it may return a `Joining` instead.
     Raises ProtocolError (malformed, or with updates of this store's own that it never made) and
     ClockDriftError; nothing was joined then.
     """
@@ -218,7 +225,16 @@ def join_state_batch(Store store not None, bytes body not None, size_t count, sc
                 f"max_clock_drift is {store.clock.max_drift_ms} ms: set the sender's clock right"
             )
         # Parts of a state that is large come in several messages of one conversation.
+        waiting = dict(store.receiver.staging.parts.waiting)
         whole = store.receiver.staging.take_parts(scope, data, size, False)
+        news = []
+        for key, each in whole:
+            state = spooled_slice(each)
+            if _brings_news(store, state.data, state.size):
+                news.append((key, each))
+        if in_steps and (joining := store.receiver.joins.unready([each for _, each in news])) is not None:
+            store.receiver.staging.parts.waiting = waiting  # the last part comes again
+            return joining
         r = reader_of(slice_of(data, size))
         while reader_left(&r):
             at = r.at
@@ -228,12 +244,10 @@ def join_state_batch(Store store not None, bytes body not None, size_t count, sc
                 if refusal := store.receiver.join_states(at, r.at - at, []):
                     refusals[change.key.data[1 : change.key.size]] = refusal
                 joined += 1
-        for key, each in whole:
-            state = spooled_slice(each)
-            if _brings_news(store, state.data, state.size):
-                if refusal := store.receiver.join_states(NULL, 0, [(key, each)]):
-                    refusals[key[1:]] = refusal
-                joined += 1
+        for key, each in news:
+            if refusal := store.receiver.join_states(NULL, 0, [(key, each)]):
+                refusals[key[1:]] = refusal
+            joined += 1
         return joined, {key for key, _ in whole}, refusals
     finally:
         store.unlock()

@@ -13,12 +13,25 @@ from everwrite.crdt.horizons cimport Horizon
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.frame_iterator cimport Pieces
 from everwrite.util.coding cimport Slice
+from everwrite.wal.staged_segment cimport StagedSegment
+
+
+cdef class StagedPieces:
+    cdef Keyspace keys
+    cdef object state
+    cdef StagedSegment segment
+    cdef size_t piece_bytes, written
+    cdef uint64_t count
+
+    cdef bint write_some(self, size_t size) except -1       # and sync them; returns whether any bytes were left
+    cdef uint64_t splice(self) except 0                     # as `log_pieces`, once all is written
 
 
 # `pieces` carries those that were read from one frame to the next.
 cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nogil
-# Log states in pieces, for a frame that `join_begin` starts. Returns how many pieces. Needs the lock.
-cdef uint64_t log_pieces(Keyspace keys, list states) except 0
+# Log states in pieces, behind `count` others, for a frame that `join_begin` starts. Returns how many there are then.
+# Needs the lock.
+cdef uint64_t log_pieces(Keyspace keys, list states, uint64_t count) except 0
 cdef int join_begin(Keyspace keys, uint64_t count) noexcept nogil
 # Log a frame of this kind with a version vector, and raise `held` (unless NULL) to it. Needs the lock.
 cdef int log_vector(Keyspace keys, int kind, Vector* held, dict dots) except -1

@@ -31,15 +31,15 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status, check, fault_corrupt, fault_format, last_fault
 from everwrite.wal.format cimport WAL_PATH_BYTES, wal_path
 from everwrite.wal.reader cimport WalReader
+from everwrite.wal.staged_segment cimport StagedSegment
 
 from everwrite.crdt.horizons import decode_horizon
+from everwrite.errors import ReadOnlyError, StorageError
 from everwrite.storage.overflow import overflow_of
+from everwrite.util.resources import is_disk_full
 
 PIECE_BYTES = 16 << 20
 """Of states that are logged in pieces, so much goes into a frame."""
-
-# Disk space for the join of a state, in multiples of its size: for the memtable with its indexes, and for the flush.
-OVERFLOW_FACTOR = 4
 
 cdef enum:
     # The kind of a piece's frame, its number, and of a state's first piece the state's length.
@@ -230,31 +230,68 @@ cdef int _replay_changes(Keyspace keys, LogFrame* frame) noexcept nogil:
 
 
 def room_for(Keyspace keys not None, state not None):
-    """A context manager for joining a state. If that is in a file, the memtable grows into files too.
-
-    Unless the disk could then lack the space for its flush.
-    """
-    if type(state) is Spool and (<Spool>state).handle >= 0 and not keys.log.guard.lacks(OVERFLOW_FACTOR * len(state)):
-        return overflow_of(keys.lsm)
-    return nullcontext()
+    """A context manager for replaying the join of a state. If that is in a file, the memtable grows into files too."""
+    return overflow_of(keys.lsm) if type(state) is Spool and (<Spool>state).handle >= 0 else nullcontext()
 
 
-cdef uint64_t log_pieces(Keyspace keys, list states) except 0:
+cdef Slice _piece_head(uint8_t* head, uint64_t number, size_t at, size_t state_bytes) noexcept nogil:
+    """What precedes the bytes of a state from the offset `at` on."""
+    cdef size_t size = 1 + store_varint(head + 1, number)
+    head[0] = FRAME_PIECE
+    return slice_of(head, size + store_varint(head + size, state_bytes) if at == 0 else size)
+
+
+cdef class StagedPieces:
+    """The pieces of a state, written in steps beside the log. Methods raise StorageError."""
+
+    def __cinit__(self, Keyspace keys not None, state not None):
+        self.keys, self.state, self.piece_bytes = keys, state, PIECE_BYTES
+        count = len(state) // self.piece_bytes + 1
+        self.segment = StagedSegment(keys.log.wal, count, len(state) + count * PIECE_HEAD_BYTES)
+
+    cdef bint write_some(self, size_t size) except -1:
+        cdef uint8_t head[PIECE_HEAD_BYTES]
+        cdef Slice state = spooled_slice(self.state)
+        cdef size_t length, end = min(self.written + size, state.size)
+        if self.written == state.size:
+            return False
+        while self.written < end:
+            if self.written % self.piece_bytes == 0:
+                self.segment.begin_frame()
+                self.segment.extend(_piece_head(head, self.count, self.written, state.size))
+                self.count += 1
+            length = min(end - self.written, self.piece_bytes - self.written % self.piece_bytes)
+            self.segment.extend(slice_of(state.data + self.written, length))
+            self.written += length
+        # Or else the commit after the splice would wait for all of it.
+        self.segment.sync()
+        return True
+
+    cdef uint64_t splice(self) except 0:
+        self.keys.errors.check(self.keys.log.reserve(0))
+        try:
+            self.segment.splice()
+        except StorageError as error:
+            if self.keys.log.wal.failed:
+                self.keys.errors.stop_writing(error)
+            elif is_disk_full(error):
+                raise ReadOnlyError(error.errno, "no space to log a large key state", self.keys.errors.path) from None
+            raise
+        return self.count
+
+
+cdef uint64_t log_pieces(Keyspace keys, list states, uint64_t count) except 0:
     cdef Slice frame[2]
     cdef uint8_t head[PIECE_HEAD_BYTES]
     cdef Slice state
     cdef size_t limit = PIECE_BYTES
     cdef size_t at
-    cdef uint64_t count = 0
     cdef int status
     for each in states:
         state = spooled_slice(each)
         at = 0
         while at < state.size:
-            head[0] = FRAME_PIECE
-            frame[0] = slice_of(head, 1 + store_varint(head + 1, count))
-            if at == 0:
-                frame[0].size += store_varint(head + frame[0].size, state.size)
+            frame[0] = _piece_head(head, count, at, state.size)
             frame[1] = slice_of(state.data + at, min(limit, state.size - at))
             with nogil:
                 status = keys.log.reserve(frame[0].size + frame[1].size)

@@ -9,8 +9,10 @@ from libc.stdint cimport uint8_t, uint64_t
 from everwrite.crdt.batch cimport Batch
 from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.decoded_batch cimport DecodedBatch
 from everwrite.replica.foreign_ranges cimport ForeignRanges
 from everwrite.replica.horizon cimport Settler
+from everwrite.replica.large_join cimport LargeJoins
 from everwrite.replica.stable_guards cimport StableGuards
 from everwrite.replica.staging cimport Staging
 from everwrite.util.coding cimport Reader, Slice
@@ -24,6 +26,8 @@ cdef class Receiver:
     cdef uint64_t pulls
     cdef uint64_t resyncs
     cdef ForeignRanges foreign
+    cdef LargeJoins joins
+    cdef DecodedBatch decoded           # None, or one that was decoded ahead, and that `apply_batch` may get next
 
     # As the methods of `Store`.
     cdef object apply_batch(self, bytes batch, waived)
@@ -44,6 +48,3 @@ cdef class Receiver:
     cdef int _apply_group(self, Slice body, bint unchecked) noexcept nogil
     cdef int join_states(self, const uint8_t* data, size_t size, list whole) except -1
     cdef int _apply_states(self, const uint8_t* data, size_t size) noexcept nogil
-
-
-cdef int validate_batch(int states, const uint8_t* data, size_t size, uint64_t count, uint64_t* newest) noexcept nogil

@@ -7,25 +7,25 @@ pulled for it: all guards are checked before anything of it is merged.
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.batch cimport (
-    BATCH_CHANGES, BATCH_CLAIM, BATCH_SELECTED, BATCH_SELECTED_CLAIM, BATCH_STATES, Batch, Bounds, decode_batch,
+    BATCH_CHANGES, BATCH_SELECTED, BATCH_SELECTED_CLAIM, BATCH_STATES, Batch, Bounds, decode_batch,
 )
 from everwrite.crdt.change cimport (
-    PART_EDIT, PART_REGISTER, Change, Part, change_parse, change_validate, dot_at, edit_base, is_edit, is_part,
+    PART_EDIT, PART_REGISTER, Change, Part, change_parse, dot_at, edit_base, is_edit, is_part,
     is_state, part_builds_on, part_next,
 )
-from everwrite.crdt.clock cimport (
-    Dot, Vector, dot_compare, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_raise,
-)
+from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_dict, vector_get, vector_raise
 from everwrite.crdt.state cimport Head, Row, head_row
 from everwrite.keys.change_log cimport CHANGE_HEAD_BYTES, FRAME_CLAIM
 from everwrite.keys.fast_path cimport join_quick
 from everwrite.keys.growth_guard cimport adds_data
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards
+from everwrite.replica.decoded_batch cimport DecodedBatch, is_claim_batch, validate_batch
 from everwrite.replica.dependencies cimport cut_at_dependency
 from everwrite.replica.foreign_ranges cimport ForeignRange, foreign_add
-from everwrite.replica.frames cimport join_begin, log_horizon, log_pieces, log_vector, note_gap
+from everwrite.replica.frames cimport join_begin, log_horizon, log_vector, note_gap
 from everwrite.replica.horizon cimport Settler
+from everwrite.replica.large_join cimport LargeJoins
 from everwrite.replica.stable_guards cimport StableGuards
 from everwrite.replica.staging cimport Staging, context_of
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
@@ -45,14 +45,11 @@ from everwrite.crdt.clock import merge
 from everwrite.crdt.horizons import decode_horizon
 from everwrite.crdt.need import Need
 from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, StorageError
-from everwrite.replica.frames import log_basis_floor, room_for
+from everwrite.replica.frames import log_basis_floor
 from everwrite.replica.whole_writes import edits_as_writes
 
 FRAME_STATES_BYTES = 240 << 20
 """States, and the changes that need them, that go into one frame of the log; more go in pieces before it."""
-
-RESYNCS_OPEN = 64
-"""Resyncs whose batches are remembered until their claim; the oldest are forgotten."""
 
 cdef enum:
     PREFETCHED_GROUPS = 16
@@ -76,41 +73,31 @@ cdef class Receiver:
         self.staging = Staging(keys)
         self.settler = Settler(keys)
         self.stable_guards = StableGuards(keys)
+        self.joins = LargeJoins(keys)
 
     # ---- batches in ----
 
     cdef object apply_batch(self, bytes batch, waived):
         cdef Slice ready
-        cdef uint64_t newest = 0
         cdef uint64_t start, own
-        cdef bint has_parts = False
         cdef Bounds span
         cdef int status
+        cdef DecodedBatch decoded = self.decoded
         if self.keys.errors.closed:
             raise ClosedError(f"{self.keys.errors.path}: the store is closed")
-        cdef Batch envelope = decode_batch(batch)
+        if decoded is None or decoded.data is not batch or decoded.envelope is None:
+            decoded = DecodedBatch(batch)
+            decoded.decode()
+        cdef Batch envelope = decoded.envelope
         cdef const uint8_t* data = envelope.content.data
         cdef size_t size = envelope.content.size
         cdef bint states = envelope.kind == BATCH_STATES, complete = envelope.kind != BATCH_SELECTED
-        if not _claims(envelope):
-            with nogil:
-                status = validate_batch(states, data, size, envelope.count, &newest)
-                if status >= 0 and not states:
-                    status = _check_spans(envelope, &has_parts)
-            if status == Status.ERR_MEMORY:
-                raise MemoryError("out of memory for a batch")
-            if status == Status.ERR_GUARD:
-                raise ProtocolError(
-                    "malformed batch: its changes are not those that its spans announce; nothing of it was applied"
-                )
-            if status < 0:
-                raise ProtocolError("malformed batch: a change in it can't be decoded; nothing of it was applied")
         self.keys.lock()
         try:
             self.keys.errors.check_usable()
-            self._admit(envelope, newest)
+            self._admit(envelope, decoded.newest)
             self.staging.forget_idle()
-            if _claims(envelope):
+            if is_claim_batch(envelope):
                 # One that brings nothing must not cost this store its position index.
                 states_came = self.staging.resync.pop(envelope.resync, None) is not None
                 if self._beyond(envelope):
@@ -120,7 +107,7 @@ cdef class Receiver:
                 return None
             whole = []
             waiting = dict(self.staging.parts.waiting) if states else None
-            if has_parts or (states and envelope.index not in self.staging.resync.get(envelope.resync, ())):
+            if decoded.has_parts or (states and envelope.index not in self.staging.resync.get(envelope.resync, ())):
                 whole = self.staging.take_parts(envelope.resync if states else None, data, size, not states)
             if not states:
                 for key, state in whole:
@@ -135,10 +122,12 @@ cdef class Receiver:
                 if (fences := self.keys.fences) is not None and fences.concerns(envelope.spans):
                     blanked = fences.screen(slice_bytes(ready))
                     ready = bytes_slice(blanked)
-                dependency = None if waived is None else cut_at_dependency(self.keys, &ready, waived)
+                dependency = None
+                if waived is not None and not decoded.is_independent:
+                    dependency = cut_at_dependency(self.keys, &ready, waived)
                 need = self._apply_groups(ready.data, ready.size)
                 if need is not None:
-                    self.pulls += 1
+                    self.pulls += isinstance(need, Need)
                     return need
                 if dependency is not None:
                     return dependency
@@ -149,16 +138,15 @@ cdef class Receiver:
                     self._note_foreign(start, envelope.bounds[0].origin >> 16)
             else:
                 try:
+                    if (joining := self.joins.unready([state for _, state in whole])) is not None:
+                        # The batch is repeated, and its last part must then complete the state again.
+                        self.staging.parts.waiting = waiting
+                        return joining
                     status = self.join_states(data, size, whole)
                 except StorageError:
-                    # The batch is repeated after a table repair, and its last part must then complete the state again.
-                    self.staging.parts.waiting = waiting
+                    self.staging.parts.waiting = waiting    # likewise, after a table repair or once there is space
                     raise
-                self.staging.resync.setdefault(envelope.resync, set()).add(envelope.index)
-                if status:
-                    self.staging.resync[envelope.resync].add(-status)
-                while len(self.staging.resync) > RESYNCS_OPEN:
-                    del self.staging.resync[next(iter(self.staging.resync))]
+                self.staging.note_joined(envelope.resync, envelope.index, status)
             for span in envelope.bounds[: envelope.span_count]:
                 if vector_raise(&self.keys.applied, span.origin, span.upto) < 0:
                     raise MemoryError("out of memory for a version vector")
@@ -212,7 +200,7 @@ cdef class Receiver:
                 )
             if span.after > held:
                 raise GapError(span.origin, held, span.after)
-        if _claims(envelope) and _lacks_states(self.staging, envelope):
+        if is_claim_batch(envelope) and _lacks_states(self.staging, envelope):
             for span in envelope.bounds[: envelope.span_count]:
                 held = vector_get(&self.keys.applied, span.origin)
                 if span.upto > held:
@@ -258,6 +246,8 @@ cdef class Receiver:
         while self.settler.settle_portion(envelope.resync, horizon, scope):
             pass
         self.settler.end_settling(envelope.resync)
+        if horizon:
+            self.joins.restart()
         if scope is not None and horizon:
             log_basis_floor(self.keys, horizon)
         self.keys.log.transactions.assume(self._beyond(envelope))
@@ -280,6 +270,7 @@ cdef class Receiver:
                 {origin: stamp for origin, stamp in vector.items() if vector_get(&self.keys.applied, origin) < stamp}
             )
             if raised:
+                self.joins.restart()
                 self.keys.log.transactions.assume(raised)
                 log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, raised)
         finally:
@@ -397,7 +388,7 @@ cdef class Receiver:
         return True
 
     cdef object _apply_groups(self, const uint8_t* data, size_t size):
-        """Apply groups in order; None, or the first need of one that doesn't fit: nothing of that one is in."""
+        """Apply groups in order; None, or the first `Need` or the `Joining` of one that has to wait."""
         cdef Reader r = reader_of(slice_of(data, size))
         cdef Slice body
         cdef int status
@@ -431,6 +422,14 @@ cdef class Receiver:
                     self.staging.drop_kept(key, list(self.staging.kept[key]))
                     raise GapError(origin, vector_get(&self.keys.applied, origin), states[key][2])
             kept = [states[key][0] for key in states if key in used]
+            if (joining := self.joins.unready(kept)) is not None:
+                return joining
+            try:
+                self.joins.prepare(kept)
+            except ProtocolError:
+                for key in used:
+                    self.staging.drop_kept(key, list(self.staging.kept[key]))
+                raise
             in_pieces = len(kept) > 0 and _needs_pieces(kept, body.size)
             self.keys.errors.check(self._apply_with_states(body, kept, in_pieces))
             for key in states:
@@ -484,9 +483,11 @@ cdef class Receiver:
         return Status.OK
 
     cdef int _apply_with_states(self, Slice body, list states, bint in_pieces) except? -1:
-        """One frame for all of it: neither a reader nor a crash gets between the states and the changes."""
-        cdef Slice state
-        cdef uint64_t pieces = log_pieces(self.keys, states) if in_pieces else 0
+        """One frame for all of it: neither a reader nor a crash gets between the states and the changes.
+
+        The states have been through `LargeJoins.prepare`.
+        """
+        cdef uint64_t pieces = self.joins.log_in_pieces(states) if in_pieces else 0
         cdef uint64_t size = 0 if in_pieces else sum(len(each) + CHANGE_HEAD_BYTES for each in states)
         cdef int status = self.keys.log.reserve(body.size + size + CHANGE_HEAD_BYTES)
         if status >= 0 and in_pieces:
@@ -496,11 +497,9 @@ cdef class Receiver:
         self.keys.log.batch_begin()
         self.keys.log.values_stay = True
         for each in states:
-            state = spooled_slice(each)
-            with room_for(self.keys, each), nogil:
-                status = self.settler.apply(state)
-                if status >= 0 and not in_pieces:
-                    status = self.keys.log.add_change(state, False)
+            status = self.joins.merge(self.settler, each, False)
+            if status >= 0 and not in_pieces:
+                status = self.keys.log.add_change(spooled_slice(each), False)
             if status < 0:
                 self.keys.log.grouping = False
                 self.keys.log.drop_group()
@@ -546,7 +545,6 @@ cdef class Receiver:
 
         Returns their highest `Fences.refusal`.
         """
-        cdef Slice state
         cdef int status, refusal = 0
         if (fences := self.keys.fences) is not None:
             admitted, whole, refusal = fences.screen_states(data[:size] if size else b"", whole)
@@ -555,12 +553,11 @@ cdef class Receiver:
             status = self._apply_states(data, size)
         self.keys.errors.check(status)
         for _, each in whole:
+            self.joins.prepare([each])
             if _needs_pieces([each], 0):
-                self.keys.errors.check(self._apply_with_states(slice_of(NULL, 0), [each], True))
-                continue
-            state = slice_of(<const uint8_t*><bytes>each, len(each))
-            with nogil:
-                status = self.settler.join_state(state)
+                status = self._apply_with_states(slice_of(NULL, 0), [each], True)
+            else:
+                status = self.joins.merge(self.settler, each, True)
             self.keys.errors.check(status)
         return refusal
 
@@ -580,28 +577,6 @@ cdef class Receiver:
 cdef bint _needs_pieces(list states, size_t more_bytes) except -1:
     """Whether these states are logged in pieces. A frame is built in memory."""
     return sum(map(len, states)) + more_bytes > FRAME_STATES_BYTES or Spool in map(type, states)
-
-
-cdef int validate_batch(int states, const uint8_t* data, size_t size, uint64_t count, uint64_t* newest) noexcept nogil:
-    """Decode all of a batch without touching anything; *newest becomes its newest timestamp."""
-    cdef Reader r = reader_of(slice_of(data, size))
-    cdef Reader group
-    cdef Slice body
-    cdef uint64_t seen = 0
-    cdef int status
-    while reader_left(&r):
-        body = get_slice(&r)
-        group = reader_of(body)
-        while True:
-            if not states:
-                body = get_slice(&group)
-            status = Status.ERR_DECODE if r.failed or group.failed else change_validate(body, states, newest)
-            if status < 0:
-                return status
-            seen += 1
-            if states or reader_left(&group) == 0:
-                break
-    return Status.OK if seen == count and not r.failed else Status.ERR_DECODE
 
 
 cdef bytes _blank_void(Keyspace keys, Batch envelope):
@@ -715,10 +690,6 @@ def _settled_by(envelope):
     return decode_horizon(envelope.body), None
 
 
-cdef inline bint _claims(Batch envelope) noexcept:
-    return envelope.kind == BATCH_CLAIM or envelope.kind == BATCH_SELECTED_CLAIM
-
-
 def _lacks_states(Staging staging, Batch claim):
     """Whether a claim rests on states that have not been joined."""
     resync, count = claim.resync, claim.count
@@ -727,62 +698,3 @@ def _lacks_states(Staging staging, Batch claim):
     if -2 in received or (-1 in received and _settled_by(claim)[0]):
         return True
     return staging.parts.waits(resync) or count > len(received) or not all(index in received for index in range(count))
-
-
-cdef int _check_spans(Batch envelope, bint* has_parts) noexcept nogil:
-    """ERR_GUARD unless a well-formed body has the changes that its spans announce. Notes whether it has parts."""
-    cdef Vector held, upto
-    cdef Bounds span
-    cdef int status = Status.OK
-    vector_init(&held)
-    vector_init(&upto)
-    for span in envelope.bounds[: envelope.span_count]:
-        if vector_raise(&held, span.origin, span.after) or vector_raise(&upto, span.origin, span.upto):
-            status = Status.ERR_MEMORY
-    if status == Status.OK:
-        status = _check_order(envelope.content, &held, &upto, envelope.kind != BATCH_SELECTED, has_parts)
-    vector_free(&held)
-    vector_free(&upto)
-    return Status.ERR_GUARD if status == Status.ERR_DECODE else status
-
-
-cdef int _check_order(Slice body, Vector* held, const Vector* upto, bint complete, bint* has_parts) noexcept nogil:
-    """Whether a well-formed body holds, of each origin in its order, changes after `held` that end at `upto`.
-
-    Unless it is `complete`, they may end before that.
-    The changes of one group share their origin; parts of states stand in groups of their own.
-    """
-    cdef Reader r = reader_of(body)
-    cdef Reader group
-    cdef Change change
-    cdef uint64_t origin
-    cdef bint parts
-    cdef bint changes
-    cdef size_t i
-    while reader_left(&r):
-        group = reader_of(get_slice(&r))
-        origin = 0
-        parts = changes = False
-        while reader_left(&group):
-            change_parse(get_slice(&group), &change)
-            if is_part(&change):
-                has_parts[0] = parts = True
-            else:
-                changes = True
-            if parts and changes:
-                return Status.ERR_DECODE
-            if change.dot.timestamp == 0:
-                continue
-            if origin and change.dot.origin != origin:
-                return Status.ERR_DECODE
-            origin = change.dot.origin
-            if vector_covers(held, change.dot.origin, change.dot.timestamp):
-                return Status.ERR_DECODE
-            if not vector_covers(upto, change.dot.origin, change.dot.timestamp):
-                return Status.ERR_DECODE
-            if vector_raise(held, change.dot.origin, change.dot.timestamp) < 0:
-                return Status.ERR_MEMORY
-    for i in range(upto.size if complete else 0):
-        if not vector_covers(held, upto.dots[i].origin, upto.dots[i].timestamp):
-            return Status.ERR_DECODE
-    return Status.OK

@@ -21,6 +21,7 @@ cdef class Maintenance:
     cdef readonly object disk           # the `DiskBudget`
     cdef readonly object compactor
     cdef object reclaimer
+    cdef object staging                 # the `Staging`, whose resyncs a checkpoint records
     cdef double compact_at              # steady time before which a failed compaction is not retried
     cdef object __weakref__
     cdef bint sync_interval             # durability `interval`

@@ -15,7 +15,7 @@ from everwrite.fs.files cimport out_of_space
 from everwrite.keys.error_state cimport NO_SPACE_FOR_IDENTITY, NO_SPACE_TO_FLUSH
 from everwrite.keys.freeing cimport op_free
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_position
+from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_checkpoint, flushed_position
 from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
 from everwrite.replica.log_reader cimport log_has
 from everwrite.util.status cimport Status
@@ -49,8 +49,8 @@ cdef enum MaintenanceTuning:
 cdef class Maintenance:
     """Keeps the memory, table count and log size of a keyspace bounded."""
 
-    def __cinit__(self, Keyspace keys not None, IdentityFile identity_file not None):
-        self.keys = keys
+    def __cinit__(self, Keyspace keys not None, IdentityFile identity_file not None, staging not None):
+        self.keys, self.staging = keys, staging
         self.identity_file = identity_file
         self.durable_vector = {}
         self.disk = keys.log.guard = DiskBudget(self)
@@ -62,6 +62,7 @@ cdef class Maintenance:
             partial(garbage_of, self.keys),
         )
         self.reclaimer = Reclaimer(weakref.proxy(self))
+        self.staging.resume((flushed_checkpoint(self.keys) or {}).get("resyncs", {}))
 
     cdef object start(self, store):
         self.last_sync_ms = self.keys.clock.now_ms()
@@ -191,7 +192,7 @@ cdef class Maintenance:
             self.keys.lock()
         try:
             self.keys.log.index.append((self.keys.log.wal.end, vector_dict(&self.keys.applied)))
-            self.keys.lsm.freeze(encode_checkpoint(self.keys, self.keys.log.wal.end))
+            self.keys.lsm.freeze(encode_checkpoint(self.keys, self.keys.log.wal.end, self.staging.resumable()))
             self.frozen_at = self.keys.log.wal.end
             self.keys.order.ranks_unlogged = False
         finally:

@@ -22,7 +22,7 @@ from everwrite.replica.frames cimport replay_frame
 from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
 from everwrite.replica.log_reader cimport read_log
 from everwrite.replica.relocation cimport relocate
-from everwrite.storage.lsm cimport Lsm
+from everwrite.replica.watched_lsm cimport WatchedLsm
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status, check
@@ -68,7 +68,7 @@ cdef object recover(
         version = manifests.VERSION_UNPACKED
     elif tables["table_bytes"] == 0 or any([files.exists(os.path.join(path, each)) for each in _NODE_FILES]):
         version = manifests.VERSION_UNSPLIT
-    keys.lsm = Lsm(files, os.path.join(path, "tables"), format_version=version, **tables)
+    keys.lsm = WatchedLsm(files, os.path.join(path, "tables"), format_version=version, **tables)
     keys.lsm.format_version = max(keys.lsm.format_version, version)
     if pack_bytes != 0:
         start_packing(keys, pack_bytes or PACK_BYTES_MAX)

@@ -62,10 +62,13 @@ cdef class _ResyncPlan:
         """Whether keys were collected or purged since. The receiver would take their absence for what it was before."""
         return _applied_and_horizon(keys)[1] != self.horizon or (self.by_stores and _lets_go(keys, self.scope))
 
-    cdef bint can_resume(self, Keyspace keys, tuple request) except -1:
+    cdef bint can_resume(self, Keyspace keys, since, tuple request) except -1:
         """`keys` may be another view of the store than the one that the resync began with."""
+        # A receiver that has crashed may have lost updates that the resync leaves out.
+        assumed = {origin: min(self.since.get(origin, 0), upto) for origin, upto in self.claim.items()}
         return (
-            request == self.request and self.epoch == (keys.rolled_back_end, keys.marked_at)
+            request == self.request and covers(since, assumed)
+            and self.epoch == (keys.rolled_back_end, keys.marked_at)
             and covers(_applied_and_horizon(keys)[0], self.claim) and not self.is_outdated(keys)
         )
 
@@ -109,7 +112,7 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
 
 def _resync_from(Keyspace keys, since, tuple request, progress, cursor, bint rewinds):
     cdef _ResyncPlan plan
-    if (plan := cursor.plan) is None or not plan.can_resume(keys, request):
+    if (plan := cursor.plan) is None or not plan.can_resume(keys, since, request):
         plan = _begin_resync(keys, since, request, cursor)
     while True:
         at = cursor.position

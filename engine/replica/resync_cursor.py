@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from everwrite.replica.state_parts import StateParts
 
 __all__ = ["ResyncCursor", "ResyncPosition"]
+
+# A receiver that restarts goes back to its last flush. Every so many batches, a position is kept for that.
+MARK_BATCHES: Final = 16
+MARKS_MAX: Final = 1024
 
 
 class ResyncPosition(NamedTuple):
@@ -27,13 +31,14 @@ class ResyncPosition(NamedTuple):
 class ResyncCursor:
     """Passed to `Store.resync_batches`, which starts or continues the resync that it describes.
 
-    It keeps the position of every batch that is not released, so that these can be made again.
+    It keeps the position of every batch that is not released, so that these can be made again, and some older ones.
     """
 
     def __init__(self) -> None:
         self.id = 0  # of the resync, as in its batches; 0: none has begun
         self.plan: Any = None
         self._positions: deque[ResyncPosition] = deque()
+        self._marks: deque[ResyncPosition] = deque(maxlen=MARKS_MAX)
 
     @property
     def position(self) -> ResyncPosition:
@@ -43,12 +48,16 @@ class ResyncCursor:
     def begin(self, resync_id: int, plan: object, start: bytes) -> None:
         """Start a new resync at the entry key `start`."""
         self.id, self.plan, self._positions = resync_id, plan, deque([ResyncPosition(0, start)])
+        self._marks = deque(self._positions, MARKS_MAX)
 
     def advance(self, position: ResyncPosition) -> None:
         """Move on, to the next batch or within the current one."""
         if position.batch == self.position.batch:
             self._positions.pop()
         self._positions.append(position)
+        is_between_keys = position.parts is None or 0 < position.part == len(position.parts)
+        if is_between_keys and position.batch >= self._marks[-1].batch + MARK_BATCHES:
+            self._marks.append(position._replace(parts=None, part=0))
 
     def release(self, resync_id: int, count: int) -> None:
         """Forget the positions of a resync's first `count` batches, which the receiver has."""
@@ -57,8 +66,13 @@ class ResyncCursor:
 
     def rewind(self, count: int) -> bool:
         """Continue behind the first `count` batches. Returns False if that position is not known."""
-        if not (self._positions and self._positions[0].batch <= count <= self.position.batch):
+        if not (self._positions and self._marks[0].batch <= count <= self.position.batch):
             return False
+        while self._marks[-1].batch > count:
+            self._marks.pop()
+        if count < self._positions[0].batch:
+            # Some keys go twice. The numbers of the batches have to go on from the receiver's.
+            self._positions = deque([self._marks[-1]._replace(batch=count)])
         while self.position.batch > count:
             self._positions.pop()
         return True

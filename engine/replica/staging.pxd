@@ -8,11 +8,13 @@ from libc.stdint cimport int64_t, uint8_t
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.parts cimport PartStore
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice
 
 
 cdef class Staging:
     cdef Keyspace keys
     cdef dict resync                    # states of a resync received so far: id -> indexes
+    cdef dict joined                    # by id: the number of its first batches that are joined as a whole
     # States that groups wait for: key -> origin -> (bytes, context, that origin's last update which may need it).
     # Several links may wait for one key. The origin of a state that was sent ahead is 0.
     cdef dict kept
@@ -26,3 +28,5 @@ cdef class Staging:
 
 # The causal context of a full state that is valid, as a dict of origin to timestamp.
 cdef dict context_of(const Change* change)
+# A full state, whose start is valid, up to its first element.
+cdef Slice head_of_state(Slice state) noexcept nogil

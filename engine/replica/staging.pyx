@@ -10,7 +10,7 @@ from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.parts cimport PartStore, expect_part, part_slices
 from everwrite.crdt.state cimport Head, head_context_dict, head_decode, head_free, head_init
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.storage.spool cimport spooled_slice
+from everwrite.storage.spool cimport Spool, spooled_slice
 from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status, check
 
@@ -23,6 +23,9 @@ from everwrite.util.resources import is_disk_full
 KEPT_BYTES = 1 << 30
 """States in memory that were pulled, kept until the group that needs them can be applied; the oldest go first."""
 
+RESYNCS_OPEN = 64
+"""Resyncs whose batches are remembered until their claim; the oldest are forgotten."""
+
 IDLE_MS = 600_000
 """After so long without another, states that were pulled and parts of states are forgotten."""
 
@@ -32,13 +35,20 @@ cdef class Staging:
 
     def __cinit__(self, Keyspace keys not None):
         self.keys = keys
-        self.resync = {}
+        self.resync, self.joined = {}, {}
         self.kept = {}
         self.parts = PartStore()
 
     def unfinished(self):
-        """As `Store.unfinished_transfers`. Needs the lock."""
-        self.forget_idle()
+        """As `Store.unfinished_transfers`."""
+        self.keys.lock()
+        try:
+            self.forget_idle()
+            return self._unfinished()
+        finally:
+            self.keys.unlock()
+
+    def _unfinished(self):
         # Negative entries are refusals of a fence, after which the sender has to start again.
         found = {
             resync: len(received) for resync, received in self.resync.items()
@@ -48,6 +58,30 @@ cdef class Staging:
             if is_shared(scope):
                 found[name] = max(found.get(name, 0), min(state.count, count - 1))
         return found
+
+    def note_joined(self, resync, index, refusal):
+        """A batch of states is in, apart from those of a `Fences.refusal`. Needs the lock."""
+        received = self.resync.setdefault(resync, set())
+        is_next = resync and index == len(received) and (index == 0 or resync in self.joined)
+        received.add(index)
+        if refusal:
+            received.add(-refusal)
+        if refusal or not is_next:
+            self.joined.pop(resync, None)
+        else:
+            self.joined[resync] = self.joined.get(resync, 0) if self.parts.waits(resync) else index + 1
+        while len(self.resync) > RESYNCS_OPEN:
+            del self.resync[next(iter(self.resync))]
+
+    def resumable(self):
+        """For a checkpoint: by id, the batches after which a resync can go on. Needs the lock."""
+        self.joined = {resync: count for resync, count in self.joined.items() if resync in self.resync}
+        return self.joined
+
+    def resume(self, dict joined not None):
+        """Start from the `resumable` of a checkpoint."""
+        self.joined = joined
+        self.resync = {resync: set(range(count)) for resync, count in joined.items() if count}
 
     def kept_for(self, bytes key, origin):
         """The item of `kept` for a change of `origin`, or None. Without its own, that of another link may do."""
@@ -77,7 +111,7 @@ cdef class Staging:
             length = count
             if (whole := _take_part(self, scope, slice_of(data + start, length))) is None:
                 continue
-            state = spooled_slice(whole)
+            state = _checked_now(whole)
             if change_validate(state, True, &newest) < 0:
                 raise ProtocolError("malformed state: its parts don't make a whole; nothing of it was joined")
             if self.keys.clock.observe(newest) < 0:
@@ -93,7 +127,7 @@ cdef class Staging:
         cdef Change change
         cdef Dot dot
         cdef uint64_t newest = 0
-        cdef Slice given = spooled_slice(state)
+        cdef Slice given = _checked_now(state)
         cdef bytes key = need.namespace_key
         cdef int status
         with nogil:
@@ -188,6 +222,20 @@ cdef dict context_of(const Change* change):
         return head_context_dict(&head)
     finally:
         head_free(&head)
+
+
+cdef Slice head_of_state(Slice state) noexcept nogil:
+    cdef Change change
+    cdef Part part
+    change_parse(state, &change)
+    cdef Reader r = reader_of(change.parts)
+    part_next(&r, &part)
+    return slice_of(state.data, r.at - state.data)
+
+
+cdef Slice _checked_now(object state) except *:
+    """What is validated of a state on arrival. Of one in a file, `LargeJoin` validates the elements in steps."""
+    return head_of_state(spooled_slice(state)) if type(state) is Spool else spooled_slice(state)
 
 
 cdef object _take_part(Staging staging, object scope, Slice part):

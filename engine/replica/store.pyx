@@ -47,7 +47,8 @@ from everwrite.replica.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport recover, start_packing
 from everwrite.replica.relocation cimport relocate
 from everwrite.replica.resync cimport wanted_partitions
-from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 from everwrite.util.threads cimport ew_recursive_mutex_init, pthread_mutex_init
 
@@ -83,9 +84,9 @@ cdef class Store:
         self.identity_file = IdentityFile(self.clock, self.errors)
         self.log = ChangeLog(self.errors, self.identity_file)
         self.keyspace = Keyspace(self.clock, self.log)
-        self.maintenance = Maintenance(self.keyspace, self.identity_file)
-        self.committer = Committer(self.keyspace, self.maintenance)
         self.receiver = Receiver(self.keyspace)
+        self.maintenance = Maintenance(self.keyspace, self.identity_file, self.receiver.staging)
+        self.committer = Committer(self.keyspace, self.maintenance)
         self.purger = Purger(self.keyspace, self.committer)
         self.recent_batches = RecentBatches()
         self.sketches = Sketches(self.keyspace)
@@ -235,6 +236,7 @@ cdef class Store:
         finally:
             try:
                 self.disk.detach()
+                self.receiver.joins.forget_idle(True)
                 self.log.wal.abandon()
                 for snapshot in self._open_snapshots():
                     snapshot.let_go()
@@ -338,6 +340,7 @@ cdef class Store:
         Extends the clock's bound, flushes frozen tables, cuts the log; without threads it compacts and syncs
         (durability `interval`), too.
         """
+        self.receiver.joins.forget_idle(False)
         self.maintenance.maintain()
 
     def sync_when_due(self):
@@ -546,7 +549,7 @@ cdef class Store:
 
     def system_write(self, bytes name not None):
         """The newest write of a system register: (origin, timestamp, value), or None."""
-        cdef Slice key = slice_of(<const unsigned char*>name, len(name))
+        cdef Slice key = bytes_slice(name)
         cdef int status
         with nogil:
             self.lock()
@@ -554,9 +557,8 @@ cdef class Store:
         try:
             self._check(status)
             if status == 1 and self.keyspace.head.has_register and not self.keyspace.head.tombstone:
-                return self.keyspace.head.dot.origin, self.keyspace.head.dot.timestamp, self.keyspace.head.value.data[
-                    : self.keyspace.head.value.size
-                ]
+                dot = self.keyspace.head.dot
+                return dot.origin, dot.timestamp, slice_bytes(self.keyspace.head.value)
             return None
         finally:
             self.unlock()
@@ -629,6 +631,7 @@ cdef class Store:
             "rank_entries_visited": self.keyspace.order.rank_steps,
             "sampling_walks": self.sampler.walks,
             "pulled_bytes_kept": self.receiver.staging.kept_bytes,
+            "join_lacks_bytes": self.receiver.joins.lacking_bytes(),
             "pulls": self.receiver.pulls,
             "resyncs": self.receiver.resyncs,
             "log_start": self.log.wal.start,
@@ -717,12 +720,7 @@ cdef class Store:
 
     def unfinished_transfers(self):
         """How much has arrived of what this store is receiving: batches by a resync's id, parts by a state's name."""
-        with nogil:
-            self.lock()
-        try:
-            return self.receiver.staging.unfinished()
-        finally:
-            self.unlock()
+        return self.receiver.staging.unfinished()
 
     def select_changes(self, bytes batch not None, bytes partitions not None, int bits, bytes passed=None):
         """Of a batch of another store's changes those in some partitions: see `selection.select_changes`."""

@@ -32,3 +32,4 @@ cdef bint overflow_holds(Memtable* t, const void* data) noexcept nogil
 # `free`, for what may have come from `overflow_take`.
 cdef void memtable_release(Memtable* t, void* data) noexcept nogil
 cdef void overflow_free(Memtable* t) noexcept nogil
+cdef bint has_overflowed(const Memtable* t) noexcept nogil

@@ -41,7 +41,8 @@ cdef class Overflow:
     def __dealloc__(self):
         cdef Slice region
         for region in (<Slice*>self.regions.data)[: self.regions.size // sizeof(Slice)]:
-            self.files.unmap(<uint8_t*>region.data, region.size)
+            with nogil:     # freeing a large file takes long
+                self.files.unmap(<uint8_t*>region.data, region.size)
         buffer_free(&self.regions)
 
     def __len__(self):
@@ -74,6 +75,11 @@ cdef bint _add_region(Overflow overflow, size_t size) noexcept with gil:
 
 cdef Memtable* memtable_blank() noexcept nogil:
     return <Memtable*>calloc(1, sizeof(OverflowingMemtable))
+
+
+cdef bint has_overflowed(const Memtable* t) noexcept nogil:
+    cdef void* overflow = (<const OverflowingMemtable*>t).overflow
+    return overflow != NULL and (<Overflow>overflow).mapped_bytes != 0
 
 
 cdef bint is_overflowing(Memtable* t) noexcept nogil:

@@ -39,9 +39,11 @@ cdef class Spool:
 
     def __dealloc__(self):
         buffer_free(&self.memory)
-        if self.mapping != NULL:
-            self.files.unmap(self.mapping, self.size)
-        if self.handle >= 0:
+        if self.handle < 0:
+            return
+        with nogil:     # freeing a large file takes long
+            if self.mapping != NULL:
+                self.files.unmap(self.mapping, self.size)
             self.files.close(self.handle)
 
     def __len__(self):

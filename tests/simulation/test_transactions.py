@@ -211,6 +211,29 @@ def test_a_voter_that_pulls_a_key_gets_no_uncommitted_write_with_it() -> None:
 
 
 @pytest.mark.slow
+def test_a_large_committed_state_replaces_a_small_uncommitted_one_part_by_part(monkeypatch) -> None:
+    use_small_parts(monkeypatch, 100)
+    region = Region(5)
+    scenario, key, names = region.scenario, b"members", tuple(b"%03d" % number for number in range(100))
+    leader = scenario.leader_of(key)
+    assert leader is not None
+    voter, dead = (node for node in scenario.holders(key) if node is not leader)
+    scenario.cut_off(dead, [voter], 1.0)
+    dead.execute(Request(Verb.ADD, key, names=names))
+    region.wait(0.2)
+    dead.crash()
+    origin, before = leader.store.origin, leader.store.last_timestamp
+    leader.tenures.writes.set_ordering(True)
+    leader.execute(Request(Verb.REMOVE, key, names=names[1:]))
+    leader.tenures.writes.set_ordering(False)
+    last = leader.store.kept_context(key)[origin]
+    region.wait(1.0)
+    assert set(voter.store.set(key)) == {names[0]}
+    assert voter.tenures.writes.set_void([(origin, before, last, b"\xff" * (1 << BITS >> 3))], BITS)
+    assert set(voter.store.set(key)) == {*names}
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_size")
 def test_the_pull_of_a_later_write_does_not_hold_up_that_of_an_earlier_one() -> None:
     """The first key is pulled twice, since the base of its second write reached the leader after its first write."""

@@ -11,3 +11,4 @@ def use_small_parts(monkeypatch: pytest.MonkeyPatch, part_bytes: int) -> None:
     patch_compiled(monkeypatch, "everwrite.replica.state_parts.SMALL_STATE_BYTES", 2 * part_bytes)
     patch_compiled(monkeypatch, "everwrite.storage.spool.SPOOL_MEMORY_BYTES", 3 * part_bytes)
     patch_compiled(monkeypatch, "everwrite.replica.frames.PIECE_BYTES", 2 * part_bytes + 1)
+    patch_compiled(monkeypatch, "everwrite.replica.large_join.JOIN_STEP_BYTES", max(2 * part_bytes, 1000))

@@ -45,7 +45,6 @@ class _Held:
     frames: list[bytes]
     substitute: Substitute | None
     superseded: bool = False
-    read: Callable[[], list[bytes] | None] | None = None  # see `postpone`
 
 
 class CommitGate:
@@ -137,26 +136,10 @@ class CommitGate:
         awaited = self.exported(now, now)
         if self.pursue(now, awaited) and not any(each.link is link and each.series == series for each in self._held):
             return False
-        self._hold(_Held(now, link, series, awaited, frames, substitute))
-        return True
-
-    def postpone(
-        self, now: float, link: Link, read: Callable[[], list[bytes] | None], substitute: Substitute | None
-    ) -> None:
-        """As `holds`, for frames that wait for a table repair. `read()` returns None until it can make them."""
-        self._hold(_Held(now, link, None, Awaited([], 0), [], substitute, read=read))
-
-    def _hold(self, held: _Held) -> None:
-        self._held.append(held)
-        self.due_at = min(self.due_at, held.since + POLL_SECONDS[0])
+        self._held.append(_Held(now, link, series, awaited, frames, substitute))
+        self.due_at = min(self.due_at, now + POLL_SECONDS[0])
         self._wake(self.due_at)
-
-    def _read_again(self, now: float, held: _Held) -> None:
-        try:
-            if held.read and (frames := held.read()) is not None:
-                held.frames, held.awaited, held.read = frames, self.exported(now, now), None
-        except EverwriteError:
-            held.since = -math.inf  # ends the link
+        return True
 
     def release(self, now: float) -> None:
         """Send the frames that need not wait any longer."""
@@ -164,11 +147,9 @@ class CommitGate:
         blocked: set[tuple[Link, int | None]] = set()
         substituting = False
         for held in self._held:
-            if due and (held.link, held.series) not in blocked:
-                self._read_again(now, held)
             outcome = self.pursue(now, held.awaited) if due else self.outcome(held.awaited)
             frames = None
-            if (held.link, held.series) in blocked or outcome is False or held.read:
+            if (held.link, held.series) in blocked or outcome is False:
                 pass
             elif held.substitute and (held.superseded or (outcome is None and held.substitute.due_at <= now)):
                 frames, substituting = self._substitute(now, held, held.substitute), True
@@ -177,7 +158,8 @@ class CommitGate:
             if frames is not None:
                 for frame in frames:
                     self._emit(SendFrame(held.link.session.connection, frame, held.series is not None, held.series))
-                continue
+                if not (held.substitute and held.superseded and held.substitute.continues()):
+                    continue
             blocked.add((held.link, held.series))
             waiting.append(held)
             if (outcome is False or held.since + HOLD_SECONDS <= now) and held.link not in failed:
@@ -197,6 +179,11 @@ class CommitGate:
         except EverwriteError:
             held.since = -math.inf  # ends the link
             return None
+        if frames is not None and substitute.continues():
+            # The frames that it replaces cannot be sent any more. Those behind it are not stuck.
+            held.superseded, held.awaited = True, Awaited([], 0)
+            for each in self._held:
+                each.since = now if each.link is held.link else each.since
         for each in self._held if substitute.of_resync else ():
             each.superseded |= each.link is held.link and each.substitute is not None and each.substitute.of_resync
         return frames

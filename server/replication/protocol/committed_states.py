@@ -30,12 +30,14 @@ REBALANCE_REPLAY_BYTES: Final = 4 << 20
 class Substitute(NamedTuple):
     """From `due_at` on, `make(now)` replaces frames that wait for a commit; it returns None until it can.
 
-    `of_resync`: the later frames of the link's resync have to be replaced too.
+    `of_resync`: the later frames of the link's resync have to be replaced too. While `continues()` holds after `make`
+    has returned frames, further calls return more.
     """
 
     due_at: float
     make: Callable[[float], list[bytes] | None]
     of_resync: bool = False
+    continues: Callable[[], object] = bool
 
 
 class CommittedStates:
@@ -60,20 +62,15 @@ class CommittedStates:
         """Seconds for which the answer to a pull should wait for a commit."""
         return PULL_WAIT if self._view is None else OPEN_WAIT
 
-    def answer(
-        self, now: float, pull: Pull, number: int, partitions: bytes, *, in_parts: bool = False
-    ) -> bytes | StateParts | None:
-        """The state that the pulled update builds on; None until that is committed. Raises StorageError.
-
-        `in_parts`: as `Store.outgoing_state` gives it.
-        """
+    def answer(self, now: float, pull: Pull, number: int, partitions: bytes) -> bytes | StateParts | None:
+        """The state that the pulled update builds on; None until that is committed. Raises StorageError."""
         if self._view is None or self._view.partitions != partitions:
             self.close()
             self._view = self.new_view(partitions)
         self._used_at = now
         # Answers keep their order, so none may hold up the pull of an earlier update. The receiver asks again.
         timestamp = 0 if number < self._overtaken else pull.timestamp
-        return self._view.state_before(pull.key, pull.origin, timestamp, in_parts)
+        return self._view.state_before(pull.key, pull.origin, timestamp, True)
 
     def new_view(self, partitions: bytes) -> CommittedView:
         """A view of these partitions (a bitmap; empty: all), which the caller closes."""

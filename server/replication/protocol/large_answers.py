@@ -65,9 +65,9 @@ class LargeAnswers:
         self.current = self.unconfirmed = None
         self.waiting.clear()
 
-    def pause(self, now: float) -> None:
-        """Wait a moment for a commit."""
-        self._paused_until = now + POLL_SECONDS
+    def pause(self, now: float, seconds: float = POLL_SECONDS) -> None:
+        """Wait a moment, for a commit or a table repair."""
+        self._paused_until = now + seconds
 
     def next_part(self) -> bytes | None:
         """The next part of `current`, which the last one ends; None after a step of preparation."""

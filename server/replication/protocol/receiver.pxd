@@ -25,7 +25,7 @@ cdef class Receiver:
     cdef bint _committing, _progressed, _divides, _followed
     cdef dict _told
     cdef object _store, _horizon, _held, _held_bytes, _paused, _need, _asked, _newest, _behind
-    cdef object _wants, _wants_confirmed, _reroutes
+    cdef object _wants, _wants_confirmed, _reroutes, _joining
 
     cpdef list handle(self, message)
     cdef bint has_held(self) except -1

@@ -10,15 +10,16 @@ cimport cython
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.replica.store cimport Store
 from everwrite.server.replication.protocol.failure_detector cimport FailureDetector
 from everwrite.server.replication.protocol.session cimport Session
 
 from collections import deque
 
-from everwrite.crdt.need import Damaged, Dependency, Prerequisite
+from everwrite.crdt.need import Damaged, Dependency, Joining, Prerequisite
 from everwrite.crdt.parts import position_of
 from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, StorageError, TooLargeError, shown_key
-from everwrite.replica.exchange import check_part_follows
+from everwrite.replica.exchange import check_part_follows, join_in_steps
 from everwrite.server.common.placement.ring import includes
 from everwrite.server.replication.protocol import messages
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
@@ -32,7 +33,7 @@ __all__ = ["REFUSALS", "Receiver", "wanted_part"]
 
 PULLS_MAX = 64
 BACKLOG_STATE_BYTES = 8 << 20
-# From the beginning of one portion of what ends a resync to the next: they take one to a few milliseconds.
+# From the start of one step of a large join, or of a resync's end, to the next: they take a few milliseconds.
 SETTLE_INTERVAL = 0.005
 # Why a store doesn't take a batch that is well-formed. Of a relayed one that is no fault of who has passed it on.
 REFUSALS = (GapError, ClockDriftError, ReadOnlyError, TooLargeError)
@@ -129,8 +130,10 @@ cdef class Receiver:
         # stores whose updates are not awaited (None: all).
         self.dependency = self.on_blocked = self.waived = None
         self._superseded = 0  # the sender repeats the batches up to this one
-        # When to go on with `_paused`, the end of a resync.
-        self.settle_at = INFINITY
+        # When to go on with `_paused`, the end of a resync, or with the `_joining` that the first held batch waits for.
+        self.settle_at, self._joining = INFINITY, None
+        if isinstance(store, Store):
+            join_in_steps(store)
         self._asked = deque()
         # What the sender has, from its hello and heartbeats: its newest timestamp, changes it hasn't sent, and the
         # timestamp after which something is known to exist there that isn't applied here. `level`: the one up to which
@@ -244,14 +247,21 @@ cdef class Receiver:
         return bool(self._held) and not _holds_back(self.session) and not self._settles()
 
     def settle(self, double now):
-        """Do another portion of what ends a resync; the frames to answer with. Raises what `apply_batch` raises."""
-        batch = self._paused
-        assert batch is not None, "nothing to settle"
-        if (more := _unless_damaged(self, self._store.settle, (batch.data,))) is not False:
+        """Take a step of a large join or a resync's end; the frames to send. Raises what `apply_batch` raises."""
+        if self._joining is not None:
+            more = _unless_damaged(self, self._joining.step, ())
+        else:
+            more = _unless_damaged(self, self._store.settle, (self._paused.data,))
+        if more is not False:
             self.settle_at = now + (SETTLE_INTERVAL if more else REPAIR_RETRY_SECONDS)
             return []
         self.settle_at = INFINITY
-        return self._apply(batch)
+        if self._joining is None:
+            return self._apply(self._paused)
+        self._joining = None
+        if not self._asked:
+            self.session.step(Local.UNBLOCKED)
+        return []
 
     cdef bint begin_commit(self) noexcept:
         """A commit may begin. Returns whether batches are applied that no acknowledgement covers yet."""
@@ -305,7 +315,7 @@ cdef class Receiver:
     # -- within -----------------------------------------------------------------------------------
 
     cdef bint _settles(self) noexcept:
-        """Whether the last batch of a resync has come and isn't applied yet."""
+        """Whether a batch waits for the steps of `settle`."""
         return self.settle_at < INFINITY
 
     cdef dict _news(self, dict committed):
@@ -378,11 +388,15 @@ cdef class Receiver:
             self._count(batch)
             frames = self.reroute(Route.RELAYED) if self.relayed and relayed else []
             return frames + self._wait([]) if self._asked else frames
-        if type(self._need) in (Damaged, Dependency):
-            self.dependency, self._paused, self._need = self._need, None, None
+        if type(self._need) in (Damaged, Dependency, Joining):
+            cause, self._paused, self._need = self._need, None, None
             self._held.appendleft(batch)
             self._held_bytes += len(batch.data)
-            self.on_blocked(self)
+            if type(cause) is Joining:
+                self._joining, self.settle_at = cause, self.session.heard_at
+            else:
+                self.dependency = cause
+                self.on_blocked(self)
             return self._wait([])
         if self._need in self._asked:
             return self._wait([])
@@ -419,7 +433,7 @@ cdef class Receiver:
         self._asked += wanted
         if self._asked:
             self.session.step(Local.PULL_SENT)
-        elif self.dependency is not None:
+        elif self.dependency is not None or self._joining is not None:
             self.session.step(Local.BLOCKED)
         return [self.session.encode(Pull(need.namespace_key, need.origin, need.timestamp)) for need in wanted]
 

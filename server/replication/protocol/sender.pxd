@@ -51,7 +51,7 @@ cdef class Sender:
     cdef double _waiting_since          # infinite: nothing waits
     cdef bint _awaited, _relayed, _eager, _rerouted, _log_may_do
     cdef object _store, _stream, _resync, _streamed, _selection, _backlog, _relay_stalls, _unconfirmed, _reroutes
-    cdef object _transfers, _pulls, _asks
+    cdef object _transfers, _pulls, _asks, _substituted
     cdef readonly double parts_at       # when `next_parts` is due
 
     cdef inline bint has_held(self) noexcept:

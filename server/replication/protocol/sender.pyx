@@ -40,7 +40,8 @@ REPAIRS_SHARE = 0.5
 # Questions that wait behind a large state. Older and further ones stay unanswered, as by a slow replica.
 ASKS_WAITING_MAX = 256
 ASK_WAIT_SECONDS = 10.0
-COMMIT_SECONDS_MAX = 30.0
+PULL_WAIT_SECONDS_MAX = 30.0  # for a commit or a table repair
+PULL_REPAIR_POLL_SECONDS = 0.1
 UNPACED_BYTES_MAX = 1 << 30  # of a state; release 0.4 takes no more
 OVERWRITTEN = "most of what the peer lacks was overwritten since"
 
@@ -154,7 +155,7 @@ cdef class Sender:
         """The peer's hello was accepted. `transfers` are the `Transfers` to that peer."""
         self._transfers = transfers
         transfers.connected(hello.transfers)
-        self._pulls, self._asks = [LargeAnswers(paced=hello.transfers is not None) for _ in range(2)]
+        self._pulls, self._asks, self._substituted = [LargeAnswers(paced=hello.transfers is not None) for _ in range(3)]
         self.acked = dict(hello.applied)
         self.wanted = hello.partitions
         self.route = hello.route
@@ -210,10 +211,12 @@ cdef class Sender:
             self.pulls_served += 1
             number = 0 if self.committed_states is None else self.committed_states.number(message)
             if not self._pulls:
-                return self._serve_pull(now, message, number)
+                return self._serve_pull(now, now, message, number)
             self._pulls.waiting.append((now, message, number))
         if isinstance(message, PartsTaken):
             (self._asks if message.number else self._pulls).note_taken(message)
+            if not message.number:
+                self._substituted.note_taken(message)
             self._plan_parts(now)
         if isinstance(message, Ask):
             self.asks_served += 1
@@ -250,9 +253,9 @@ cdef class Sender:
         """The connection is lost: leave what can resume to the `Transfers`."""
         if self._pulls is None:
             return  # it was refused before it began to send
-        self._transfers.disconnected(now, self._pulls.unconfirmed)
-        self._pulls.clear()
-        self._asks.clear()
+        self._transfers.disconnected(now, self._substituted.unconfirmed or self._pulls.unconfirmed)
+        for answers in (self._pulls, self._asks, self._substituted):
+            answers.clear()
         self.parts_at = INFINITY
 
     cdef void hurry(self) noexcept:
@@ -462,11 +465,12 @@ cdef class Sender:
     def _plan_parts(self, double now):
         self.parts_at = min(self._pulls.due_at(now), self._asks.due_at(now))
 
-    def _serve_pull(self, double now, pull, number):
+    def _serve_pull(self, double now, double arrived_at, pull, number):
         substitute = None
         if self.committed_states is not None:
-            make = partial(self._committed_state, pull, number)
-            substitute = Substitute(now + self.committed_states.pull_wait(), make)
+            large = LargeAnswers(paced=self.session.hello.transfers is not None)
+            make = partial(self._committed_frames, pull, number, large)
+            substitute = Substitute(now + self.committed_states.pull_wait(), make, continues=large.__bool__)
         if (answer := self._transfers.resume_pull(pull)) is not None:
             self._pulls.current = self._pulls.unconfirmed = answer
             self._plan_parts(now)
@@ -476,7 +480,11 @@ cdef class Sender:
         except StorageError as error:
             if self.gate is None or not awaits_repair(error, self._store.failed_with):
                 raise
-            self.gate.postpone(now, self, partial(self._current_state, pull), substitute)
+            if now > arrived_at + PULL_WAIT_SECONDS_MAX:
+                raise PeerError("the key that it has pulled was not repaired in time", cause="corruption") from None
+            self._pulls.waiting.appendleft((arrived_at, pull, number))
+            self._pulls.pause(now, PULL_REPAIR_POLL_SECONDS)
+            self._plan_parts(now)
             return []
         if not isinstance(state, StateParts):
             return self._once_committed(now, self._state_frames(pull, state), substitute)
@@ -487,7 +495,7 @@ cdef class Sender:
 
     def _step_pulls(self, double now):
         if (answer := self._pulls.current) is None:
-            return self._serve_pull(now, *self._pulls.waiting.popleft()[1:])
+            return self._serve_pull(now, *self._pulls.waiting.popleft())
         if answer.awaited is not None and not self._choose_committed(now, answer):
             self._pulls.pause(now)
             return []
@@ -500,8 +508,8 @@ cdef class Sender:
         if not self.gate.pursue(now, answer.awaited):
             if now < answer.began + self.committed_states.pull_wait():
                 return False
-            if (state := self._read_committed(answer.request, answer.number, now, True)) is None:
-                if now > answer.began + COMMIT_SECONDS_MAX:
+            if (state := self._read_committed(answer.request, answer.number, now)) is None:
+                if now > answer.began + PULL_WAIT_SECONDS_MAX:
                     raise PeerError("the state that it has pulled was not committed in time", cause="uncommitted")
                 return False
             answer.parts = parts_of(state)
@@ -524,23 +532,22 @@ cdef class Sender:
             raise TooLargeError(f"{self.session.who} needs a key state of over 1 GiB: upgrade it to release 0.5")
         return answers.next_part()
 
-    def _current_state(self, pull):
-        """The frames that answer a pull; None while its key is damaged."""
-        try:
-            return self._state_frames(pull, self._store.key_state(pull.key))
-        except StorageError as error:
-            if self.gate is None or not awaits_repair(error, self._store.failed_with):
-                raise
+    def _committed_frames(self, pull, number, large, double now):
+        """The `Substitute` for a small answer. The committed state may be large, and then goes through `large`."""
+        if not large:
+            if not isinstance(state := self._read_committed(pull, number, now), StateParts):
+                return None if state is None else self._state_frames(pull, state)
+            large.current = LargeAnswer(pull, state, now, number)
+        if large.due_at(now) > now or (part := self._next_part(large)) is None:
+            return None
+        self._substituted = large
+        return [self.session.encode(KeyState(pull.key, part))]
 
-    def _committed_state(self, pull, number, double now):
-        state = self._read_committed(pull, number, now, False)
-        return None if state is None else self._state_frames(pull, state)
-
-    def _read_committed(self, pull, number, double now, bint in_parts):
+    def _read_committed(self, pull, number, double now):
         if self.gate.log_damage.blocks_replay():
             return None
         try:
-            return self.committed_states.answer(now, pull, number, self.wanted, in_parts=in_parts)
+            return self.committed_states.answer(now, pull, number, self.wanted)
         except LogDamageError as error:
             self.gate.log_damage.note(error)
             return None

@@ -1,6 +1,6 @@
 """What this node keeps of its unfinished transfers to one peer, so that they resume on the next connection. Sans-I/O.
 
-The peer's `Hello` says how much of each it has received. A restart of either node forgets them.
+The peer's `Hello` says how much of each it has received. A restart of this node forgets them.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ from everwrite.server.replication.protocol.receiver cimport Receiver
 from everwrite.server.replication.protocol.reply_log cimport ReplyLog
 from everwrite.server.replication.protocol.sender cimport Sender
 from everwrite.server.replication.protocol.session cimport Session
+from everwrite.server.replication.replicator.batch_decoder cimport BatchDecoder
 
 # The classes of effects.py, without a lookup for each use.
 cdef object Resume, SendFrame, SetTimer
@@ -25,6 +26,7 @@ cdef class DataPath:
     cdef public double housekeeping_at
     cdef readonly uint64_t messages     # batches, acknowledgements and forwarded requests received
 
+    cdef BatchDecoder decoder           # None: all batches are decoded where they are applied
     cdef bint log_may_grow              # False: the last `received` has left the store as it was
 
     cdef object _machine, _store, _origin, _region, _membership, _reporter
@@ -33,6 +35,7 @@ cdef class DataPath:
     cdef tuple _senders, _receivers     # replaced, not changed: a link may end while they are walked
     cdef int _near_senders              # those to nodes of this region
     cdef dict _peer_of
+    cdef dict _decodings                # by link: the `Decoding` that its later messages wait for
     cdef dict _committing               # the applied vector as of the commit under way; None: there is none
     cdef double _timer_at
     # As housekeeping has left them.
@@ -50,6 +53,8 @@ cdef class DataPath:
     cpdef send(self, link, list frames)
     cpdef persist(self, bint needed)
     cpdef list take_effects(self, bint over=*)
+    cdef bint _decodes_ahead(self, link, message) except -1
+    cdef bint _handle_decoded(self, double now, Receiver link) except -1
     cdef bint _handle(self, double now, link, Session session, message) except -1
     cdef _acknowledge(self, double now, Sender link, ack)
     cdef list _finish(self, double now)

@@ -13,12 +13,17 @@ from libc.math cimport INFINITY
 from everwrite.server.replication.protocol.receiver cimport Receiver
 from everwrite.server.replication.protocol.sender cimport Sender
 from everwrite.server.replication.protocol.session cimport Session
+from everwrite.server.replication.replicator.batch_decoder cimport Decoding
 
 from everwrite.crdt.need import Dependency
 from everwrite.errors import EverwriteError
 from everwrite.server.replication.protocol import effects, messages
+from everwrite.server.replication.protocol.protocol import State
 
 __all__ = ["DataPath"]
+
+DECODED_CHANGES_MIN = 256
+"""Smaller batches cost less to decode than to hand to another thread."""
 
 cdef object Ack = messages.Ack, Batch = messages.Batch, Forward = messages.Forward, Forwarded = messages.Forwarded
 cdef object Acknowledged = effects.Acknowledged, PERSIST = effects.Persist(), DIRECT = messages.Route.DIRECT
@@ -64,7 +69,7 @@ cdef class DataPath:
         self.housekeeping_at = self._timer_at = INFINITY
         self._store, self._origin, self._region, self._peer_of = store, store.origin, region, peer_of
         self._senders = self._receivers = ()
-        self._unserved = []
+        self._unserved, self._decodings = [], {}
 
     def attach(self, machine, reporter):
         """Complete the construction: the other parts of `machine`, a `Replicator`, need this one first."""
@@ -169,6 +174,7 @@ cdef class DataPath:
     def remove(self, link):
         """Forget a link."""
         del self.links[_session_of(link).connection]
+        self._decodings.pop(link, None)
         self._near_senders -= type(link) is Sender and (<Sender>link).near_node is not None
         self._senders = tuple([each for each in self._senders if each is not link])
         self._receivers = tuple([each for each in self._receivers if each is not link])
@@ -182,19 +188,45 @@ cdef class DataPath:
                 if _has_held(link):
                     message, self.log_may_grow = None, True
                     self._machine.driver.send_held(now, link)
+                elif self._decodings and link in self._decodings:
+                    message = None
+                    if not self._handle_decoded(now, link):
+                        return
                 else:
-                    if (message := session.next_message()) is None:
+                    if (message := session.next_message()) is None or self._decodes_ahead(link, message):
                         return
                     if not self._handle(now, link, session, message):
                         return
             except EverwriteError as error:
                 self._machine.fail(now, link, error)
                 return
-            if not (session.has_input() or _has_held(link)):
+            if not (session.has_input() or _has_held(link) or (self._decodings and link in self._decodings)):
                 return
             if message is None or type(message) in HEAVY:
                 self.effects.append(Resume(session.connection))
                 return
+
+    cdef bint _decodes_ahead(self, link, message) except -1:
+        """Hand a large batch to the decoder. Not within a region, where a quorum may be waiting for it."""
+        if self.decoder is None or type(message) is not Batch or message.changes < DECODED_CHANGES_MIN:
+            return False
+        cdef Session session = (<Receiver?>link).session
+        if session.identity.region == self._region or session.state is not State.STREAMING or (<Receiver>link)._divides:
+            return False
+        self._decodings[link] = self.decoder.submit(session.connection, message)
+        return True
+
+    cdef bint _handle_decoded(self, double now, Receiver link) except -1:
+        """As `_handle`. Returns False also while the decoder is at work; the pump resumes the link after that."""
+        cdef Decoding decoding = self._decodings[link]
+        if not decoding.is_done:
+            return False
+        del self._decodings[link]
+        self.decoder.offer(decoding)
+        try:
+            return self._handle(now, link, link.session, decoding.message)
+        finally:
+            self.decoder.offer(None)
 
     cdef bint _handle(self, double now, link, Session session, message) except -1:
         """Returns False if the link has ended. The session has checked that the message may come on it."""

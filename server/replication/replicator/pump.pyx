@@ -18,6 +18,7 @@ from everwrite.server.common.util.poller cimport (
     Interest, PollEvent, poller_add, poller_open, poller_remove, poller_take,
 )
 from everwrite.server.replication.protocol.forwards cimport Forwards
+from everwrite.server.replication.replicator.batch_decoder cimport BatchDecoder
 from everwrite.server.replication.replicator.connection cimport PeerConnection
 from everwrite.server.replication.replicator.data_path cimport DataPath, Resume, SendFrame, SetTimer
 from everwrite.server.replication.replicator.syncer cimport EFD_CLOEXEC, EFD_NONBLOCK, Syncer, eventfd
@@ -109,11 +110,14 @@ cdef class Pump(Service):
         self._watch(self._backlog_event, BACKLOG)
         if syncer is not None:
             self._watch(syncer.descriptor, SYNCER)
+            self._path.decoder = BatchDecoder(syncer.worker.store, self._backlog_event)
         self._syncer = syncer
 
     def close(self):
         """Close the descriptors. Idempotent."""
         self.watchdog.close()
+        if self._path.decoder is not None:
+            self._path.decoder.close()
         for descriptor in (self.descriptor, self._backlog_event):
             if descriptor >= 0:
                 close(descriptor)
@@ -192,6 +196,8 @@ cdef class Pump(Service):
                 self.perform(self._path.persisted(self._now()))
             elif owner == BACKLOG:
                 read(self._backlog_event, &drained, sizeof(drained))
+                if self._path.decoder is not None:
+                    self._resume_decoded()
                 backlog, self._backlog = self._backlog, {}
                 for connection in backlog.values():
                     self._serve_connection(connection)
@@ -204,6 +210,14 @@ cdef class Pump(Service):
         elif timed:
             self._set_timer(self._timer_at)
         return Served.SERVED_LITTLE if self._path.messages == messages else Served.SERVED_REQUESTS
+
+    cdef _resume_decoded(self):
+        cdef PeerConnection connection
+        for number in self._path.decoder.take_finished():
+            if (connection := self.connections.get(number)) is not None:
+                connection.resume = True
+                if connection.watched:
+                    self._backlog[number] = connection
 
     cdef _serve_connection(self, PeerConnection connection):
         try:

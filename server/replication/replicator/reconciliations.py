@@ -218,7 +218,7 @@ class Reconciliations:
             # A fill brings states ahead of their logs, which a new leader must learn of.
             self._leases.note_joined(message.known)
             asking.prefixes = message.prefixes or []
-        question = yield from asking.initiator.portions(message.payload)
+        question = yield from self._while_admitted(message, asking.initiator.portions(message.payload))
         if question is None and asking.prefixes:
             self._leases.positions.note_filled(asking.prefixes, asking.partitions)
         return question
@@ -228,9 +228,22 @@ class Reconciliations:
         if message.uncommitted and tenures is not None and not tenures.void_writes.admit_states(message.uncommitted):
             raise PeerError("its key states have writes that were not committed", cause="uncommitted")
 
+    def _while_admitted(
+        self, message: Reconcile | Reconciling, portions: Generator[None, None, bytes | None]
+    ) -> Generator[None, None, bytes | None]:
+        """A large state is joined in its last portion, and a seal may void its writes before that."""
+        while True:
+            try:
+                next(portions)
+            except StopIteration as end:
+                payload: bytes | None = end.value
+                return payload
+            yield
+            self._admit(message)
+
     def _respond(self, answering: _Answering, question: Reconcile) -> Generator[None, None, bytes | None]:
         self._admit(question)
-        return (yield from answering.responder.portions(question.payload))
+        return (yield from self._while_admitted(question, answering.responder.portions(question.payload)))
 
     def _go_on_asking(
         self, name: str, asking: _Asking, now: float, payload: bytes | None, worked: bool, uncommitted: LogPrefixes

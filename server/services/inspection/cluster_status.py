@@ -49,6 +49,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     disk_trend_seconds: float = 0.0  # over which that rate was measured
     disk_headroom_bytes: int | None = None
     disk_refuses: str = ""  # the writes that may not add data: "local" or "all"
+    join_needs_bytes: int = 0  # of free disk space, while a large key that was received waits for it
     expired_bytes: int = 0  # of the keys whose removal waits for the nodes `expiry_waits_for`
     expiry_waits_for: list[str] = []
     memory_bytes: int | None = None

@@ -134,8 +134,10 @@ class Monitor:
         capacity = free = None
         with suppress(OSError):
             capacity, _, free = shutil.disk_usage(self._directory)
-        waits_for, expired_bytes = list[str](), 0
+        waits_for, expired_bytes, join_needs = list[str](), 0, 0
         with suppress(StorageError):
+            if lacking := (stats := self._store.stats())["join_lacks_bytes"]:
+                join_needs = lacking + stats["disk_reserve_bytes"]
             waits_for = self._expiry.waits_for(self._store)
             expired_bytes = count_expired(self._store, 0)[1] if waits_for else 0
         return Vitals(
@@ -149,6 +151,7 @@ class Monitor:
             disk_trend_seconds=self._headroom[-1][0] - self._headroom[0][0] if self._headroom else 0.0,
             disk_headroom_bytes=max(disk.headroom_bytes, 0) if capacity else None,
             disk_refuses="all" if disk.is_critical else "local" if disk.is_full else "",
+            join_needs_bytes=join_needs,
             expired_bytes=expired_bytes,
             expiry_waits_for=waits_for,
             memory_bytes=private_memory(),

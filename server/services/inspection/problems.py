@@ -136,6 +136,11 @@ def _disk(status: Any) -> Iterator[str]:
         elif capacity and (is_soon or free < min(DISK_FREE_RATIO_MIN * capacity, DISK_FREE_BYTES_ENOUGH)):
             when = "when it is full" if seconds is None else f"in {rough_duration(seconds)} at this rate"
             yield f"node {node} has {free / capacity:.0%} of its disk free, and refuses writes {when}"
+        if needed := vitals.get("join_needs_bytes"):
+            yield (
+                f"node {node} needs {needed / 1e6:,.0f} MB of free disk space to merge a large key that it has "
+                "received: delete keys or other files, or enlarge the volume"
+            )
         if vitals.get("expired_bytes", 0) >= EXPIRED_BYTES_MIN:
             outlook = "is not filling" if seconds is None else f"will be full in {rough_duration(seconds)} at this rate"
             yield (

@@ -27,6 +27,7 @@ from everwrite.util.status import last_table_fault
 from tests.simulation.storage_faults import FAULTS, damage, table_paths
 from tests.support.kinds import SAMPLES
 from tests.support.sampling import sized
+from tests.support.small_parts import use_small_parts
 
 NOW_MS = 1_700_000_000_000
 
@@ -118,6 +119,29 @@ def files():
 def peer():
     with open_store(MemoryFiles(), 2) as db:
         yield db
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_a_lost_key_whose_transfer_is_in_the_log_is_rebuilt_from_a_file(files, peer, monkeypatch, is_flushed):
+    use_small_parts(monkeypatch, 1000)
+    random = Random(1)
+    peer.map(b"large").set({b"%d" % number: random.randbytes(1000) for number in range(500)})
+    with open_store(files, 1) as db:
+        db.map(b"large").set({b"own": (damaged := random.randbytes(200))})
+        follow(peer, db)
+        db._checkpoint()
+        db.join_states(peer.answer(db.question([b"large"])))
+        if is_flushed:
+            db._checkpoint()
+        flip_at(files, min(table_paths(files)), damaged)
+        with closing(TableRepair(files, "/data", db, now_ms=NOW_MS, held=lambda: ALL_LEAVES)) as repair:
+            assert repair.diagnose()
+            repair.plan()
+            frames = [*repair._patch.frames(0, db.stats()["log_end"])]
+            assert max(len(each) for each in frames if isinstance(each, bytes)) < 10_000
+            copy_from(peer, repair)
+            repair.install()
+        assert_equal(db, peer)
 
 
 @pytest.mark.parametrize("seed", range(sized(1, 20)))

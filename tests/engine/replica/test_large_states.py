@@ -13,7 +13,7 @@ import everwrite
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.parts import as_body
-from everwrite.errors import GapError, ProtocolError, ReadOnlyError
+from everwrite.errors import GapError, ReadOnlyError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
 from everwrite.reconcile import Initiator, Responder
@@ -125,15 +125,19 @@ def test_a_reconciliation_continues_a_state_that_an_earlier_one_has_begun(pushes
     assert receiver.digest() == sender.digest()
 
 
-def test_a_reconciliation_fails_if_the_parts_that_it_skips_are_gone():
+@pytest.mark.parametrize("pushes", [False, True])
+@pytest.mark.parametrize("skipped", [10, 1000])
+def test_a_reconciliation_starts_a_state_again_if_the_parts_that_it_skips_are_gone(pushes, skipped):
     sender, receiver = with_large_set(), open_store(2)
-    converse(receiver, sender, 15)
-    one, other = Initiator(receiver), Responder(sender, received=receiver.unfinished_transfers())
+    asking, answering = (sender, receiver) if pushes else (receiver, sender)
+    converse(asking, answering, 15)
+    [name] = receiver.unfinished_transfers()
+    one, other = Initiator(asking, received={name: skipped}), Responder(answering, received={name: skipped})
     receiver.set_time(NOW_MS + 3_600_000)
     message = one.start()
-    with pytest.raises(ProtocolError, match="without the parts before it"):  # noqa: PT012
-        while message is not None:
-            message = one.receive(other.receive(message))
+    while message is not None:
+        message = one.receive(other.receive(message))
+    assert receiver.digest() == sender.digest()
 
 
 def test_a_full_disk_refuses_the_state_and_the_claim():
@@ -184,8 +188,9 @@ def test_the_memtable_grows_into_files_until_it_is_flushed(tmp_path, monkeypatch
         db.map(KEY).set(changed)
         assert dict(db.map(KEY).items()) == fields | changed
         db.compact()
-        assert mapped_scratch_files(tmp_path / "db") == 0
         assert dict(db.map(KEY).items()) == fields | changed
+        assert db.map(KEY)[b"2"] == b"small"  # the latest lookup holds on to its memtable
+        assert mapped_scratch_files(tmp_path / "db") == 0
     with everwrite.open(tmp_path / "crashed", background=False) as db:
         assert mapped_scratch_files(tmp_path / "crashed") == 1
         assert dict(db.map(KEY).items()) == fields

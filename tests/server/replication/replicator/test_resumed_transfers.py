@@ -99,13 +99,29 @@ def test_a_resync_resumes_while_both_regions_write():
 
 @pytest.mark.parametrize("restarted", ["us", "eu"])
 @pytest.mark.parametrize("crash", [False, True])
-def test_a_resync_starts_again_after_a_restart(restarted, crash):
+def test_a_resync_ends_after_a_restart(restarted, crash):
     network, [us, eu] = regions("us", "eu")
     fall_behind(network, us, eu)
     network.run_until(lambda: len(eu.store) > 100)
     network.nodes[restarted].restart(crash=crash)
     network.run_until(lambda: is_level(us, eu) and len(eu.store) == 250)
     assert eu.keys() == us.keys()
+
+
+@pytest.mark.parametrize("crash", [False, True])
+def test_a_resync_resumes_at_the_last_flush_of_a_receiver_that_restarts(crash):
+    network, [us, eu] = regions("us", "eu")
+    fall_behind(network, us, eu)
+    network.bytes_per_second = 1_000_000
+    resets = Resets(eu, 10**9)
+    network.run_until(lambda: len(eu.store) > 150)
+    eu.store.compact()
+    network.run_until(lambda: len(eu.store) > 180)
+    eu.restart(crash=crash)
+    us.store.pop(b"0000")
+    network.run_until(lambda: is_level(us, eu) and len(eu.store) == 249)
+    assert eu.keys() == us.keys()
+    assert resets.bytes < 1.5 * 250 * VALUE_BYTES
 
 
 def test_a_suspended_resync_is_given_up_in_the_end():

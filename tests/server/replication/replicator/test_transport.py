@@ -159,6 +159,27 @@ def test_two_nodes_replicate_over_tls(authority: Path) -> None:
     run(main)
 
 
+def test_large_batches_are_decoded_on_a_thread_and_keep_their_order(authority: Path, tmp_path: Path) -> None:
+    async def test() -> None:
+        async with running(us, eu):
+            await connected(us, eu)
+            for number in range(20):
+                first.put_many((b"%d" % each, b"%d" % number) for each in range(600 if number % 2 else 10))
+                first.commit()
+                us.transport.local_write()
+                await trio.sleep(0.005)
+            await eventually_async(lambda: second.digest() == first.digest(), what="all has arrived")
+            assert "everwrite-decode" in {thread.name for thread in threading.enumerate()}
+            assert us.errors() == eu.errors() == {}
+        assert "everwrite-decode" not in {thread.name for thread in threading.enumerate()}
+
+    ports = {"us": free_port(), "eu": free_port()}
+    with Database(tmp_path / "us") as first, Database(tmp_path / "eu") as second:
+        us = Shell(authority, "us", first, ports["us"], {"eu": ports["eu"]})
+        eu = Shell(authority, "eu", second, ports["eu"], {"us": ports["us"]})
+        run(test)
+
+
 def test_values_of_many_megabytes_pass(authority: Path) -> None:
     async def main() -> None:
         us, eu = pair(authority)

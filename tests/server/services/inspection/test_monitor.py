@@ -5,6 +5,7 @@ import json
 import pytest
 import redis
 
+from everwrite import Database
 from everwrite.server.common.util.stalls import CAUSES
 from everwrite.server.services.inspection.monitor import WINDOW_SAMPLES, seconds_until_full
 from tests.server.commands.auth.conftest import PASSWORD, running
@@ -49,6 +50,13 @@ def counts(server):
 def test_the_time_until_the_disk_is_full():
     histories = [], [(0, 90)], [(0, 80), (5, 90)], [(0, 100), (5, 20), (10, 80)]
     assert list(map(seconds_until_full, histories)) == [None, None, None, 40]
+
+
+def test_a_join_that_lacks_disk_space_is_a_vital_sign(server, monkeypatch):
+    assert server.call(server.node.web.monitor.vitals).join_needs_bytes == 0
+    stats, lacking = Database.stats, {"join_lacks_bytes": 400, "disk_reserve_bytes": 50}
+    monkeypatch.setattr(Database, "stats", lambda db: stats(db) | lacking)
+    assert server.call(server.node.web.monitor.vitals).join_needs_bytes == 450
 
 
 def pipeline(server, commands):

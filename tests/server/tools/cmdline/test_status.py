@@ -100,6 +100,7 @@ def test_waiting_outlasts_a_node_that_is_starting(run):
         ("disk", Vitals(disk_free_bytes=0, disk_capacity_bytes=10**12), "has 0% of its disk free"),
         ("disk", Vitals(disk_refuses="local"), "refuses writes that add data: delete"),
         ("disk", Vitals(disk_refuses="all"), "also replicated ones"),
+        ("disk", Vitals(join_needs_bytes=4_400_000_000), "needs 4,400 MB of free disk space to merge a large key"),
         ("disk", Vitals(disk_free_bytes=1, disk_capacity_bytes=20, disk_full_seconds=9000), "writes in 2 h"),
         ("disk", Vitals(disk_free_bytes=1, disk_capacity_bytes=2, disk_full_seconds=600), None),
         (

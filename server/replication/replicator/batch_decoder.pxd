@@ -1,0 +1,29 @@
+"""A thread that decompresses and validates large batches, so that the event loop only has to apply them.
+
+Thread safety: the methods are for the event loop.
+"""
+
+cimport cython
+
+from everwrite.replica.decoded_batch cimport DecodedBatch
+from everwrite.replica.store cimport Store
+
+
+@cython.final
+cdef class Decoding:
+    cdef object connection, message     # a number, and its `Batch`
+    cdef DecodedBatch batch
+    cdef bint is_done                   # also after an error, which the store then finds again
+
+
+@cython.final
+cdef class BatchDecoder:
+    cdef Store store
+    cdef int descriptor
+    cdef object thread, waiting
+    cdef list finished
+
+    cdef Decoding submit(self, connection, message)
+    cdef list take_finished(self)       # the connections of the decodings that have ended since the last call
+    cdef void offer(self, Decoding decoding) noexcept   # to the store, for its next batch; None withdraws it
+    cdef close(self)
