@@ -4,6 +4,7 @@ from libc.stdint cimport int64_t, uint64_t
 
 import errno
 import logging
+import random
 import time
 import weakref
 from functools import partial
@@ -32,6 +33,8 @@ from everwrite.storage.compactor import Compactor
 from everwrite.util.resources import out_of_descriptors
 from everwrite.util.waiting import Alarm, end_threads, pause
 from everwrite.wal.damage import LogDamageError
+
+EARLY_FREEZE_SHARE = 0.75
 
 cdef enum MaintenanceTuning:
     SYNC_INTERVAL_MS = 1000      # durability `interval`
@@ -350,6 +353,7 @@ cdef class Maintenance:
         if (
             self.keys.log.wal.end - self.frozen_at > 2 * self.memtable_bytes
             or (0 < self.replay_bytes < self.keys.log.wal.end - self.frozen_at and not self.flush_waits)
+            or self._is_nearly_full()
             or self.keys.lsm.set_aside > SET_ASIDE_MAX
             or self.keys.order.ranks_unlogged
             or (self.disk.is_tight and self.keys.lsm.wants_freeze())    # no commit follows the freeing of entries
@@ -360,6 +364,13 @@ cdef class Maintenance:
         self.keys.errors.attempt(NO_SPACE_TO_FLUSH, self.flush_frozen)
         if self.thread is None:
             self.merge_tables()
+
+    def _is_nearly_full(self):
+        """Whether to freeze ahead of the writers, at a random fill: replicas would otherwise all flush at once."""
+        if self.thread is None or self.flush_waits or self.keys.lsm.frozen_count() > self.keys.lsm.set_aside_count():
+            return False
+        share = random.Random(self.keys.lsm.seed + self.frozen_at).uniform(EARLY_FREEZE_SHARE, 1)
+        return self.keys.lsm.active.memory > share * self.memtable_bytes
 
     cdef object sync_when_due(self):
         cdef int status

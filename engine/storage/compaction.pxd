@@ -5,6 +5,7 @@ from libc.stdint cimport uint8_t, uint64_t
 from everwrite.fs.files cimport Files
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.merge_iterator cimport Merge
+from everwrite.storage.pacing cimport Pace
 from everwrite.util.coding cimport Buffer, Slice
 
 
@@ -36,7 +37,8 @@ cdef class CompactionFilter:
 # no file, when nothing is left. Remove markers are left out when nothing older remains below. `flushes`: the
 # numbers of the oldest and the newest flush whose entries these are. `collector` judges markers too.
 # A merge that stands on an entry continues there. After a `cut`, it stands on the first entry that is left.
+# Without a `pace` it runs at full speed.
 cdef object merge_to_table(
     Files files, BlockCache cache, str path, uint64_t number, tuple flushes, Merge* m, bint drop_removed,
-    CompactionFilter collector=*, const Cut* cut=*,
+    CompactionFilter collector=*, const Cut* cut=*, Pace* pace=*,
 )

@@ -1,18 +1,17 @@
 """Merging sorted sources into one table file."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport uint8_t, uint64_t
 
 import os
 
 from everwrite.fs.files cimport Files
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.merge_iterator cimport merge_free, merge_key, merge_next, merge_removed, merge_seek, merge_value
+from everwrite.storage.pacing cimport Pace, pace_entry
 from everwrite.storage.table_format cimport BLOCK_TARGET
 from everwrite.storage.table_writer cimport TableWriter
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, slice_compare, slice_of
-from everwrite.util.pins cimport ew_load, ew_store
 from everwrite.util.status cimport check
-from everwrite.util.threads cimport ew_monotonic_ns
 
 from everwrite.errors import StorageError
 from everwrite.storage.manifest import TableInfo
@@ -21,51 +20,10 @@ from everwrite.storage.manifest import TableInfo
 INDEX_ENTRIES = 1 << 20
 
 
-cdef extern from "<sched.h>" nogil:
-    int sched_yield()
-
 cdef enum:
     INDEX_ENTRY_BYTES = 5              # about what an entry adds to a table's hash index
-
-cdef enum Yielding:
-    YIELD_EVERY_BYTES = 32 << 10       # some tens of microseconds of work
-    YIELD_ENTRY_BYTES = 128            # what an entry costs beside its bytes
-    # Other threads get at most so many times the time that the merge has worked:
-    YIELD_FACTOR = 8
-    YIELD_FACTOR_URGENT = 2            # in a flush, and in a compaction that flushes are adding work to
-    YIELD_CREDIT_NS = 20000000
-
-
-cdef struct Pace:
-    size_t bytes                       # since the last check
-    uint64_t resumed_ns
-    int64_t credit_ns                  # time that may still be given away
-    unsigned long long flushes         # `flushes_begun` before the merge
-
-
-cdef unsigned long long flushes_begun = 0  # by all stores of the process; only its changes matter
-
-
-cdef inline void _yield_cpu(Pace* pace, size_t entry_bytes) noexcept nogil:
-    """Let a runnable thread have the core, instead of making a request wait for the end of a time slice.
-
-    A lower priority would do the same, but could starve the merge, also while it holds the GIL or the store's lock.
-    """
-    cdef uint64_t now
-    cdef int64_t factor = YIELD_FACTOR
-    pace.bytes += entry_bytes + YIELD_ENTRY_BYTES
-    if pace.bytes < YIELD_EVERY_BYTES:
-        return
-    pace.bytes = 0
-    now = ew_monotonic_ns()
-    if ew_load(&flushes_begun) != pace.flushes:
-        factor = YIELD_FACTOR_URGENT
-    pace.credit_ns = min(pace.credit_ns + factor * <int64_t>(now - pace.resumed_ns), <int64_t>YIELD_CREDIT_NS)
-    pace.resumed_ns = now
-    if pace.credit_ns > 0:
-        sched_yield()
-        pace.resumed_ns = ew_monotonic_ns()
-        pace.credit_ns -= <int64_t>(pace.resumed_ns - now)
+    # A paced job has time to sync often, and a sync of the log then waits behind less.
+    PACED_SYNC_BYTES = 1 << 20
 
 
 cdef class CompactionFilter:
@@ -96,15 +54,17 @@ cdef inline bint _is_cut(const Cut* cut, TableWriter writer, uint64_t blocks, Sl
 
 
 cdef int _copy(
-    TableWriter writer, Merge* m, BlockCache cache, bint drop_removed, CompactionFilter collector, const Cut* cut
+    TableWriter writer, Merge* m, BlockCache cache, bint drop_removed, CompactionFilter collector, const Cut* cut,
+    Pace* pace,
 ) noexcept nogil:
     cdef uint8_t nothing = 0
     cdef int status = 1 if m.live else merge_seek(m, cache, slice_of(&nothing, 0))
-    cdef Pace pace = Pace(bytes=0, resumed_ns=ew_monotonic_ns(), credit_ns=0, flushes=ew_load(&flushes_begun))
-    if m.count and m.sources[0].file.table == NULL:
-        ew_store(&flushes_begun, pace.flushes + 1)
     while status == 1:
-        _yield_cpu(&pace, merge_key(m).size + merge_value(m).size)
+        if (
+            pace != NULL and pace_entry(pace, merge_key(m).size + merge_value(m).size)
+            and writer.unsynced >= PACED_SYNC_BYTES and (status := writer.sync()) < 0
+        ):
+            return status
         if collector is not None:
             status = collector.looks(m, cache)
         else:
@@ -127,14 +87,14 @@ cdef int _copy(
 
 cdef object merge_to_table(
     Files files, BlockCache cache, str path, uint64_t number, tuple flushes, Merge* m, bint drop_removed,
-    CompactionFilter collector=None, const Cut* cut=NULL,
+    CompactionFilter collector=None, const Cut* cut=NULL, Pace* pace=NULL,
 ):
     cdef TableWriter writer = TableWriter(files, os.fsencode(path), *flushes, index_entries=INDEX_ENTRIES)
     cdef bint bounded = cut != NULL and cut.size != 0
     cdef int status
     try:
         with nogil:
-            status = _copy(writer, m, cache, drop_removed, collector, cut if bounded else NULL)
+            status = _copy(writer, m, cache, drop_removed, collector, cut if bounded else NULL, pace)
         check(status)
     except BaseException:
         try:

@@ -22,6 +22,7 @@ from everwrite.storage.compaction cimport Cut, merge_to_table
 from everwrite.storage.dead_ranges cimport DeadRanges
 from everwrite.storage.memtable cimport Memtable, memtable_new
 from everwrite.storage.merge_iterator cimport Merge, merge_add_memtable, merge_free, merge_init
+from everwrite.storage.pacing cimport Pace, flush_pace
 from everwrite.storage.resident cimport load_resident
 from everwrite.storage.table_format cimport Table
 from everwrite.storage.table_reader cimport table_close, table_open
@@ -363,6 +364,7 @@ cdef class LsmFiles:
     def _write_frozen(self, size_t count):
         """Write the oldest `count` frozen tables as one run."""
         cdef Cut cut = Cut(size=self.table_limit(), blocks=UINT64_MAX, whole_below=self.resident_stop, until=NULL)
+        cdef Pace pace = flush_pace(self, len(self.frozen_checkpoints) > count + self.set_aside)
         cdef Version* version
         cdef Merge merge
         cdef size_t i
@@ -377,7 +379,7 @@ cdef class LsmFiles:
             while True:
                 info = merge_to_table(
                     self.files, self.cache, self._table_path(number), number, (run, run), &merge,
-                    version.tables.count == 0, None, &cut,
+                    version.tables.count == 0, None, &cut, &pace,
                 )
                 if info is not None:
                     tables.append(replace(info, run=run))

@@ -8,6 +8,7 @@ from everwrite.storage.lsm_files cimport LsmFiles
 from everwrite.storage.merge_iterator cimport (
     Merge, Source, merge_add_tables, merge_advance, merge_free, merge_init, merge_key, merge_removed, merge_seek,
 )
+from everwrite.storage.pacing cimport Pace, compaction_pace
 from everwrite.storage.table_format cimport Table
 from everwrite.storage.table_set cimport TableSet
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -103,6 +104,7 @@ cdef class TableView(CompactionFilter):
     def write(self, step):
         """Write the output of a `Step`. Returns the last two arguments of `apply_step`."""
         cdef Cut cut = Cut(size=step.limit, blocks=STEP_BLOCKS_MAX, whole_below=self.lsm.resident_stop, until=NULL)
+        cdef Pace pace = compaction_pace(self.lsm)
         cdef bytes until = step.until
         cdef Slice stop
         cdef Merge merge
@@ -127,7 +129,7 @@ cdef class TableView(CompactionFilter):
             number = self.lsm._take_number()
             output = merge_to_table(
                 self.lsm.files, self.cache, self.lsm._table_path(number), number, (min(flushes), max(flushes)), &merge,
-                False, self, &cut,
+                False, self, &cut, &pace,
             )
             for i in range(merge.live):
                 source = merge.order[i]

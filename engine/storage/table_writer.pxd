@@ -37,6 +37,7 @@ cdef class TableWriter:
 
     # Keys must come in strictly ascending order.
     cdef int add(self, Slice key, Slice value, bint removed) noexcept nogil
+    cdef int sync(self) noexcept nogil  # what was handed to the file system so far
     # The rest, the footer, and a sync of the file (not of its folder). There must be an entry.
     cdef int finish(self) noexcept nogil
 

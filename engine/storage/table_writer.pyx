@@ -209,10 +209,11 @@ cdef class TableWriter:
         )
         self.unsynced += self.pending.size
         self.pending.size = 0
-        if status == Status.OK and self.unsynced >= SYNC_STEP:
-            self.unsynced = 0
-            status = self.files.sync(self.file)
-        return status
+        return self.sync() if status == Status.OK and self.unsynced >= SYNC_STEP else status
+
+    cdef int sync(self) noexcept nogil:
+        self.unsynced = 0
+        return self.files.sync(self.file)
 
     cdef int _write_index(self) noexcept nogil:
         cdef uint64_t size = 0

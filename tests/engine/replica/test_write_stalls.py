@@ -71,3 +71,19 @@ def test_on_a_full_disk_nobody_waits_for_a_flush() -> None:
             write_on()
         assert not store.crowded
         assert store[b"%08d" % 0] == VALUE
+
+
+def test_stores_with_the_same_writes_flush_at_different_fills() -> None:
+    def first_flush() -> int:
+        files, written = MemoryFiles(), 0
+        with everwrite.open("/data", "os", files=files, memtable_bytes=1 << 20) as store:
+            while not store.stats()["flushes"] + store.stats()["frozen"]:
+                store[b"%08d" % written] = VALUE
+                written += 1
+                if written % 10 == 0:
+                    store.maintain()
+            return written
+
+    fills = {first_flush() for _ in range(8)}
+    assert len(fills) > 1
+    assert min(fills) > 0.7 * max(fills)
