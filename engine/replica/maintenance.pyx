@@ -62,7 +62,7 @@ cdef class Maintenance:
         self.keys.lsm.table_bytes = min(self.keys.lsm.table_bytes, self.disk.table_bytes)
         self.compactor = Compactor(
             self.keys.lsm, partial(flushed_horizon, self.keys), partial(new_collector, self.keys), self.disk.reserve,
-            partial(garbage_of, self.keys),
+            partial(garbage_of, self.keys), partial(getattr, self.disk, "is_low"),
         )
         self.reclaimer = Reclaimer(weakref.proxy(self))
         self.staging.resume((flushed_checkpoint(self.keys) or {}).get("resyncs", {}))

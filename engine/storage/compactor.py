@@ -19,6 +19,8 @@ from everwrite.storage.table_view import TableView
 __all__ = ["Compactor"]
 
 _ATTEMPTS_MAX: Final = 8
+# Merges keep a store at about 8 runs; with more than this they have fallen behind.
+_URGENT_RUNS: Final = 12
 # More than the one table that a concurrent merge can add in its turn.
 _EXAMINED_PER_TURN: Final = 4
 
@@ -40,6 +42,7 @@ class Compactor:
             A step during which the mark changes is repeated without a filter.
         reserve: As `DiskBudget.reserve`.
         garbage: Estimates the share of a table that a rewrite frees.
+        lacks_space: Whether writers may soon wait for the space that a step frees.
     """
 
     def __init__(
@@ -49,10 +52,11 @@ class Compactor:
         make_filter: Callable[..., CompactionFilter] = CompactionFilter,
         reserve: Callable[[int, bool], AbstractContextManager[bool]] = lambda *_: nullcontext(True),
         garbage: Callable[[TableInfo], float] = lambda _: 0,
+        lacks_space: Callable[[], bool] = bool,
     ) -> None:
         self._lsm, self._terms, self._make_filter, self._reserve = lsm, terms, make_filter, reserve
         self._collected: dict[int, _Collected] = {}
-        self._garbage = garbage
+        self._garbage, self._lacks_space = garbage, lacks_space
         self._owed: dict[int, int] = {}  # by the number of an oversized table that is partly copied
         self._idle: object = None  # the tables and the limit for which no step is due
         # For each `rewrite_where` under way, the tables whose entries it has yet to examine.
@@ -179,7 +183,7 @@ class Compactor:
         with TableView(lsm, self._terms if collects else tuple, self._make_filter) as view:
             if view.collector is not None:
                 self._resume(view.collector, step)
-            output, rests = view.write(step)
+            output, rests = view.write(step, self._is_urgent())
         with lsm.manifest_lock:
             # Whoever changes the mark holds this lock too.
             is_valid = not view.terms or self._terms()[3:] == view.terms[3:]
@@ -204,6 +208,9 @@ class Compactor:
             if left & inputs:
                 left.add(output.number)
         return {output.number}
+
+    def _is_urgent(self) -> bool:
+        return self._lacks_space() or len({table.run_id for table in self._lsm.manifest.tables}) > _URGENT_RUNS
 
     def _resume(self, collector: CompactionFilter, step: Step) -> None:
         for age, table in reversed([*enumerate(step.inputs)]):

@@ -41,8 +41,8 @@ cdef Pace flush_pace(LsmFiles lsm, bint backlog) noexcept:
     return _new_pace(lsm, not backlog, Pacing.FLUSH_REST, Pacing.FLUSH_LEAD)
 
 
-cdef Pace compaction_pace(LsmFiles lsm) noexcept:
-    return _new_pace(lsm, True, Pacing.COMPACTION_REST, Pacing.COMPACTION_LEAD)
+cdef Pace compaction_pace(LsmFiles lsm, bint backlog) noexcept:
+    return _new_pace(lsm, not backlog, Pacing.COMPACTION_REST, Pacing.COMPACTION_LEAD)
 
 
 cdef bint pace_entry(Pace* pace, size_t size) noexcept nogil:

@@ -101,10 +101,10 @@ cdef class TableView(CompactionFilter):
         status = self.hides_older(merge_key(m))
         return status if status < 0 else Collected.MARKED if status else Collected.DROPPED
 
-    def write(self, step):
-        """Write the output of a `Step`. Returns the last two arguments of `apply_step`."""
+    def write(self, step, bint urgent):
+        """Write the output of a `Step`, without rests if it is `urgent`. Returns the last two arguments of `apply_step`."""
         cdef Cut cut = Cut(size=step.limit, blocks=STEP_BLOCKS_MAX, whole_below=self.lsm.resident_stop, until=NULL)
-        cdef Pace pace = compaction_pace(self.lsm)
+        cdef Pace pace = compaction_pace(self.lsm, urgent)
         cdef bytes until = step.until
         cdef Slice stop
         cdef Merge merge

@@ -30,6 +30,15 @@ cdef inline Connection* _owner(const Batch* batch) noexcept nogil:
     return batch.slots[0].connection
 
 
+cdef bint _has_slot(const Batch* batch, const Slot* slot) noexcept nogil:
+    """After a failover, a batch's commands need not be in their client's order."""
+    cdef size_t i
+    for i in range(batch.count):
+        if batch.slots[i] == slot:
+            return True
+    return False
+
+
 # `__dealloc__` needs the connections.
 @cython.no_gc_clear
 @cython.final
@@ -111,7 +120,7 @@ cdef class Pacing:
         if not is_open(c):
             return False
         return (has_socket(c) and c.socket.paused) or (
-            c.run.bytes > OUTPUT_SOFT_BYTES_MAX and c.run.first != batch.slots[0]
+            c.run.bytes > OUTPUT_SOFT_BYTES_MAX and not _has_slot(batch, c.run.first)
         )
 
     cdef void release(self, int64_t now) noexcept nogil:

@@ -115,8 +115,8 @@ class Wire:
                 await self._send(piece)
             return
         with self._budget.hold(_OVERUSE, self.client[0] if self.client else "unknown") as response:
-            # One response always fits by itself.
-            self._budget.grow(response, min(size, self._budget.most))
+            # One response of any size fits, also beside small ones.
+            self._budget.grow(response, min(size, self._budget.most * 3 // 4))
             for piece in self._pieces(parts):
                 await self._send(piece)
                 self._budget.grow(response, 0)

@@ -65,3 +65,11 @@ def test_a_flush_does_not_rest_while_another_memtable_waits():
     job.beside = Job.read
     job.lsm.flush_frozen()
     assert job.syncs == 1
+
+
+def test_a_compaction_does_not_rest_on_a_low_disk():
+    job = Job()
+    job.lsm.flush_frozen()
+    job.beside = Job.read
+    Compactor(job.lsm, lacks_space=lambda: True).compact_all()
+    assert job.syncs == 1
