@@ -88,8 +88,7 @@ StateDirectoryMode=0700
 Restart=always
 RestartSec=10
 NoNewPrivileges=yes
-PrivateTmp=yes
-ProtectHome=yes
+# Without PrivateTmp and ProtectHome, which would discard or refuse backups in those directories.
 ProtectSystem=full
 
 [Install]

@@ -68,7 +68,7 @@ def observe(servers: Sequence[Connection], seconds: int, report: Report) -> Usag
         for old, new in zip(before, after, strict=True):
             uptime = max(_number(new, "uptime_in_seconds"), 1)
             _add_load(load, old if seconds else {}, new, seconds or uptime)
-            usage.calls.update({name: calls for name, (calls, _) in _commands(old).items() if calls})
+            usage.calls.update({name: calls for name, (calls, _) in _commands(new).items() if calls})
             usage.clients += _number(new, "connected_clients")
             usage.dataset_bytes += _number(new, "used_memory_dataset")
         report.warn(

@@ -7,6 +7,7 @@ import tomllib
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -19,7 +20,7 @@ from everwrite.server.tools.assessment import census, findings
 from everwrite.server.tools.assessment.assessing import Options, assess
 from everwrite.server.tools.assessment.sizing import GIB, size_cluster
 from everwrite.server.tools.assessment.trial import Volumes
-from everwrite.server.tools.assessment.usage import Load, Usage
+from everwrite.server.tools.assessment.usage import Load, Usage, observe
 from everwrite.server.tools.cmdline import transfer
 from everwrite.server.tools.cmdline.cli import cli
 from everwrite.server.tools.transfer.connection import Endpoint
@@ -69,6 +70,14 @@ def start(tmp_path):
             return port, stack.enter_context(client(port))
 
         yield start
+
+
+def test_a_command_that_is_first_called_during_the_watch_is_seen(start, monkeypatch):
+    port, source = start()
+    watching = SimpleNamespace(sleep=lambda _: source.execute_command("LOLWUT"))
+    monkeypatch.setattr("everwrite.server.tools.assessment.usage.time", watching)
+    with PacedConnection(Endpoint(HOST, port), print, 10**6) as connection:
+        assert observe([connection], 1, Report(lambda _: None)).calls["lolwut"] == 1
 
 
 def test_the_cluster_file_is_accepted_and_names_stay_text(run, tmp_path):

@@ -26,6 +26,10 @@ spec:
   selector: {{- include "everwrite.labels" $name | nindent 4 }}
   ports:
     - {name: redis, port: 6379, targetPort: redis}
+    {{- if ne (int $region.ports.redis) 6379 }}
+    # Commands that take --node connect to the port that the node reports.
+    - {name: node-redis, port: {{ int $region.ports.redis }}, targetPort: redis}
+    {{- end }}
     - {name: https, port: 7380, targetPort: https}
     {{- if $region.ports.sentinel }}
     - {name: sentinel, port: 26379, targetPort: sentinel}
