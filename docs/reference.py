@@ -6,6 +6,7 @@ A page marks such a part with `<!-- generated: NAME -->` and `<!-- end -->`. `BL
 from __future__ import annotations
 
 import inspect
+import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -21,6 +22,8 @@ from everwrite.server.common.settings.config import SETTINGS
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS
 from everwrite.server.control.region_health import health
 from everwrite.server.replication.protocol import protocol
+from everwrite.server.services.inspection.lag_checks import CAUSES
+from everwrite.server.services.inspection.problems import PROBLEMS
 from everwrite.server.services.web.app import routes_of
 from everwrite.server.services.web.metrics import FAMILIES
 from everwrite.server.services.web.openapi import endpoints
@@ -138,6 +141,53 @@ def metrics() -> str:
     )
 
 
+def placeholders(text: str) -> str:
+    """A template with its fields in upper case."""
+    return re.sub(r"\{(\w+)\}", lambda match: match[1].upper(), text)
+
+
+def problems() -> str:
+    """Every problem that the status reports."""
+    return table(
+        ["Problem", "When", "Next step", "`--ignore`", "`--wait`", "Alerts, after `Everwrite`"],
+        (
+            [
+                f"`{each.name}`", each.when, placeholders(each.advice), each.check and f"`{each.check}`",
+                "waits" * each.blocks, ", ".join(f"`{alert.name}`" for alert in each.alerts),
+            ]
+            for each in PROBLEMS
+        ),
+    )  # fmt: skip
+
+
+def lag_causes() -> str:
+    """The causes of replication lag that the status tells apart."""
+    return table(["Cause", "Next step"], ([name, placeholders(advice)] for name, (_, advice) in CAUSES.items()))
+
+
+def alert_rules() -> str:
+    """The file of Prometheus rules."""
+    lines = [
+        "# Prometheus alert rules, which docs/reference.py generates from the problems of `everwrite status`.",
+        '# Use one job per cluster, with a name that starts with "everwrite".',
+        *("groups:", "  - name: everwrite", "    rules:"),
+    ]
+    for problem in PROBLEMS:
+        for alert in problem.alerts:
+            expression = alert.expression or f'everwrite_problem{{problem="{problem.name}"}} == 1'
+            summary = alert.summary or f"{{{{ $labels.instance }}}} reports: {problem.when}."
+            lines += [
+                f"      - alert: Everwrite{alert.name}",
+                f"        expr: '{expression}'",
+                *[f"        for: {alert.duration}"] * bool(alert.duration),
+                f"        labels: {{severity: {problem.severity}}}",
+                "        annotations:",
+                f"          summary: {json.dumps(summary)}",
+                f'          description: "everwrite status gives the cause and the next step (problem {problem.name})"',
+            ]
+    return "\n".join(lines) + "\n"
+
+
 def options_table(options: Iterable[click.Parameter], context: click.Context) -> str:
     """Options as `--help` describes them."""
     records = filter(None, (option.get_help_record(context) for option in options))
@@ -221,6 +271,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "node-settings": node_settings,
     "cluster-settings": cluster_settings,
     "metrics": metrics,
+    "problems": problems,
+    "lag-causes": lag_causes,
     "http-routes": http_routes,
     "login-options": lambda: options_table(LOGIN_OPTIONS, click.Context(cli)),
     "command-line": lambda: "\n".join(command_sections(click.Context(cli, info_name="everwrite"))),
@@ -232,11 +284,12 @@ BLOCKS: dict[str, Callable[[], str]] = {
 def outdated() -> dict[Path, str]:
     """The pages whose generated parts differ from the code, with their new text."""
     pages = {page: page.read_text(encoding="utf-8") for page in Path(__file__).parent.rglob("*.md")}
-    return {
-        page: new
+    texts = {
+        page: BLOCK.sub(lambda match: f"{match[1]}\n{BLOCKS[match[2]]()}\n{match[3]}", old)
         for page, old in pages.items()
-        if (new := BLOCK.sub(lambda match: f"{match[1]}\n{BLOCKS[match[2]]()}\n{match[3]}", old)) != old
     }
+    texts[Path(__file__).parent / "deploy" / "alerts.yml"] = alert_rules()
+    return {path: new for path, new in texts.items() if new != path.read_text(encoding="utf-8")}
 
 
 if __name__ == "__main__":

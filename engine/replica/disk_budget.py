@@ -1,6 +1,6 @@
 """Divides a store's volume between data, retained log, and a reserve for the work that frees space.
 
-docs/guides/full-disks.md describes the limits. A part of the reserve is allocated as ballast, so that other files
+docs/reference/disks.md describes the limits. A part of the reserve is allocated as ballast, so that other files
 cannot take it. Without a `Volume`, as in memory, nothing is limited.
 
 Thread safety: any thread may call any method. Writers call `has_room` with the keyspace's lock, so the budget never

@@ -71,12 +71,16 @@ tests:
         eval_time: 5m
         exp_alerts:
           - exp_labels: {severity: critical, job: everwrite, region: apac}
-            exp_annotations: {summary: Most nodes see region apac as unhealthy.}
+            exp_annotations:
+              summary: Most nodes see region apac as unhealthy.
+              description: everwrite status gives the cause and the next step (problem region)
       - alertname: EverwriteReplicationLag
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, job: everwrite, instance: bad, region: eu}
-            exp_annotations: {summary: Writes of bad have not reached eu for 1m 0s.}
+            exp_annotations:
+              summary: Writes of bad have not reached eu for 1m 0s.
+              description: everwrite status gives the cause and the next step (problem lag)
   - interval: 1m
     input_series:
       - {series: 'everwrite_backup_max_age_seconds{job="old"}', values: 3600+0x400}
@@ -89,6 +93,8 @@ tests:
       - {series: 'everwrite_configuration_changeable{job="good"}', values: 1+0x400}
       - {series: 'everwrite_unsafe_sharing{job="shared"}', values: 1+0x400}
       - {series: 'everwrite_unsafe_sharing{job="good"}', values: 0+0x400}
+      - {series: 'everwrite_problem{job="busy",problem="cpu"}', values: 1+0x400}
+      - {series: 'everwrite_problem{job="good",problem="cpu"}', values: 0+0x400}
       - {series: 'everwrite_lost_keys{job="lost"}', values: 3+0x400}
       - {series: 'everwrite_lost_keys{job="good"}', values: 0+0x400}
     promql_expr_test:
@@ -99,4 +105,5 @@ tests:
           - {labels: '{job="never",alertname="EverwriteBackupMissing"}', value: 1}
           - {labels: '{job="stuck",alertname="EverwriteConfigurationStuck"}', value: 1}
           - {labels: '{job="shared",alertname="EverwriteUnsafeSharing"}', value: 1}
+          - {labels: '{job="busy",alertname="EverwriteCpuSaturated"}', value: 1}
           - {labels: '{job="lost",alertname="EverwriteWritesLost"}', value: 1}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any, ClassVar
 
 from everwrite.crdt.key_map import KeyMap
@@ -400,6 +401,7 @@ class FakeNode:
         self.frontend = FakeFrontend()
         self.http = FakeHttp()
         self.monitor = FakeMonitor()
+        self.inspector = SimpleNamespace(own_problems=list)
         self.ring = FakeRing()
         self.repairs = FakeRepairs()
         self.regions = FakeRegions()

@@ -20,9 +20,9 @@ SUBJECT_BYTES_MAX: Final = 256
 GROUP_SECONDS: Final = 60.0
 # A client must not be able to fill the disk with denials.
 LINES_PER_SECOND_MAX: Final = 20
-# Client libraries require the fields of CLIENT INFO. Only the address and the user are recorded.
+# Client libraries require the fields of CLIENT INFO. Only the address, the name and the user are recorded.
 _CLIENT_INFO: Final = (
-    b"id=0 addr=%s laddr= fd=-1 name= age=0 idle=0 flags=N db=0 sub=0 psub=0 ssub=0 multi=-1 qbuf=0 qbuf-free=0 "
+    b"id=0 addr=%s laddr= fd=-1 name=%s age=0 idle=0 flags=N db=0 sub=0 psub=0 ssub=0 multi=-1 qbuf=0 qbuf-free=0 "
     b"argv-mem=0 multi-mem=0 obl=0 oll=0 omem=0 tot-mem=0 events=r cmd=NULL user=%s redir=-1 resp=2"
 )
 
@@ -34,6 +34,8 @@ class _Entry:
     updated: float = 0.0
     count: int = 0
     client: str = ""
+    name: str = ""
+    node: str = ""
 
 
 class Audit:
@@ -46,14 +48,20 @@ class Audit:
         self._numbers = itertools.count()
         self._second = self._lines = self._omitted = 0
 
-    def denied(self, user: bytes, client: str, context: str, reason: str, subject: bytes) -> None:
-        """Record a denial. `reason` is "auth", "command", "database", "key" or "channel"; `client` is an address."""
+    def denied(
+        self, user: bytes, client: str, context: str, reason: str, subject: bytes, *, name: str = "", node: str = ""
+    ) -> None:
+        """Record a denial. `reason` is "auth", "command", "database", "key" or "channel".
+
+        `client` is an address, `name` the client's name, and `node` the other node to which it is connected.
+        """
         now, subject = time.time(), subject[:SUBJECT_BYTES_MAX]
         self.counts[reason] += 1
         entry = self._entries.pop((reason, context, subject, user), None)
         if entry is None or now - entry.updated > GROUP_SECONDS:
             entry = _Entry(next(self._numbers), now)
         entry.updated, entry.count, entry.client = now, entry.count + 1, client
+        entry.name, entry.node = name, node
         self._entries[reason, context, subject, user] = entry
         if len(self._entries) > ENTRIES_MAX:
             del self._entries[next(iter(self._entries))]
@@ -65,9 +73,10 @@ class Audit:
             return
         omitted, self._omitted = self._omitted, 0
         event = "login_failed" if reason == "auth" else "denied"
+        more = f" name={_quoted(name.encode())}" * bool(name) + f" node={node}" * bool(node)
         logger.warning(
-            "%s: %s %s [event=%s user=%s client=%s omitted=%d]",
-            *(event, reason, _quoted(subject), event, _quoted(user), client, omitted),
+            "%s: %s %s [event=%s user=%s client=%s%s omitted=%d]",
+            *(event, reason, _quoted(subject), event, _quoted(user), client, more, omitted),
         )
 
     def acted(self, user: bytes, client: str, action: bytes) -> None:
@@ -93,7 +102,8 @@ class Audit:
                 "object": subject,
                 "username": user,
                 "age-seconds": round(now - entry.updated, 3),
-                "client-info": _CLIENT_INFO % (entry.client.encode(), user),
+                "client-info": _CLIENT_INFO % (entry.client.encode(), entry.name.encode(), user)
+                + f" node={entry.node}".encode() * bool(entry.node),
                 "entry-id": entry.number,
                 "timestamp-created": int(entry.created * 1000),
                 "timestamp-last-updated": int(entry.updated * 1000),

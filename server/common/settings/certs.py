@@ -46,6 +46,7 @@ __all__ = [
     "check_certs",
     "client_context",
     "cluster_of",
+    "expiry_of",
     "has_hosts",
     "init_authority",
     "load_context",
@@ -282,6 +283,11 @@ def has_hosts(path: Path, hosts: Iterable[str]) -> bool:
     return {name for name in names if not isinstance(name, x509.UniformResourceIdentifier)} == set(
         map(_general_name, hosts)
     )
+
+
+def expiry_of(path: Path) -> int:
+    """When the first certificate in a PEM file expires, in Unix seconds. Raises `ConfigError`."""
+    return int(_load_certificate(path).not_valid_after_utc.timestamp())
 
 
 def _load_certificate(path: Path) -> x509.Certificate:

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from everwrite.errors import ConfigError
-from everwrite.server.common.settings.certs import load_context
+from everwrite.server.common.settings.certs import expiry_of, load_context
 from everwrite.server.common.settings.file_changes import Signature, signature_of
 from everwrite.server.common.settings.node_config import Tls
 
@@ -23,7 +23,7 @@ REVIEW_SECONDS: Final = 1.0
 
 
 class ClientTls:
-    """The current contexts of the Redis and HTTP ports.
+    """The current contexts of the Redis and HTTP ports, and the Unix time at which their certificate `expires`.
 
     Args:
         settings: The files.
@@ -39,7 +39,7 @@ class ClientTls:
         self._used = self._signature()
         self._refused: Signature | None = None
         self._logged: Signature | None = None
-        self._redis, self._http = self._load()
+        self._redis, self._http, self.expires = self._load()
 
     def redis_context(self) -> ssl.SSLContext:
         """The context for a new Redis connection."""
@@ -62,7 +62,7 @@ class ClientTls:
         if signature == self._used:
             return
         try:
-            self._redis, self._http = await trio.to_thread.run_sync(self._load)
+            self._redis, self._http, self.expires = await trio.to_thread.run_sync(self._load)
         except ConfigError as error:
             # The certificate and its key are replaced one after the other, so only a second failure is reported.
             if signature == self._refused and signature != self._logged:
@@ -73,11 +73,14 @@ class ClientTls:
         self._used = signature
         logger.info("tls: %s was reloaded [event=tls_reloaded]", self._settings.cert)
 
-    def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext, int | None]:
         redis, http = self._context(), self._context()
         if self.requires_certificate:
             redis.verify_mode = ssl.CERT_REQUIRED
-        return redis, http
+        try:
+            return redis, http, expiry_of(self._settings.cert)
+        except ConfigError:
+            return redis, http, None  # OpenSSL accepts more forms
 
     def _context(self) -> ssl.SSLContext:
         settings = self._settings

@@ -126,6 +126,16 @@ class ClockWatch:
         """Why client writes are refused; empty when they are accepted."""
         return self.ready_reasons()[0] if self._clock.refuses_writes else ""
 
+    def peers_ahead_ms(self) -> dict[str, int]:
+        """By REGION/NODE, the least that the clocks of recently heard peers are ahead: transit hides a part of it."""
+        now_ms, _, monotonic_ms = self._clock.read()
+        return {
+            f"{peer.region}/{peer.node}": ahead_ms
+            for peer, reading in self._readings.items()
+            if monotonic_ms - reading.at_ms <= EVIDENCE_MS
+            and (ahead_ms := reading.offset_ms + monotonic_ms - now_ms) > 0
+        }
+
     def statistics(self) -> dict[str, int]:
         """Flat figures."""
         return {

@@ -17,6 +17,7 @@ cdef class KeySamples:
     cdef Buffer keys[KEY_SAMPLES_MAX]
     cdef uint64_t accesses
     cdef uint64_t random
+    cdef Buffer drawn       # the keys of the last command that have entered the sample, as slices
 
     # Offer the keys of a command, in stored form.
     cdef void offer(self, const Command* command, const Parser* parsed) noexcept nogil

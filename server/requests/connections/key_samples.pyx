@@ -6,7 +6,7 @@ from libc.stdint cimport uint64_t
 from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.util.arguments cimport slice_bytes
-from everwrite.util.coding cimport Slice, buffer_free, buffer_slice, put_bytes
+from everwrite.util.coding cimport Slice, buffer_free, buffer_slice, put_bytes, put_slice
 
 
 cdef inline void _sample(KeySamples samples, Slice key) noexcept nogil:
@@ -20,6 +20,8 @@ cdef inline void _sample(KeySamples samples, Slice key) noexcept nogil:
     if slot < KEY_SAMPLES_MAX:
         samples.keys[slot].size = 0
         put_bytes(&samples.keys[slot], key.data, key.size)
+        if samples.drawn.size < KEY_BYTES_MAX:
+            put_slice(&samples.drawn, key)
 
 
 @cython.final
@@ -30,9 +32,11 @@ cdef class KeySamples:
         cdef int i
         for i in range(KEY_SAMPLES_MAX):
             buffer_free(&self.keys[i])
+        buffer_free(&self.drawn)
 
     cdef void offer(self, const Command* command, const Parser* parsed) noexcept nogil:
         cdef KeyWalk walk
+        self.drawn.size = 0
         if not arity_fits(command, parsed.count):
             return
         if 0 < <size_t>command.only_key < parsed.count:

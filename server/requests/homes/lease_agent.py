@@ -144,8 +144,8 @@ class LeaseAgent:
             return "no other region may store it"
         if not (serving := [region for region in others if region not in self._homes.table.drained()]):
             return (
-                "every other region that may store it is drained: restore one, or during maintenance add "
-                "`--ignore failover`"
+                "every other region that may store it is drained: run `everwrite region restore REGION`, or during "
+                "maintenance add `--ignore failover`"
             )
         if not any(region in move.voters for region in serving):
             return f"{serving[0]} may store it, but is no voter yet: make all nodes reachable, or move the home again"

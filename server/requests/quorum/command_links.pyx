@@ -34,6 +34,8 @@ cdef class BatchSender:
     cdef readonly dict serving, forwarded, calls
     cdef readonly object carrier
     cdef object _name_of
+    cdef object _callers                    # the frontend's, once `CommandLinks` has connected the two
+    cdef bytes _place                       # this node's name in callers
     cdef uint64_t _tokens
     cdef readonly uint64_t request_base     # a batch's number plus this is its id in the region
 
@@ -50,6 +52,8 @@ cdef class BatchSender:
     cpdef on_served(self, token, replies, more, refused, wrote_at):
         """Pass replies on to the target of `token`."""
         target = self.serving[token] if more else self.serving.pop(token)
+        if not more and self._callers is not None:
+            self._callers.served.pop(token, None)
         if type(target) is tuple:
             self.carrier.answer((<tuple>target)[0], (<tuple>target)[1], replies, more, refused)
         else:
@@ -69,20 +73,27 @@ cdef class BatchSender:
         self.forwarded[node] = self.forwarded.get(node, 0) + count
         request_id = self.request_base + <uint64_t>number if tenure else 0
         flags |= 0 if flags & BLOCKING else BOUNDED
+        callers = b"" if self._callers is None else self._callers.of_batch(number, self._place)
         self.carrier.forward(
-            node, Forward(number, COMMANDS, level, protocol, timeout_ms, count, text, flags, 0, request_id, tenure)
+            node,
+            Forward(number, COMMANDS, level, protocol, timeout_ms, count, text, flags, 0, request_id, tenure, callers),
         )
 
 
 @cython.final
 cdef class CommandLinks:
-    """Hands other nodes' batches and replies to `frontend`. `other(effect)` gets the effects that are neither."""
+    """Hands other nodes' batches and replies to `frontend`. `other(effect)` gets the effects that are neither.
+
+    `place` is this node's name in the callers that it sends.
+    """
 
     cdef BatchSender _sender
     cdef object _frontend, _carrier, _other
 
-    def __init__(self, frontend, BatchSender sender not None, other):
+    def __init__(self, frontend, BatchSender sender not None, other, bytes place=b""):
         self._frontend, self._sender, self._carrier, self._other = frontend, sender, sender.carrier, other
+        if hasattr(frontend, "command_stats"):
+            sender._callers, sender._place = frontend.command_stats.callers, place
 
     def handle(self, effect):
         """Take what replication says of requests between nodes."""
@@ -105,6 +116,8 @@ cdef class CommandLinks:
         if flags & (BOUNDED | PACED) == BOUNDED and type(target) is tuple:
             flags |= CONGESTED if self._carrier.unsent((<tuple>target)[0]) > CONGESTED_BYTES else 0
         self._sender.serving[token] = target
+        if forward.callers:
+            self._sender._callers.served[token] = forward.callers
         if not self._frontend.is_draining and self._frontend.serve_forward(
             token, forward.level, forward.protocol, <int64_t>forward.timeout_ms * 1_000_000, forward.requests,
             flags=flags, expires=True, request_id=forward.request_id, tenure=forward.tenure,

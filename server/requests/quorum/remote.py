@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from everwrite.errors import EverwriteError, WriteTimeout
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.callers import CALLER, call_for
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.replication.protocol.messages import Forward
@@ -30,6 +31,7 @@ from everwrite.server.requests.quorum.node_choice import NodeChoice
 from everwrite.server.requests.quorum.outbound import Outbound
 from everwrite.server.requests.quorum.pending_calls import FIRST_CALL, PendingCalls
 from everwrite.server.requests.quorum.rpc import Outcome, Server, no_answer, not_done, seconds_until
+from everwrite.server.requests.reactor.callers import caller_in, sole_caller
 
 if TYPE_CHECKING:
     from everwrite.server.replication.leadership.commit_gate import Awaited
@@ -102,7 +104,7 @@ class Remote:
         # Frequent calls that never wait, by kind: a payload to its answer. They need no task.
         self.instant_servers: dict[int, Callable[[bytes], bytes]] = {}
         self._batches = batches = outbound.batches
-        self._commands = CommandLinks(frontend, batches, self._handle_call)
+        self._commands = CommandLinks(frontend, batches, self._handle_call, node.encode())
         self.handle, self.forwarded, self._serving = self._commands.handle, batches.forwarded, batches.serving
         self.request_base = batches.request_base
         self._frontend = frontend
@@ -127,10 +129,14 @@ class Remote:
 
         `how`: `level`, `protocol` and `flags` of commands.
         """
-        number = self._pending.add(node, kind, len(payload), seconds, done)
+        caller = CALLER.get()
+        number = self._pending.add(
+            node, kind, len(payload), seconds, partial(call_for, caller, done) if caller else done
+        )
         timeout_ms = max(1, min(86_400_000, int(seconds * 1000 * TARGETS_PART)))
         level, protocol, flags = how.get("level", 0), how.get("protocol", 2), how.get("flags", 0)
-        forward = Forward(number, kind, level, protocol, timeout_ms, 1, payload, flags)
+        callers = sole_caller(caller, b"" if node == self._node else self._node.encode())
+        forward = Forward(number, kind, level, protocol, timeout_ms, 1, payload, flags, callers=callers)
         awaited = self.commits.exported(trio.current_time() - self.state_seconds) if kind in _PUSHES else None
         if awaited is not None and self._nursery is not None:
             spawn(self._nursery, self._send_committed, node, forward, awaited, trio.current_time())
@@ -184,7 +190,7 @@ class Remote:
         def send(batch: int, node: str) -> None:
             self.call(node, kind, payload, seconds_until(deadline), partial(ended, batch))
 
-        self._batches.calls[token] = send
+        self._batches.calls[token] = partial(call_for, CALLER.get(), send)
         try:
             text, flags = request_of([b"EXISTS", key]), CALL | writes * CALL_WRITES
             reply, _ = await self.run_pipeline(text, level, 2, seconds, token=token, flags=flags, roams=True)
@@ -212,20 +218,29 @@ class Remote:
         """
 
         def finish(replies: bytes, _refused: bool, wrote_at: int) -> None:
-            done(replies, wrote_at)
+            call_for(caller, done, replies, wrote_at)
 
+        caller = CALLER.get()
         # The caller waits for the replies however long they take, so no write can come too late.
         self._run(text, level, protocol, seconds, finish, flags=flags, roams=True, bypass=True)
 
     def submit(
-        self, text: bytes, level: int, seconds: float, done: Callable[[bytes], object], *, cached: bool = False
+        self,
+        text: bytes,
+        level: int,
+        seconds: float,
+        done: Callable[[bytes], object],
+        *,
+        cached: bool = False,
+        caller: bytes = b"",
     ) -> None:
         """Queue one command in RESP3 for the next tick; see `flush`. `done` gets its reply, or b"" if it was not run.
 
-        With `cached` it runs at its default level instead of `level`, and the cache may answer it.
+        With `cached` it runs at its default level instead of `level`, and the cache may answer it. `caller` replaces
+        `CALLER`.
         """
         level = 0 if cached else level
-        self._run(text, level, 3, seconds, lambda replies, *_: done(replies), roams=True, bypass=not cached)
+        self._run(text, level, 3, seconds, lambda replies, *_: done(replies), 0, caller, roams=True, bypass=not cached)
 
     async def run_anywhere(self, text: bytes, level: int, protocol: int, seconds: float, *, flags: int = 0) -> bytes:
         """As `run_commands`, but returns the replies."""
@@ -256,7 +271,15 @@ class Remote:
         return found[0]
 
     def _run(
-        self, text: bytes, level: int, protocol: int, seconds: float, done: _Done, token: int = 0, **options: Any
+        self,
+        text: bytes,
+        level: int,
+        protocol: int,
+        seconds: float,
+        done: _Done,
+        token: int = 0,
+        caller: bytes = b"",
+        **options: Any,
     ) -> None:
         token, pieces = token or self._batches.next_token(), []
 
@@ -268,6 +291,8 @@ class Remote:
         # A timeout of 0 would be the default.
         if self._frontend.serve_forward(token, level, protocol, max(1, int(seconds * 1e9)), text, **options):
             self._serving[token] = take
+            if caller := caller or CALLER.get():
+                self._frontend.command_stats.callers.served[token] = sole_caller(caller)
         else:
             done(_NO_MEMORY, False, 0)
 
@@ -322,6 +347,7 @@ class Remote:
     async def _serve_call(
         self, forward: Forward, answer: Callable[[bytes, bool, str], object], arrived_at: float
     ) -> None:
+        CALLER.set(caller_in(forward.callers))
         seconds = max(0.0, forward.timeout_ms / 1000 - (trio.current_time() - arrived_at))
         with _Reply(answer) as reply, trio.move_on_after(seconds):
             data = await self.servers[forward.kind](forward.requests, seconds)

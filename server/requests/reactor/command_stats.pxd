@@ -4,12 +4,13 @@ A command is timed from the end of the one before it, so that it costs one readi
 """
 
 cimport cython
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command
 from everwrite.server.requests.connections.connection cimport Connection, is_open
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.counts cimport count_commands, note_command
+from everwrite.server.requests.reactor.callers cimport Callers
 from everwrite.util.coding cimport Buffer, Slice
 
 
@@ -17,6 +18,9 @@ cdef enum:
     DURATION_BUCKETS = 25       # bucket n: up to 2**n microseconds; the last is open
     ERROR_CODES_MAX = 128
     ERROR_CODE_BYTES_MAX = 31
+    # In place of a report's duration.
+    REPORT_SHOWN = -1           # commands for the monitors
+    REPORT_DRAWN = -2           # keys for `take_key_callers`
 
 
 cdef struct Tally:
@@ -34,6 +38,8 @@ cdef struct ErrorTally:
 @cython.final
 cdef class CommandStats:
     cdef Connections connections
+    cdef readonly Callers callers
+    cdef list key_callers
     cdef uint64_t processed
     cdef uint64_t failed                # of those: the ones that the node has refused
     cdef uint64_t protocol_errors
@@ -72,11 +78,11 @@ cdef class CommandStats:
     cdef inline void show(self, Connection* c, Slice commands) noexcept nogil:
         """Pass commands that a connection has sent to the monitors."""
         if self.monitored and commands.size and is_open(c) and not c.batch.loops:
-            self.report(c, commands, -1)
+            self.report(c, commands, commands.data, REPORT_SHOWN)
 
     # A command has been dealt with; its reply, if it has one yet, begins at `start`. `ran`: it was not refused or
     # passed on. `text` is the command as it was received.
     cdef void note(self, Connection* c, const Command* command, size_t start, Slice text, bint ran) noexcept nogil
-    # Keep commands for the `watchers`: one that was slow, or with a negative duration any number for the monitors.
-    cdef void report(self, Connection* c, Slice text, int64_t nanoseconds) noexcept nogil
+    # Keep a slow command, or what `nanoseconds` says, until `deliver`. `at`: where the command lies in the input.
+    cdef void report(self, Connection* c, Slice text, const uint8_t* at, int64_t nanoseconds) noexcept nogil
     cdef int deliver(self) except -1

@@ -1,15 +1,17 @@
 """Per-command statistics; see command_stats.pxd."""
 
 cimport cython
-from libc.stdint cimport INT64_MAX, int64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint8_t
 from libc.stdlib cimport calloc, free
-from libc.string cimport memcmp, memcpy, memset, strlen
+from libc.string cimport memcmp, memcpy, memset
 
 from everwrite.crdt.databases cimport database_number
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command, arity_fits
 from everwrite.server.requests.connections.connection cimport PENDING_HANDED, Connection, is_open, monotonic_ns, unix_ns
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts
+from everwrite.server.requests.reactor.callers cimport Callers, put_caller_note, tail_at
+from everwrite.server.requests.routing.forward_queue cimport ForwardQueue
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, put_slice, put_u8,
@@ -19,6 +21,11 @@ from everwrite.util.coding cimport (
 import logging
 
 from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.requests.reactor.callers import caller_in
+
+cdef enum:
+    KEY_CALLERS_MAX = 8192
+    KEY_CALLER_BYTES_MAX = 256
 
 cdef dict _INDEXES = {row.name: index for index, row in enumerate(TABLE)}
 
@@ -27,14 +34,15 @@ cdef dict _INDEXES = {row.name: index for index, row in enumerate(TABLE)}
 cdef class CommandStats:
     """Statistics of the commands that this node executes.
 
-    The `watchers` are called within the tick with (text, has_contexts, database, address, name, unix_ns, nanoseconds)
-    of each command that took `slow_ns` or longer. While `monitored`, they also get all received commands, several at a
-    time, with negative `nanoseconds`. `address` is empty for commands that came from another node. `monitors` is for
-    the clients that watch.
+    The `watchers` are called within the tick with (text, has_contexts, database, runs, tail, unix_ns, nanoseconds) of
+    each command that took `slow_ns` or longer. While `monitored`, they also get all received commands, several at a
+    time, with negative `nanoseconds`. `runs` and `tail` give the caller of the first; see callers.pxd. `monitors` is
+    for the clients that watch.
     """
 
-    def __cinit__(self, Connections connections not None):
+    def __cinit__(self, Connections connections not None, ForwardQueue queue not None):
         self.connections = connections
+        self.callers, self.key_callers = Callers(connections, queue), []
         self.monitors, self.watchers = set(), []
         self.slow_ns = INT64_MAX
         self.tallies = <Tally*>calloc(COMMANDS_MAX, sizeof(Tally))
@@ -51,6 +59,10 @@ cdef class CommandStats:
         self.since_ns = now
         if not is_open(c):
             return
+        if self.connections.key_samples.drawn.size:
+            if ran:
+                self.report(c, buffer_slice(&self.connections.key_samples.drawn), text.data, REPORT_DRAWN)
+            self.connections.key_samples.drawn.size = 0
         if failed:
             _count_error(self, slice_of(c.output.data + start, c.output.size - start))
         if command == NULL:
@@ -60,14 +72,13 @@ cdef class CommandStats:
         elif ran and c.pending.state != PENDING_HANDED:
             _count_call(&self.tallies[command.index], nanoseconds, failed)
             if nanoseconds >= self.slow_ns:
-                self.report(c, text, nanoseconds)
+                self.report(c, text, text.data, nanoseconds)
 
-    cdef void report(self, Connection* c, Slice text, int64_t nanoseconds) noexcept nogil:
+    cdef void report(self, Connection* c, Slice text, const uint8_t* at, int64_t nanoseconds) noexcept nogil:
         cdef size_t mark = self.reports.size
         cdef int failed = put_slice(&self.reports, text) | put_u8(&self.reports, carries_contexts(c) != 0)
         failed |= put_u8(&self.reports, database_number(c.session.database))
-        failed |= put_slice(&self.reports, slice_of(c.socket.peer, 0 if c.batch.token else strlen(c.socket.peer)))
-        failed |= put_u64(&self.reports, c.id)
+        failed |= put_caller_note(&self.reports, c, tail_at(c, at))
         failed |= put_u64(&self.reports, unix_ns())
         failed |= put_u64(&self.reports, nanoseconds)
         if failed:
@@ -82,18 +93,24 @@ cdef class CommandStats:
                 text = slice_bytes(get_slice(&reader))
                 has_contexts = bool(get_u8(&reader))
                 database = get_u8(&reader)
-                address = slice_bytes(get_slice(&reader)).decode()
-                client = self.connections.clients_by_id.get(get_u64(&reader))
-                name = client.name if client is not None else ""
+                runs, tail = self.callers.take_note(&reader)
                 at_ns = get_u64(&reader)
                 nanoseconds = <int64_t>get_u64(&reader)
-                for watcher in self.watchers:
-                    watcher(text, has_contexts, database, address, name, at_ns, nanoseconds)
+                if nanoseconds != REPORT_DRAWN:
+                    for watcher in self.watchers:
+                        watcher(text, has_contexts, database, runs, tail, at_ns, nanoseconds)
+                elif len(self.key_callers) < KEY_CALLERS_MAX:
+                    _note_key_callers(self.key_callers, text, caller_in(runs, tail))
         except Exception:
             logging.getLogger("everwrite.frontend").exception("a command could not be reported")
         finally:
             buffer_free(&reports)
         return 0
+
+    def take_key_callers(self):
+        """The beginning of each key that has entered the sample for hot keys since the last call, with its caller."""
+        taken, self.key_callers = self.key_callers, []
+        return taken
 
     def note_control(self, str name not None, int64_t nanoseconds, bytes reply not None):
         """Count a command that Python has answered, by the name of its row. `reply` is empty if it comes later."""
@@ -123,6 +140,17 @@ cdef class CommandStats:
         """Set all counts to zero."""
         memset(self.tallies, 0, COMMANDS_MAX * sizeof(Tally))
         self.error_codes = self.error_replies = 0
+
+
+cdef int _note_key_callers(list pairs, bytes keys, bytes caller) except -1:
+    cdef Reader reader = reader_of(bytes_slice(keys))
+    cdef Slice key
+    while reader_left(&reader):
+        key = get_slice(&reader)
+        if reader.failed:
+            break
+        pairs.append((slice_bytes(slice_of(key.data, min(key.size, <size_t>KEY_CALLER_BYTES_MAX))), caller))
+    return 0
 
 
 cdef inline void _count_call(Tally* tally, int64_t nanoseconds, bint failed) noexcept nogil:

@@ -145,7 +145,7 @@ cdef class Executor:
         self.policy = forwarder.policy
         self.frame.call.policy = <void*>self.policy
         self.frame.call.authorize = authorize_nested
-        self.stats = CommandStats(self.connections)
+        self.stats = CommandStats(self.connections, forwarder.queue)
         self.disk_waits = DiskWaits(self.store, self.connections, on_damage)
         self.redirects = Redirects(forwarder.routes, self.levels)
         self.events = Events(replies, self.frame)

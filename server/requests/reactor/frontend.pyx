@@ -356,13 +356,6 @@ cdef class Frontend:
         cdef Slice last
         return cursors_find(&self.admission.cursors, cursor, &last)
 
-    def address_of(self, uint64_t client_id):
-        """The address of a client, "host:port"; empty if it is gone or has no socket."""
-        cdef Connection* c = self.connections.first
-        while c != NULL and c.id != client_id:
-            c = c.lists.next
-        return c.socket.peer.decode() if c != NULL and has_socket(c) else ""
-
     def close_anonymous(self, double seconds, *, bint in_handshake=False):
         """Close the connections that have not logged in for so long; `in_handshake`: only those in a TLS handshake."""
         cdef int64_t before = monotonic_ns() - <int64_t>(seconds * 1e9)

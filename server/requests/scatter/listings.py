@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from everwrite.server.commands.resp.resp import encode
+from everwrite.server.common.util.callers import CALLER, call_for
 from everwrite.server.requests.quorum.remote import request_in
 from everwrite.server.requests.scatter.fresh_listings import NO_LEADER
 
@@ -40,17 +41,17 @@ class Listings:
         self._fresh, self._reply, self._timeout_seconds = fresh, reply, timeout_seconds
         self._counts, self._sharded, self._at_leaders = counts, sharded, at_leaders
         self._scope = scope
-        self._send, self._receive = trio.open_memory_channel[tuple["Client", list[bytes]]](float("inf"))
+        self._send, self._receive = trio.open_memory_channel[tuple["Client", list[bytes], bytes]](float("inf"))
 
     def __call__(self, client: Client, args: list[bytes]) -> None:
         """Begin a command of a client; it is owed the reply from now on."""
-        self._send.send_nowait((client, args))
+        self._send.send_nowait((client, args, CALLER.get()))
 
     async def run(self) -> None:
         """Answer commands until cancelled."""
         async with trio.open_nursery() as nursery:
-            async for client, args in self._receive:
-                nursery.start_soon(self._answer, client, args)
+            async for client, args, caller in self._receive:
+                call_for(caller, nursery.start_soon, self._answer, client, args)
 
     async def _answer(self, client: Client, args: list[bytes]) -> None:
         if client.closed:

@@ -19,6 +19,7 @@ from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, CommandE
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.batches import batches_of
+from everwrite.server.common.util.callers import CALLER, call_for
 from everwrite.server.common.util.fair_shares import FairLimiter, host_of
 from everwrite.server.requests.quorum.remote import request_in
 from everwrite.util.resources import default_bytes
@@ -68,7 +69,9 @@ class Sweeps:
         self.before_flush: list[Callable[[list[int], int | None, int], Awaitable[None]]] = []
         # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
         self.scope, self.partition_of = scope, partition_of
-        self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[bytes]]]](math.inf)
+        self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[bytes]], bytes]](
+            math.inf
+        )
         self._turns = FairLimiter(SWEEPS_MAX)
         self.commands: dict[str, Callable[[Client, list[bytes]], object]] = {
             "keys": self._begin_keys,
@@ -79,8 +82,8 @@ class Sweeps:
     async def run(self) -> None:
         """Run sweeps until cancelled."""
         async with trio.open_nursery() as nursery:
-            async for client, sweep in self._receive:
-                nursery.start_soon(self._work, client, sweep)
+            async for client, sweep, caller in self._receive:
+                call_for(caller, nursery.start_soon, self._work, client, sweep)
 
     async def _work(self, client: Client, sweep: Callable[[], Awaitable[bytes]]) -> None:
         client_id = client.id
@@ -97,7 +100,7 @@ class Sweeps:
         return _Scope(client, client.database, level, self.scope(client))
 
     def _begin_keys(self, client: Client, args: list[bytes]) -> object:
-        self._send.send_nowait((client, partial(self._keys, self._scope(client), args[1])))
+        self._send.send_nowait((client, partial(self._keys, self._scope(client), args[1]), CALLER.get()))
         return LATER
 
     def _begin_flush(self, client: Client, args: list[bytes]) -> object:
@@ -106,7 +109,7 @@ class Sweeps:
         scopes = [self._scope(client)]
         if has_flag(args, "all_databases"):
             scopes = [scopes[0]._replace(database=database) for database in self._frontend.databases]
-        self._send.send_nowait((client, partial(self._flush, scopes)))
+        self._send.send_nowait((client, partial(self._flush, scopes), CALLER.get()))
         return LATER
 
     async def _keys(self, scope: _Scope, pattern: bytes) -> bytes:

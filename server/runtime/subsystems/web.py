@@ -37,6 +37,7 @@ from everwrite.server.services.inspection.address_lookup import AddressLookup
 from everwrite.server.services.inspection.backup_records import BackupRecords
 from everwrite.server.services.inspection.big_keys import BigKeys
 from everwrite.server.services.inspection.inspector import Inspector
+from everwrite.server.services.inspection.margin_monitor import MarginMonitor
 from everwrite.server.services.inspection.memory_watch import MemoryWatch
 from everwrite.server.services.inspection.monitor import Monitor
 from everwrite.server.services.inspection.multi_key_traffic import MultiKeyTraffic
@@ -143,6 +144,7 @@ class Web:
             core.overuse,
             memory,
         )
+        self.margins: MarginMonitor = MarginMonitor(self, core.clock, redis.tls, redis.control.pause)
         self.big_keys = BigKeys(store)
         self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
         self.multi_key_traffic = MultiKeyTraffic(

@@ -21,6 +21,7 @@ from everwrite.server.commands.resp.arguments import LATER, CommandError
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.config import PASSWORD_VARIABLE
 from everwrite.server.common.settings.file_changes import signature_of
+from everwrite.server.common.util.callers import Caller
 from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.util.resources import out_of_descriptors
 
@@ -171,11 +172,11 @@ class Access:
         self._frontend.reply(client.id, encode(reply, client.protocol))
 
     def _record(self, user: bytes, client_id: int, context: str, reason: str, subject: bytes) -> None:
-        address = self._frontend.address_of(client_id) or "forwarded"
+        caller = Caller.parse(self._frontend.command_stats.callers.of_id(client_id))
         if reason == "admin":
-            self.audit.acted(user, address, subject)
+            self.audit.acted(user, caller.address, subject)
         else:
-            self.audit.denied(user, address, context, reason, subject)
+            self.audit.denied(user, caller.address, context, reason, subject, name=caller.name, node=caller.node)
 
     def _listens(self, client: Client) -> bool:
         return client.subscribed or client in self._frontend.command_stats.monitors

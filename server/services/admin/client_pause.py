@@ -17,12 +17,16 @@ __all__ = ["ClientPause"]
 
 
 class ClientPause:
-    """As in Redis, overlapping pauses last until the later end, in the stricter mode."""
+    """As in Redis, overlapping pauses last until the later end, in the stricter mode.
+
+    `paused_by` is the address of the client that has paused last, and empty without a pause.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._timer: trio.CancelScope | None = None
         self._reads = False
+        self.paused_by = ""
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""
@@ -44,6 +48,7 @@ class ClientPause:
             trio.lowlevel.spawn_system_task(self._wait, self._timer)
         self._timer.deadline = max(self._timer.deadline, end)
         self._reads |= mode == "all"
+        self.paused_by = client.address or "another node"
         self._host.frontend.pause_clients(True, self._reads)
         return OK
 
@@ -54,7 +59,7 @@ class ClientPause:
     def _end(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            self._timer, self._reads = None, False
+            self._timer, self._reads, self.paused_by = None, False, ""
             self._host.frontend.pause_clients(False, False)
 
     async def _wait(self, timer: trio.CancelScope) -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from everwrite.errors import EverwriteError
 from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.resp.arguments import LATER, OK, CommandError, shown, word
 from everwrite.server.commands.resp.resp import Error, Verbatim, encode
+from everwrite.server.common.util.callers import CALLER
 from everwrite.server.services.admin import command_info
 from everwrite.server.services.admin.client_commands import ClientCommands
 from everwrite.server.services.admin.client_pause import ClientPause
@@ -43,6 +44,7 @@ class Control:
     Attributes:
         parameters: What CONFIG gets and sets.
         idle_clients: Closes idle connections.
+        pause: The state of CLIENT PAUSE.
         kills: Where SCRIPT KILL goes.
         resets: Functions that RESET calls with the client.
         statistics_resets: Functions that CONFIG RESETSTAT calls.
@@ -56,6 +58,7 @@ class Control:
         self.host = host
         self.parameters = Parameters(host)
         self.idle_clients = IdleClients(host, self.parameters, self._is_monitor)
+        self.pause = ClientPause(host)
         self.resets: list[Callable[[Client], object]] = []
         self.client_fields: list[Callable[[Client], Mapping[str, object]]] = []
         self.hello_fields: list[Callable[[Client], Mapping[str, object]]] = []
@@ -78,7 +81,7 @@ class Control:
             **server.handlers(),
             **compaction.handlers(),
             **ClientCommands(host, self.client_fields).handlers(),
-            **ClientPause(host).handlers(),
+            **self.pause.handlers(),
             **ConnectionCommands(host, self.resets, self.hello_fields).handlers(),
             **ReplicationCommands(host).handlers(),
         }
@@ -106,12 +109,19 @@ class Control:
         self.info_fields["errorstats"].append(diagnostics.error_fields)
         self.info_fields["latencystats"].append(diagnostics.latency_fields)
 
-    def slow_commands(self) -> Sequence[object]:
+    def slow_commands(self) -> Sequence[list[Any]]:
         """The entries of the slow log, newest first."""
         return self._diagnostics.slow_commands() if self._diagnostics is not None else ()
 
     def __call__(self, client: Client, args: list[bytes]) -> bytes | None:
         """Answer a command whose arity has been checked: the encoded reply, or None when it comes later."""
+        previous = CALLER.set(self.host.frontend.command_stats.callers.of_client(client))
+        try:
+            return self._answer(client, args)
+        finally:
+            CALLER.reset(previous)
+
+    def _answer(self, client: Client, args: list[bytes]) -> bytes | None:
         if args[0] == UNRESOLVED:
             return self.host.resolvers(client, args[1:])
         row = row_of(args)

@@ -9,14 +9,16 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.handlers.command_table import has_flag, row_of
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.arguments import OK, CommandError, integer, shown, word
-from everwrite.server.commands.resp.resp import Error, RespParser, Verbatim
+from everwrite.server.commands.resp.resp import Error, RespParser, Verbatim, encode
+from everwrite.server.common.util.callers import CALLER, Caller
 from everwrite.server.common.util.stalls import CAUSES, STALL_MS, Stalls
+from everwrite.server.requests.reactor.callers import caller_in
 from everwrite.server.services.admin.parameters import LONG_MAX, Parameters, parse_number
 
 if TYPE_CHECKING:
@@ -32,8 +34,6 @@ SLOWLOG_ENTRIES_MAX: Final = 100_000
 LATENCY_SAMPLES_MAX: Final = 160
 STALL_EVENT: Final = "stall-"
 PERCENTILES: Final = (50, 99, 99.9)
-# Clients expect host:port.
-FORWARDED: Final = "forwarded:0"
 HIDDEN: Final = frozenset({"admin", "skip_monitor"})
 REDACTED: Final = b"(redacted)"
 # Words that hide a whole argument of encoded commands, such as those of a transaction.
@@ -66,7 +66,7 @@ def redacted(words: Sequence[bytes]) -> list[bytes]:
 
 
 class SlowLog:
-    """The newest commands that took `threshold_us` or longer; negative: none."""
+    """The newest commands that took `threshold_us` or longer; negative: none. An entry ends with its `Caller`."""
 
     def __init__(self) -> None:
         self.threshold_us = 10_000
@@ -78,7 +78,7 @@ class SlowLog:
         length = parse_number(text, 0, SLOWLOG_ENTRIES_MAX)
         self.entries = deque(islice(self.entries, length), maxlen=length)
 
-    def add(self, words: Sequence[bytes], seconds: int, microseconds: int, address: str, name: str) -> None:
+    def add(self, words: Sequence[bytes], seconds: int, microseconds: int, caller: Caller) -> None:
         """Record a command if it was slow."""
         if not 0 <= self.threshold_us <= microseconds:
             return
@@ -90,7 +90,7 @@ class SlowLog:
         ]
         if count < len(words):
             kept.append(b"... (%d more arguments)" % (len(words) - count))
-        self.entries.appendleft([self._next_id, seconds, microseconds, kept, address, name])
+        self.entries.appendleft([self._next_id, seconds, microseconds, kept, caller.address, caller.name, caller])
         self._next_id += 1
 
     def get(self, client: Client, args: list[bytes]) -> object:
@@ -101,7 +101,7 @@ class SlowLog:
         count = integer(args[2], error) if len(args) == 3 else 10
         if count < -1:
             raise CommandError(error)
-        return list(islice(self.entries, None if count == -1 else count))
+        return [entry[:-1] for entry in islice(self.entries, None if count == -1 else count)]
 
     def reset(self, client: Client, args: list[bytes]) -> object:
         """SLOWLOG RESET."""
@@ -232,7 +232,7 @@ class Diagnostics:
             **self._spikes.handlers(),
         }
 
-    def slow_commands(self) -> Sequence[object]:
+    def slow_commands(self) -> Sequence[list[Any]]:
         """The entries of the slow log, newest first."""
         return self._slow_log.entries
 
@@ -247,24 +247,26 @@ class Diagnostics:
         """Count a command that Python has answered."""
         self._stats.note_control(row.name, nanoseconds, reply)
         if nanoseconds >= self._stats.slow_ns:
-            self._note_slow(words, time.time_ns(), nanoseconds, client.address, client.name)
+            self._note_slow(words, time.time_ns(), nanoseconds, Caller.parse(CALLER.get()))
 
     def _report(
-        self, text: bytes, has_contexts: bool, database: int, address: str, name: str, at_ns: int, nanoseconds: int
+        self, text: bytes, has_contexts: bool, database: int, runs: bytes, tail: int, at_ns: int, nanoseconds: int
     ) -> None:
         for command in RespParser().feed(text):
             # A context begins with the database id, a varint whose lowest bits are the number.
             selected, words = (database_number(command[0][0]), command[1:]) if has_contexts else (database, command)
+            caller = Caller.parse(caller_in(runs, tail))
             if nanoseconds >= 0:
-                self._note_slow(words, at_ns, nanoseconds, address or FORWARDED, name)
+                self._note_slow(words, at_ns, nanoseconds, caller)
             else:
-                self._show(words, at_ns, selected, address or FORWARDED)
+                self._show(words, at_ns, selected, caller)
+                tail = max(tail - len(encode(command)), 0)
 
-    def _note_slow(self, words: list[bytes], at_ns: int, nanoseconds: int, address: str, name: str) -> None:
+    def _note_slow(self, words: list[bytes], at_ns: int, nanoseconds: int, caller: Caller) -> None:
         row, seconds = row_of(words[:2]), at_ns // 10**9
         flags = row.flags if row else ()
         if "skip_slowlog" not in flags:
-            self._slow_log.add(words, seconds, nanoseconds // 1000, address, name)
+            self._slow_log.add(words, seconds, nanoseconds // 1000, caller)
         self._spikes.add("fast-command" if "fast" in flags else "command", seconds, nanoseconds // 10**6)
 
     # -- MONITOR
@@ -283,17 +285,17 @@ class Diagnostics:
         """The flag of a monitor in CLIENT LIST."""
         return {"flags": "O"} if client in self._monitors else {}
 
-    def _show(self, words: list[bytes], at_ns: int, database: int, address: str) -> None:
+    def _show(self, words: list[bytes], at_ns: int, database: int, caller: Caller) -> None:
         for client in [client for client in self._monitors if client.closed]:
             self.stop_monitor(client)
         row = row_of(words)
         if row is None or not HIDDEN.isdisjoint(row.flags) or not row.accepts(len(words)):
             return
         quoted = " ".join(f'"{each.decode("latin-1").translate(ESCAPES)}"' for each in redacted(words))
-        line = f"+{at_ns // 10**9}.{at_ns // 1000 % 10**6:06} [{database} {address}] {quoted}\r\n".encode()
+        line = f"+{at_ns // 10**9}.{at_ns // 1000 % 10**6:06} [{database} {caller.address}] {quoted}\r\n".encode()
         for client in self._monitors:
             # RESET is shown before it runs, and its sender expects the reply next.
-            if row.name != "reset" or client.address != address:
+            if row.name != "reset" or client.address != caller.address:
                 self._push(client, line)
 
     # -- statistics

@@ -14,7 +14,7 @@ from everwrite.server.common.settings.version import Release
 from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.replication.protocol.messages import Basis, Version
 
-__all__ = ["Link", "NodeReport", "RingSummary", "Vitals", "links_of", "summarize"]
+__all__ = ["Backlog", "Link", "Margins", "NodeReport", "RingSummary", "Vitals", "links_of", "summarize"]
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,6 +24,59 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
     via: str | None = None
     lag_seconds: float | None = None
     lag_changes: int | None = None
+    error_cause: str = ""  # why it is not connected
+    error: str = ""
+
+
+class Backlog(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node has yet to replicate `to` another region, or to a node (REGION/NODE) of its own."""
+
+    to: str
+    seconds: float
+    connected: bool = True
+    via: str | None = None
+    error_cause: str = ""
+    error: str = ""
+    unsent_changes: int = 0
+    unacked_bytes: int = 0
+    rate_limit: int = 0  # `link_bytes_per_second`, if that is what holds the changes back
+    resync_progress: float | None = None
+    log_used: float = 0.0  # as a fraction of the retained log
+    log_limit: str = "log_keep_bytes"  # what limits that
+
+
+class Margins(msgspec.Struct, frozen=True, kw_only=True):
+    """How close a node is to its limits. Counts are those of the windows in `node_checks`."""
+
+    cpu_window_seconds: float = 0.0
+    cpu_cores: float = 0.0  # used by all threads
+    loop_running: float = 0.0  # fractions of the window
+    loop_waiting: float = 0.0
+    replies: int = 0
+    errors: dict[str, int] = {}
+    write_timeouts: int = 0
+    shed: int = 0
+    leases_lost: int = 0
+    spare_replicas: int = 0  # further failures that every partition's quorum survives; negative: one is lost
+    absent_replicas: list[str] = []
+    pid: int = 0
+    descriptors: int = 0
+    descriptors_max: int = 0
+    descriptors_hard_max: int = 0
+    clients_max: int = 0
+    busiest_host: tuple[str, int] | None = None  # with its connections; only near `clients_max`
+    paused_by: str = ""  # the sender of CLIENT PAUSE
+    paused_logs: list[str] = []  # the regions whose logs wait here for something else
+    fsync_seconds: float | None = None
+    write_refusal: str = ""
+    collection_blocked: bool = False
+    configuration_changeable: bool = True
+    certificate_expires: int | None = None  # Unix seconds
+    tls_expires: int | None = None
+    clock_faults: list[str] = []  # with `clock_refuses_writes`, the first says why
+    clock_refuses_writes: bool = False
+    clocks_ahead_ms: dict[str, int] = {}  # by peer
+    clock_drift_ms_max: int = 0
 
 
 class RingSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,10 +149,13 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     links: dict[str, Link] = {}
     peers: list[str] = []
     vitals: Vitals | None = None
+    margins: Margins | None = None
+    backlogs: list[Backlog] = []
     configuration_problem: str = ""
     preset_problem: str = ""
     unsafe_sharing: list[str] = []
     races: list[Race] = []  # the same, for `everwrite preset races`
+    racing_clients: dict[str, list[str]] = {}  # by line of `unsafe_sharing`
     takeovers: list[str] = []
     failover_problems: list[str] = []
     lost_writes: list[str] = []
@@ -113,8 +169,10 @@ def links_of(own_region: str, peers: Iterable[Mapping[str, Any]]) -> dict[str, L
     grouped: dict[str, list[Link]] = {}
     for peer in peers:
         if peer["region"] != own_region:
-            lag = {name: peer[name] for name in ("lag_seconds", "lag_changes")}
-            grouped.setdefault(peer["region"], []).append(Link(connected=peer["sending"], via=peer["via"], **lag))
+            fields = {name: peer[name] for name in ("via", "lag_seconds", "lag_changes")}
+            if not peer["sending"] and (error := peer.get("last_error")):
+                fields |= {"error_cause": error["cause"], "error": error["message"]}
+            grouped.setdefault(peer["region"], []).append(Link(connected=peer["sending"], **fields))
     return {
         region: min(links, key=lambda link: (not link.connected, link.lag_seconds is None, link.lag_seconds))
         for region, links in grouped.items()
@@ -157,6 +215,7 @@ def summarize(
                 "state": state.get("state", "unknown"),
                 "seconds": state.get("seconds"),
                 "reasons": state.get("reasons", []),
+                "declared": state.get("declared"),
                 "drained_to": state.get("drained_to"),
                 "rpo_seconds": rpo[0],
                 "rpo_changes": rpo[1],
@@ -175,11 +234,14 @@ def _link(reports: Sequence[NodeReport], target: str) -> Link:
     links = [report.links.get(target, Link()) for report in reports if "data" in report.roles]
     seconds = [link.lag_seconds for link in links if link.lag_seconds is not None]
     changes = [link.lag_changes for link in links if link.lag_changes is not None]
+    failed = next((link for link in links if link.error), Link())
     return Link(
         connected=bool(links) and all(link.connected for link in links),
         via=next((link.via for link in links if link.via), None),
         lag_seconds=max(seconds, default=None),
         lag_changes=sum(changes) if changes else None,
+        error_cause=failed.error_cause,
+        error=failed.error,
     )
 
 

@@ -15,6 +15,7 @@ import hiredis
 import msgspec
 import trio
 
+from everwrite.crdt.database_keys import database_number, database_of, database_prefix
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.common.placement.residency import recovery_lag
 from everwrite.server.common.placement.view import ring_shown
@@ -28,14 +29,11 @@ from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import INSPECT
 from everwrite.server.requests.quorum.remote import request_of
 from everwrite.server.requests.quorum.rpc import InTurn, Outcome, call_peers, everybody
+from everwrite.server.services.inspection.cluster_checks import backup_age_seconds
 from everwrite.server.services.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
 from everwrite.server.services.inspection.key_report import key_report
-from everwrite.server.services.inspection.problems import (
-    EXPECTED_CODES,
-    OPTIONAL_CHECKS,
-    backup_age_seconds,
-    problems_of,
-)
+from everwrite.server.services.inspection.node_checks import EXPECTED_CODES
+from everwrite.server.services.inspection.problems import Occurrence, find_problems, problem_fields
 from everwrite.server.services.inspection.upgrade_status import UpgradeStatus, upgrade_status
 
 if TYPE_CHECKING:
@@ -51,11 +49,12 @@ if TYPE_CHECKING:
     from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
     from everwrite.server.replication.replicator.replication import Replicator
     from everwrite.server.requests.conflicts.lost_writes import LostWrites
-    from everwrite.server.requests.conflicts.unsafe_sharing import UnsafeSharing
+    from everwrite.server.requests.conflicts.unsafe_sharing import Sharing, UnsafeSharing
     from everwrite.server.requests.homes.lease_agent import LeaseAgent
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.remote import Remote
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.services.inspection.margin_monitor import MarginMonitor
     from everwrite.server.services.inspection.monitor import Monitor
 
 __all__ = ["InspectedNode", "Inspector"]
@@ -101,6 +100,8 @@ class InspectedNode(Protocol):
     def policies(self) -> Policies: ...
     @property
     def monitor(self) -> Monitor: ...
+    @property
+    def margins(self) -> MarginMonitor: ...
     @property
     def configuration(self) -> ConfigAgent: ...
     @property
@@ -162,30 +163,38 @@ class Inspector:
     async def status(self) -> dict[str, Any]:
         """The status of all regions, nodes and links. Health is as this node sees it."""
         await self._refresh(STATUS_SECONDS)
+        status = self._summary(self._reports)
+        problems = find_problems(status)
+        return {
+            **status,
+            "backup_age_seconds": backup_age_seconds(status),
+            **problem_fields(problems),
+            "expected_error_codes": EXPECTED_CODES,
+        }
+
+    def own_problems(self) -> list[Occurrence]:
+        """The problems that this node finds without asking another."""
+        return find_problems(self._summary({self._name: self._report()}))
+
+    def _summary(self, reports: Mapping[str, NodeReport | str]) -> dict[str, Any]:
         config, agent, now = self._node.config, self._node.health, trio.current_time()
         health = agent.status()
         lags = {region: agent.health.lags(now, region) for region in agent.health.regions()}
         rules = self._residency.plan.serving
         last_heard = {region: recovery_lag(rules, region, each) for region, each in lags.items() if each}
-        status = {
+        return {
             "cluster": config.cluster,
             "region": config.region,
             "node": config.node,
             "at_ms": time.time_ns() // 1_000_000,
             "latency_bounds_seconds": self._node.frontend.latency()[0],
-            **summarize(health["regions"], self._reports, last_heard, rules),
+            **summarize(health["regions"], reports, last_heard, rules),
+            "members": self._node.regions.shown(),
             "residency": self._node.residency_status(),
             "erasures": self._node.erasures.problems(),
-            "operations": msgspec.to_builtins(_operations_in(self._reports)[0]),
-            "upgrade": msgspec.to_builtins(upgrade_status(self._reports)),
+            "operations": msgspec.to_builtins(_operations_in(reports)[0]),
+            "upgrade": msgspec.to_builtins(upgrade_status(reports)),
             "events": health["events"][-EVENTS_MAX:],
-        }
-        return {
-            **status,
-            "backup_age_seconds": backup_age_seconds(status),
-            "problems": problems_of(status),
-            "expected_error_codes": EXPECTED_CODES,
-            "failing_checks": [name for name, check in OPTIONAL_CHECKS.items() if any(check(status))],
         }
 
     async def upgrade(self) -> UpgradeStatus:
@@ -414,10 +423,13 @@ class Inspector:
             links=links_of(node.config.region, node.replicator.statuses(trio.current_time())),
             peers=self.connected(),
             vitals=node.monitor.vitals(),
+            margins=node.margins.margins(),
+            backlogs=node.margins.backlogs.current(trio.current_time()),
             configuration_problem=node.configuration.problem(),
             preset_problem=node.presets.problem(),
             unsafe_sharing=[str(each) for each in node.sharing.active()],
             races=[each.race for each in node.sharing.active()],
+            racing_clients={str(each): self._clients_of(each) for each in node.sharing.active()},
             takeovers=node.standby.problems() + node.stranded.problems(),
             failover_problems=node.home_leases.problems(),
             lost_writes=node.lost_writes.problems(),
@@ -426,6 +438,17 @@ class Inspector:
             operations=node.operations.listed(),
             **self._placement(),
         )
+
+    def _clients_of(self, sharing: Sharing) -> list[str]:
+        """The clients that have recently used the keys of a race here."""
+
+        def accepts(stored: bytes) -> bool:
+            database = database_of(stored)
+            key = stored.removeprefix(database_prefix(database))
+            return database_number(database) == sharing.database and key.startswith(sharing.prefix.encode())
+
+        callers = self._node.monitor.key_clients.matching(accepts) if sharing.prefix else ()
+        return [str(each._replace(node=each.node or self._name)) for each in callers]
 
     def _placement(self) -> Mapping[str, Any]:
         """The fields of the report that come from the ring."""

@@ -16,6 +16,7 @@ from everwrite.errors import StorageError
 from everwrite.server.common.util.cadence import next_beat
 from everwrite.server.common.util.fair_shares import Overuse, host_of
 from everwrite.server.services.inspection.cluster_status import Vitals
+from everwrite.server.services.inspection.key_clients import KeyClients
 from everwrite.util.resources import private_memory
 
 if TYPE_CHECKING:
@@ -32,8 +33,8 @@ __all__ = ["Monitor"]
 
 SAMPLE_SECONDS: Final = 5.0
 WINDOW_SAMPLES: Final = 12
-# Ten minutes, which evens out compactions.
-DISK_SAMPLES: Final = 120
+# An hour, as in the alert rule, which evens out compactions.
+DISK_SAMPLES: Final = 720
 HOT_KEYS_MAX: Final = 20
 # In a partial sample, a key that was drawn less often is probably noise.
 HOT_DRAWS_MIN: Final = 3
@@ -84,6 +85,7 @@ class Monitor:
         self._directory, self._store, self._frontend = config.data, store, frontend
         self._http_responses, self._written = http_responses, written
         self._expiry, self._memory = expiry, memory
+        self.key_clients = KeyClients(frontend.command_stats.take_key_callers, WINDOW_SAMPLES)
         self._headroom: deque[tuple[float, int]] = deque(maxlen=DISK_SAMPLES)
         self._samples = deque([_Sample(trio.current_time(), 0, Counter(), {})], maxlen=WINDOW_SAMPLES + 1)
 
@@ -100,6 +102,7 @@ class Monitor:
         for client in self._frontend.take_evicted():
             holder = f"{host_of(client.address)} {client.name}".rstrip()
             self._overuse.note("Redis clients were closed for holding the most buffer memory", holder)
+        self.key_clients.sample()
         accesses, keys = self._frontend.key_samples.take()
         least = 1 if accesses == len(keys) else HOT_DRAWS_MIN
         drawn = Counter(keys).most_common(2 * HOT_KEYS_MAX)

@@ -1,192 +1,404 @@
-"""What is wrong with a cluster, judged by the document of `GET /v1/cluster`, which may come from an older release."""
+"""The list of everything that can be wrong with a cluster.
+
+`everwrite status`, the dashboard, the metric `everwrite_problem`, docs/deploy/alerts.yml and the reference derive from
+`PROBLEMS`. Each entry needs a test in tests/cluster/problems/ that provokes it and follows its advice.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Collection, Iterator
-from typing import Any, Final
+from collections.abc import Collection, Sequence
+from typing import Any, Final, NamedTuple
 
-from everwrite.util.quantities import plural
+from everwrite.server.services.inspection import cluster_checks as cluster
+from everwrite.server.services.inspection import lag_checks as lag
+from everwrite.server.services.inspection import node_checks as node
+from everwrite.server.services.inspection.findings import Detector, described
 
-__all__ = ["EXPECTED_CODES", "OPTIONAL_CHECKS", "backup_age_seconds", "failures", "problems_of", "rough_duration"]
-
-# docs/deploy/alerts.yml has the same thresholds.
-ERROR_RATIO_MAX: Final = 0.01
-ERRORS_MIN: Final = 10
-DISK_FREE_RATIO_MIN: Final = 0.1
-DISK_FREE_BYTES_ENOUGH: Final = 20 * 10**9
-MEMORY_RATIO_MAX: Final = 0.9
-# A node knows its trend for only ten minutes, so it looks less far ahead than the alert does.
-DISK_FULL_SECONDS_MIN: Final = 3600
-DISK_TREND_SECONDS: Final = 540
-# Less than this is not worth a line beside the one about the absent node.
-EXPIRED_BYTES_MIN: Final = 10**6
-# Clients provoke these to find out whether a script or a consumer group exists.
-EXPECTED_CODES: Final = ("NOSCRIPT", "BUSYGROUP")
+__all__ = ["OPTIONAL_CHECKS", "PROBLEMS", "Alert", "Occurrence", "Problem", "find_problems", "problem_fields"]
 
 
-def problems_of(status: Any, ignored: Collection[str] = ()) -> list[str]:
-    """One line per problem. `ignored` names some of `OPTIONAL_CHECKS`."""
-    checks = [_availability, _damage, *(check for name, check in OPTIONAL_CHECKS.items() if name not in ignored)]
-    return [problem for check in checks for problem in check(status)]
+class Alert(NamedTuple):
+    """A Prometheus rule that fires once its expression, by default on `everwrite_problem`, has held for `duration`."""
+
+    name: str
+    duration: str
+    expression: str = ""
+    summary: str = ""
 
 
-def failures(vitals: Any) -> tuple[float, Counter[str]]:
-    """The fraction of a node's recent replies that were unexpected errors, and those errors by code."""
-    errors = Counter({code: count for code, count in vitals["errors"].items() if code not in EXPECTED_CODES})
-    return errors.total() / max(vitals["replies"], errors.total(), 1), errors
+class Problem(NamedTuple):
+    """One kind of problem.
+
+    Attributes:
+        check: Its name for `--ignore`; empty if it cannot be ignored.
+        when: When it is reported.
+        advice: The next step, with fields for the values of a `Finding`.
+        blocks: Whether `status --wait` waits for it without `--strict`.
+        in_cause: Whether the cause, as the node words it, already has the next step.
+    """
+
+    name: str
+    check: str
+    detect: Detector
+    when: str
+    advice: str
+    alerts: tuple[Alert, ...] = ()
+    critical: bool = False
+    blocks: bool = False
+    in_cause: bool = False
+
+    @property
+    def severity(self) -> str:
+        """The label of its alerts."""
+        return "critical" if self.critical else "warning"
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether one of its alerts reads `everwrite_problem`. A node must then be able to find it alone."""
+        return any(not alert.expression for alert in self.alerts)
 
 
-def backup_age_seconds(status: Any) -> float | None:
-    """The age of the newest complete backup; None if no node knows of one."""
-    newest = max((vitals["backup_at_ms"] or 0 for _, vitals in _vitals(status)), default=0)
-    return max(0.0, (status["at_ms"] - newest) / 1000) if newest else None
+class Occurrence(NamedTuple):
+    """A problem that a cluster has now. `advice` is empty if `cause` includes it."""
+
+    problem: Problem
+    cause: str
+    advice: str
+
+    def __str__(self) -> str:
+        return f"{self.cause}. Next: {self.advice}" if self.advice else self.cause
 
 
-def rough_duration(seconds: float) -> str:
-    """A duration in its largest unit that gives at least 2."""
-    for unit, length in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{int(seconds // length)} {unit}"
-    return f"{int(seconds)} s"
+_AT: Final = "{{ $labels.instance }}"
+_JOB: Final = "{{ $labels.job }}"
+_RECENT: Final = f"[{node.RECENT_MINUTES}m]"
+_PERCENT: Final = "{{ $value | humanizePercentage }}"
+_DURATION: Final = "{{ $value | humanizeDuration }}"
+_WAIT: Final = "wait with `everwrite status --wait 1h`"
+_FREE: Final = "delete keys or other files on {node}, or enlarge the volume"
+
+PROBLEMS: Final = (
+    # -- availability
+    Problem(
+        "node-down", "", cluster.nodes_down, "a node does not report",
+        "start {node}, or restore its network. If it is gone for good, replace the node or expel its region",
+        (Alert("NodeDown", "2m", 'up{job=~"everwrite.*"} == 0', f"{_AT} cannot be scraped."),), blocks=True,
+    ),
+    Problem(
+        "not-ready", "", cluster.nodes_not_ready, "a node runs, but fails its readiness check",
+        f"remove that cause; if the node is catching up, {_WAIT}", (Alert("NotReady", "15m"),), blocks=True,
+    ),
+    Problem(
+        "quorum", "", cluster.quorums, "a node reaches too few replicas for `LOCAL_QUORUM`", "start {nodes}",
+        (Alert(
+            "QuorumLost", "1m",
+            "everwrite_region_replicas_alive < ignoring (level) "
+            'everwrite_region_replicas_required{level="LOCAL_QUORUM"}',
+            f"{_AT} reaches too few nodes of its region for a quorum.",
+        ),), critical=True, blocks=True,
+    ),
+    Problem(
+        "margin", "margin", cluster.margins, "a failure has left a region, or the cluster, with a bare majority",
+        "start {nodes}, and stop no other node until then", (Alert("MarginLost", "15m"),),
+    ),
+    Problem(
+        "no-leader", "", cluster.leaders, "partitions have no leader",
+        "an election takes seconds; if this lasts, restore the links between the region's nodes",
+        (Alert(
+            "NoLeader", "1m", "everwrite_partitions_without_leader > 0",
+            f"{_AT} has no leader for {{{{ $value }}}} partitions.",
+        ),), critical=True, blocks=True,
+    ),
+    Problem(
+        "region", "", cluster.regions, "a region is not healthy", f"remove that cause, and {_WAIT}",
+        (Alert(
+            "RegionUnhealthy", "1m", "quantile by (job, region) (0.5, everwrite_region_state) == 3",
+            "Most nodes see region {{ $labels.region }} as unhealthy.",
+        ),), critical=True, blocks=True,
+    ),
+    Problem("rebalancing", "", cluster.rebalancing, "a region is moving partitions", _WAIT, blocks=True),
+    # -- replication
+    Problem(
+        "link", "", cluster.links, "two running regions or nodes are not connected",
+        "restore the network path between {one} and {other}", blocks=True,
+    ),
+    Problem(
+        "lag", "", lag.lag, f"a region or replica is over {lag.LAG_SECONDS_MAX} s behind", "depends on the cause",
+        (Alert(
+            "ReplicationLag", "5m",
+            f"min by (job, instance, region) (everwrite_replication_lag_seconds) > {lag.LAG_SECONDS_MAX}",
+            f"Writes of {_AT} have not reached {{{{ $labels.region }}}} for {_DURATION}.",
+        ),), blocks=True,
+    ),
+    Problem(
+        "log-retention", "log", lag.log_retention,
+        f"a region or replica lacks {lag.LOG_RATIO_MAX:.0%} of the retained log",
+        "end the lag, or raise `log_keep_bytes`", (Alert("LogRunningOut", "5m"),),
+    ),
+    Problem(
+        "missing-writes", "", cluster.missing_writes,
+        "in a sharded or restricted cluster, a node lacks writes that no log will bring", _WAIT,
+        (Alert("WritesMissing", "1h"),), blocks=True,
+    ),
+    Problem(
+        "clock", "clock", node.clocks,
+        f"a clock has stepped, or two differ by {node.SKEW_RATIO_MAX:.0%} of `max_clock_drift_ms`",
+        "correct the system clock of {nodes}, for example with NTP",
+        (
+            Alert("ClockSkew", "5m"),
+            Alert(
+                "ClockDrift", "5m",
+                f'sum by (job, instance) (increase(everwrite_replication_errors_total{{cause="clock_drift"}}{_RECENT}))'
+                " > 0",
+                f"The clocks of {_AT} and a peer differ too much to replicate.",
+            ),
+        ),
+    ),
+    Problem(
+        "clock-ahead", "clock", node.clocks_ahead, "a node refuses writes because its clock is ahead",
+        "correct the system clock, and run `everwrite repair-clock` if it says so",
+        (Alert(
+            "ClockAhead", "1m", "everwrite_clock_refuses_writes == 1",
+            f"{_AT} refuses writes because its clock is ahead.",
+        ),), critical=True, in_cause=True,
+    ),
+    # -- data
+    Problem(
+        "damage", "", node.damage, "a node has damaged files that it has not repaired",
+        "check the disk; delete the old files that it names, or replace the node",
+        (Alert(
+            "StorageDamaged", "5m", "everwrite_storage_damaged == 1", f"{_AT} has unrepaired damage."
+        ),), critical=True, blocks=True, in_cause=True,
+    ),
+    Problem(
+        "lost-writes", "lost", described("lost_writes"), "a node has rolled back committed writes in the last 24 hours",
+        "list them with `everwrite conflicts list`, and restore those that you need",
+        (Alert(
+            "WritesLost", "", "everwrite_lost_keys > 0",
+            f"{_AT} has lost committed writes to {{{{ $value }}}} keys.",
+        ),), critical=True, in_cause=True,
+    ),
+    Problem(
+        "sharing", "sharing", cluster.sharing, "regions have raced on the same keys in the last 15 minutes",
+        "give the keys a home or a regional scope",
+        (Alert(
+            "UnsafeSharing", "", "max by (job, database, prefix, kind, setting) (everwrite_unsafe_sharing) == 1",
+            f"Regions of {_JOB} race on the keys {{{{ $labels.prefix }}}}* of database {{{{ $labels.database }}}} "
+            "({{ $labels.kind }}): set {{ $labels.setting }}.",
+        ),), in_cause=True,
+    ),
+    Problem(
+        "backup", "backup", cluster.backups,
+        "no backup within `backup_max_age_seconds` covers all keys; a new cluster has an hour for its first",
+        "run `everwrite backup DEST`, or change backup_max_age_seconds",
+        (
+            Alert(
+                "BackupOld", "5m",
+                "time() - max by (job) (everwrite_backup_timestamp_seconds) > "
+                "min by (job) (everwrite_backup_max_age_seconds > 0)",
+                f"The last backup of {_JOB} is {_DURATION} old.",
+            ),
+            Alert(
+                "BackupMissing", "6h",
+                "min by (job) (everwrite_backup_max_age_seconds > 0) unless "
+                "max by (job) (everwrite_backup_timestamp_seconds)",
+                f"{_JOB} has no recorded backup.",
+            ),
+        ),
+    ),
+    # -- unfinished changes
+    Problem(
+        "configuration", "configuration", cluster.configuration,
+        "the configuration lacks its quorum, its leader or etcd, or configured presets are not applied",
+        "start its voters, or run the command that it names",
+        (Alert(
+            "ConfigurationStuck", "15m", "max by (job) (everwrite_configuration_changeable) == 0",
+            f"The configuration of {_JOB} cannot be changed.",
+        ),), blocks=True, in_cause=True,
+    ),
+    Problem(
+        "residency", "residency", cluster.residency, "the residency rules do not hold yet", _WAIT,
+        (Alert("ResidencyPending", "6h"),), blocks=True,
+    ),
+    Problem(
+        "erasure", "erasure", cluster.erasures, "an erasure is not complete",
+        "wait with `everwrite status --wait 1h --strict`", (Alert("ErasurePending", "6h"),),
+    ),
+    Problem(
+        "failover", "failover", described("failover_problems"),
+        "an automatic home has too few voters, or no region to fail over to",
+        "restore or add a region, or choose manual failover", (Alert("FailoverImpossible", "1h"),), blocks=True,
+        in_cause=True,
+    ),
+    Problem(
+        "takeover", "takeover", described("takeovers"),
+        "a database is taken over or being moved, a former home has unreplicated writes, or no region serves some keys",
+        "run the command that it names", (Alert("TakeoverPending", "6h"),), in_cause=True,
+    ),
+    # -- resources
+    Problem(
+        "disk-full", "disk", node.disk_full, "a node refuses writes for lack of space", _FREE,
+        (Alert(
+            "WritesRefused", "1m", "everwrite_read_only == 1",
+            f"{_AT} refuses writes: its disk or those of its replicas are full, or it is out of file descriptors.",
+        ),), critical=True,
+    ),
+    Problem(
+        "disk-space", "disk", node.disk_space,
+        f"under {node.DISK_FREE_RATIO_MIN:.0%} and {node.DISK_FREE_BYTES_ENOUGH // 10**9} GB of a disk is free, it "
+        f"will be full within {node.DISK_FULL_HOURS_MIN} hours, or a large key waits for space",
+        _FREE,
+        (
+            Alert(
+                "DiskLow", "5m",
+                f"(everwrite_disk_free_bytes < {node.DISK_FREE_BYTES_ENOUGH}) / everwrite_disk_capacity_bytes < "
+                f"{node.DISK_FREE_RATIO_MIN}",
+                f"{_AT} has {_PERCENT} of its disk free.",
+            ),
+            Alert(
+                "DiskFilling", "30m",
+                "everwrite_disk_headroom_bytes / (-deriv(everwrite_disk_headroom_bytes[1h]) > 0) < "
+                f"{node.DISK_FULL_HOURS_MIN} * 3600",
+                f"At this rate, the disk of {_AT} is full in {_DURATION}.",
+            ),
+        ),
+    ),
+    Problem(
+        "expired-data", "disk", node.expired_data, "expired keys cannot be removed while a node is away",
+        "start {nodes}, or remove it from the cluster", (Alert("ExpiredDataRetained", "6h"),),
+    ),
+    Problem(
+        "tombstones", "disk", node.tombstones,
+        f"garbage collection has waited {node.COLLECTION_MINUTES_MAX} minutes for a node",
+        "start {nodes}, or remove it from the cluster",
+        (Alert(
+            "TombstonesRetained", "6h", "everwrite_collection_lacking > 0",
+            f"An absent node blocks garbage collection at {_AT}.",
+        ),),
+    ),
+    Problem(
+        "memory", "memory", node.memory,
+        f"a node uses {node.MEMORY_RATIO_MAX:.0%} of its cgroup's limit or its machine's memory",
+        "give {node} more memory, or lower its block_cache_bytes and memtable_bytes and restart it",
+        (Alert(
+            "MemoryHigh", "5m", f"everwrite_memory_bytes / everwrite_memory_limit_bytes > {node.MEMORY_RATIO_MAX}",
+            f"{_AT} uses {_PERCENT} of its memory limit.",
+        ),),
+    ),
+    Problem(
+        "cpu", "load", node.cpu,
+        f"a node's event loop was running, or waiting for a CPU, for {node.LOOP_RATIO_MAX:.0%} of a minute",
+        "reduce its load or add nodes; if it mostly waits, give it more cores", (Alert("CpuSaturated", "10m"),),
+    ),
+    Problem(
+        "descriptors", "descriptors", node.descriptors,
+        f"a node has opened {node.DESCRIPTORS_RATIO_MAX:.0%} of the files that it may",
+        "run `prlimit --pid {pid} --nofile={limit}:{hard}` on {node}, and raise LimitNOFILE for its next start",
+        (Alert("DescriptorsLow", "5m"),),
+    ),
+    Problem(
+        "certificate", "certificate", node.peer_certificate,
+        f"a peer certificate or its authority expires within {node.CERTIFICATE_DAYS_MIN} days",
+        "run `everwrite certs node CA_DIR --region {region} --node {node} --force`, and replace the node's files, "
+        "which it reloads",
+        (Alert(
+            "CertificateExpires", "1h",
+            f"everwrite_certificate_expiry_timestamp_seconds - time() < {node.CERTIFICATE_DAYS_MIN} * 86400",
+            f"The certificate of {_AT} expires within {node.CERTIFICATE_DAYS_MIN} days.",
+        ),),
+    ),
+    Problem(
+        "tls-certificate", "certificate", node.tls_certificate,
+        f"the certificate of the client ports expires within {node.CERTIFICATE_DAYS_MIN} days",
+        "replace the files tls.cert and tls.key of {node}, which it reloads", (Alert("TlsCertificateExpires", "1h"),),
+    ),
+    # -- clients
+    Problem(
+        "errors", "errors", node.errors,
+        f"over {node.ERROR_RATIO_MAX:.0%} of a node's replies, and at least {node.ERRORS_MIN}, were errors in the last "
+        f"minute or {node.RECENT_MINUTES} minutes",
+        "fix the clients that get them; `INFO commandstats` counts the failed calls of each command",
+        (Alert(
+            "ClientErrors", "6m",
+            f'(increase(everwrite_client_errors_total{{code!~"{"|".join(node.EXPECTED_CODES)}"}}{_RECENT}) >= '
+            f"{node.RECENT_MINUTES * node.ERRORS_MIN}) / ignoring (code) group_left "
+            f"increase(everwrite_client_replies_total{_RECENT}) > {node.ERROR_RATIO_MAX}",
+            f"{_AT} answers {_PERCENT} of its requests with {{{{ $labels.code }}}}.",
+        ),),
+    ),
+    Problem(
+        "write-timeouts", "errors", node.write_timeouts,
+        f"a write has timed out with an unknown outcome in the last {node.RECENT_MINUTES} minutes",
+        "restore the links between the region's nodes and check their disks, or raise request_timeout_ms",
+        (Alert(
+            "WriteTimeouts", "10m", f"rate(everwrite_redis_write_timeouts_total{_RECENT}) > 0",
+            f"Writes at {_AT} time out, with an unknown outcome.",
+        ),),
+    ),
+    Problem(
+        "overload", "load", node.overload,
+        f"a node has shed over {node.SHED_PER_SECOND_MAX} request a second for {node.RECENT_MINUTES} minutes",
+        "reduce the load on {node}, or add nodes to its region; `SLOWLOG GET` there shows costly commands",
+        (Alert(
+            "Overloaded", "10m",
+            f"rate(everwrite_requests_refused_total{_RECENT}) + rate(everwrite_commands_overdue_total{_RECENT}) > "
+            f"{node.SHED_PER_SECOND_MAX}",
+            f"{_AT} is shedding load.",
+        ),),
+    ),
+    Problem(
+        "leases", "load", node.leases,
+        f"a node has lost its leadership over {node.LEASES_LOST_MAX} times in {node.LEASES_MINUTES} minutes",
+        "restore the links between the region's nodes, or end what pauses {node}: the dashboard lists its stalls",
+        (Alert(
+            "LeasesLost", "1m",
+            f"increase(everwrite_leases_lost_total[{node.LEASES_MINUTES}m]) > {node.LEASES_LOST_MAX}",
+            f"{_AT} keeps losing leadership: it is paused, overloaded or cut off.",
+        ),),
+    ),
+    Problem(
+        "connections", "clients", node.connections,
+        f"a node has {node.CONNECTIONS_RATIO_MAX:.0%} of the Redis connections that it takes",
+        "shrink the connection pools on {host}; `CLIENT KILL IP {host}` at {node} closes their connections",
+        (Alert(
+            "TooManyClients", "5m",
+            f"everwrite_redis_clients / everwrite_redis_clients_max > {node.CONNECTIONS_RATIO_MAX}",
+            f"{_AT} uses {_PERCENT} of its client connections.",
+        ),),
+    ),
+    Problem(
+        "overuse", "clients", node.overuse,
+        "in the last minute, a shared resource refused 10 requests, or 10 logins failed", "fix or stop those clients",
+        (Alert("ClientsRefused", "15m"),),
+    ),
+    Problem(
+        "paused", "clients", node.paused, "`CLIENT PAUSE` is in effect", "send `CLIENT UNPAUSE` to {node}",
+        (Alert("ClientsPaused", "5m"),),
+    ),
+)  # fmt: skip
+
+OPTIONAL_CHECKS: Final = tuple(dict.fromkeys(problem.check for problem in PROBLEMS if problem.check))
 
 
-def _vitals(status: Any) -> list[tuple[str, Any]]:
-    return [(node["node"], node["vitals"]) for node in status["nodes"] if node.get("vitals")]
+def find_problems(status: Any, ignored: Collection[str] = ()) -> list[Occurrence]:
+    """The problems in a document of `GET /v1/cluster`. `ignored` names some of `OPTIONAL_CHECKS`."""
+    return [
+        Occurrence(
+            problem, each.cause, each.advice or ("" if problem.in_cause else problem.advice.format(**each.values))
+        )
+        for problem in PROBLEMS
+        if problem.check not in ignored
+        for each in problem.detect(status)
+    ]
 
 
-def _availability(status: Any) -> Iterator[str]:
-    for node in status["nodes"]:
-        if not node["reachable"]:
-            yield f"node {node['node']} does not report: {node['error']}"
-        elif node["reasons"]:
-            yield f"node {node['node']} is not ready: {'; '.join(node['reasons'])}"
-    for region in status["regions"]:
-        name, ring = region["region"], region["ring"]
-        if region["state"] != "healthy":
-            yield ": ".join(filter(None, [f"region {name} is {region['state']}", "; ".join(region["reasons"])]))
-        if ring and ring["partitions_without_leader"]:
-            yield f"region {name} has no leader for {plural(ring['partitions_without_leader'], 'partition')}"
-        if ring and (change := ring["change"]):
-            yield (
-                f"region {name} is rebalancing: {plural(change['partitions_left'], 'partition')} left, "
-                f"{plural(change['replicas_left'], 'replica')} to copy"
-            )
-    reporting = {node["region"] for node in status["nodes"] if node["reachable"]}
-    for link in status["links"]:
-        if not link["connected"] and {link["from"], link["to"]} <= reporting:
-            yield f"replication from {link['from']} to {link['to']} is interrupted"
-    running = {f"{node['region']}/{node['node']}" for node in status["nodes"] if node["reachable"]}
-    for node in status["nodes"]:
-        if authors := [each for each in node.get("missing_links", ()) if each in running]:
-            yield f"node {node['region']}/{node['node']} has no link to {', '.join(authors)}"
-    yield from _reported("missing_writes")(status)
-
-
-def _configuration(status: Any) -> Iterator[str]:
-    if problem := next(filter(None, (node.get("configuration_problem") for node in status["nodes"])), None):
-        yield f"the configuration cannot be changed: {problem}"
-    # Only the node that applies them knows the cause.
-    if problem := max((node.get("preset_problem") or "" for node in status["nodes"]), key=len, default=""):
-        yield problem
-
-
-def _residency(status: Any) -> Iterator[str]:
-    if (found := status.get("residency")) and not found["hold"]:
-        nodes = "".join(f"; {node} is {text}" for node, text in found["pending"].items())
-        yield f"the residency rules do not hold yet: phase {found['phase']}{nodes}"
-
-
-def _reported(field: str) -> Callable[[Any], Iterator[str]]:
-    """The check for problems that nodes describe themselves, in a field of their reports."""
-    return lambda status: iter(sorted({text for node in status["nodes"] for text in node.get(field, ())}))
-
-
-def _sharing(status: Any) -> Iterator[str]:
-    lines = list(_reported("unsafe_sharing")(status))
-    if any(race["prefix"] for node in status["nodes"] for race in node.get("races", ())):
-        lines[-1] += ". `everwrite preset races` prints a preset file that ends all reported races"
-    yield from lines
-
-
-def _errors(status: Any) -> Iterator[str]:
-    for node, vitals in _vitals(status):
-        ratio, errors = failures(vitals)
-        if ratio > ERROR_RATIO_MAX and errors.total() >= ERRORS_MIN:
-            codes = ", ".join(f"{count:,} {code}" for code, count in errors.most_common(3))
-            yield f"node {node} answered {ratio:.0%} of its requests with errors in the last minute: {codes}"
-
-
-def _clients(status: Any) -> Iterator[str]:
-    for node, vitals in _vitals(status):
-        yield from (f"at node {node}, {text}" for text in vitals.get("overuse", ()))
-
-
-def _disk(status: Any) -> Iterator[str]:
-    for node, vitals in _vitals(status):
-        free, capacity = vitals["disk_free_bytes"], vitals["disk_capacity_bytes"]
-        seconds, is_steady = vitals.get("disk_full_seconds"), vitals.get("disk_trend_seconds", 0) >= DISK_TREND_SECONDS
-        is_soon = is_steady and seconds is not None and seconds < DISK_FULL_SECONDS_MIN
-        if refuses := vitals.get("disk_refuses"):
-            replicated = ", also replicated ones" if refuses == "all" else ""
-            yield (
-                f"node {node} has a full disk, and refuses writes that add data{replicated}: delete keys or other "
-                "files, or enlarge the volume"
-            )
-        elif capacity and (is_soon or free < min(DISK_FREE_RATIO_MIN * capacity, DISK_FREE_BYTES_ENOUGH)):
-            when = "when it is full" if seconds is None else f"in {rough_duration(seconds)} at this rate"
-            yield f"node {node} has {free / capacity:.0%} of its disk free, and refuses writes {when}"
-        if needed := vitals.get("join_needs_bytes"):
-            yield (
-                f"node {node} needs {needed / 1e6:,.0f} MB of free disk space to merge a large key that it has "
-                "received: delete keys or other files, or enlarge the volume"
-            )
-        if vitals.get("expired_bytes", 0) >= EXPIRED_BYTES_MIN:
-            outlook = "is not filling" if seconds is None else f"will be full in {rough_duration(seconds)} at this rate"
-            yield (
-                f"node {node} has {vitals['expired_bytes'] / 1e6:,.0f} MB of expired data that waits for the return or "
-                f"removal of {', '.join(vitals['expiry_waits_for'])}; its disk {outlook}"
-            )
-
-
-def _damage(status: Any) -> Iterator[str]:
-    for node, vitals in _vitals(status):
-        yield from (f"node {node} has damaged data: {text}" for text in vitals.get("damage", ()))
-
-
-def _memory(status: Any) -> Iterator[str]:
-    for node, vitals in _vitals(status):
-        used, limit = vitals["memory_bytes"], vitals["memory_limit_bytes"]
-        if used and limit and used > MEMORY_RATIO_MAX * limit:
-            largest = sorted(vitals.get("memory_uses", {}).items(), key=lambda use: -use[1])[:3]
-            named = "".join(f", {size / limit:.0%} for {name}" for name, size in largest)
-            yield f"node {node} uses {used / limit:.0%} of its memory limit{named}"
-
-
-def _backup(status: Any) -> Iterator[str]:
-    import msgspec  # too slow for --help
-
-    from everwrite.server.common.settings.coverage import Gap, gaps_by_holders
-
-    age = backup_age_seconds(status)
-    if age is not None and any(0 < vitals["backup_max_age_seconds"] < age for _, vitals in _vitals(status)):
-        yield f"the last backup is {rough_duration(age)} old: run `everwrite backup`, or raise backup_max_age_seconds"
-    reported: Any = next((vitals["backup_gaps"] for _, vitals in _vitals(status) if vitals.get("backup_gaps")), [])
-    for regions, names in gaps_by_holders(msgspec.convert(reported, list[Gap])).items():
-        yield f"no recent backup has the keys of {names}. Run `everwrite backup` at a node of {regions}"
-
-
-OPTIONAL_CHECKS: Final[dict[str, Callable[[Any], Iterator[str]]]] = {
-    "configuration": _configuration,
-    "residency": _residency,
-    "erasure": lambda status: iter(status.get("erasures", ())),
-    "errors": _errors,
-    "clients": _clients,
-    "disk": _disk,
-    "memory": _memory,
-    "backup": _backup,
-    "sharing": _sharing,
-    "failover": _reported("failover_problems"),
-    "takeover": _reported("takeovers"),
-    "lost": _reported("lost_writes"),
-}
+def problem_fields(found: Sequence[Occurrence]) -> dict[str, object]:
+    """The fields in which `GET /v1/cluster` and `everwrite status` give problems as JSON."""
+    return {
+        "problems": list(map(str, found)),
+        "problem_details": [
+            {"name": problem.name, "severity": problem.severity, "cause": cause, "advice": advice}
+            for problem, cause, advice in found
+        ],
+        "failing_checks": [*dict.fromkeys(each.problem.check for each in found if each.problem.check)],
+    }

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from everwrite.crdt.database_keys import database_number, database_of, database_prefix, reserved_range_end
+from everwrite.server.common.util.callers import Caller
 from everwrite.server.common.util.stalls import CAUSES
 from everwrite.server.services.inspection.big_keys import BigKeys, Scan
 from everwrite.util.json_bytes import shown_bytes
@@ -32,11 +33,14 @@ class Workload:
     """Each result has `items`, and the `missing` nodes that did not answer. `visible` applies the user's ACL."""
 
     def __init__(
-        self, inspector: Inspector, monitor: Monitor, big_keys: BigKeys, slow_log: Callable[[], Iterable[object]]
+        self, inspector: Inspector, monitor: Monitor, big_keys: BigKeys, slow_log: Callable[[], Iterable[list[Any]]]
     ) -> None:
         self._inspector = inspector
         inspector.topics |= {
-            "slow_log": lambda: list(islice(slow_log(), ITEMS_MAX)),
+            "slow_log": lambda: [entry[:-1] for entry in islice(slow_log(), ITEMS_MAX)],
+            # Topics of their own, because release 0.4 reads the others with a fixed length.
+            "slow_log_clients": lambda: {entry[0]: entry[-1] for entry in islice(slow_log(), 2 * ITEMS_MAX)},
+            "hot_key_clients": lambda: {key: monitor.key_clients.of_key(key) for _, key in monitor.hot_keys()},
             "stalls": lambda: monitor.stalls()[-ITEMS_MAX:],
             "hot_keys": monitor.hot_keys,
             "big_keys": lambda: big_keys.scan,
@@ -46,6 +50,7 @@ class Workload:
             # An entry does not say in which database its command ran, so only the command's name is left.
             "slow_log": lambda log, _hides: [(*each[:3], each[3][:1], *each[4:]) for each in log],
             "hot_keys": lambda hot, hides: [each for each in hot if not hides(each[1])],
+            "hot_key_clients": lambda clients, hides: {key: each for key, each in clients.items() if not hides(key)},
         }
         inspector.redactions["big_keys"] = inspector.redactions["scan_big_keys"] = _redact_scan
 
@@ -54,12 +59,16 @@ class Workload:
         answers, missing = await self._inspector.gather("slow_log", list[_SlowEntry])
         entries = [(node, entry) for node, log in sorted(answers.items()) for entry in log]
         entries.sort(key=lambda each: -each[1][1])
+        callers, _ = await self._inspector.gather("slow_log_clients", dict[int, Caller])
+        unknown = Caller.parse(b"")
         items = [
             {
                 "node": node, "at_ms": 1000 * seconds, "duration_seconds": microseconds / 1e6,
                 "command": [shown_bytes(each) for each in words], "client": address, "client_name": name,
+                "client_user": caller.user, "client_node": caller.node or node * bool(caller.user),
             }
-            for node, (_, seconds, microseconds, words, address, name) in entries[:ITEMS_MAX]
+            for node, (number, seconds, microseconds, words, address, name) in entries[:ITEMS_MAX]
+            for caller in (callers.get(node, {}).get(number, unknown),)
         ]  # fmt: skip
         return {"items": items, "missing": missing}
 
@@ -76,15 +85,26 @@ class Workload:
         ]  # fmt: skip
         return {"items": items, "missing": missing}
 
-    async def hot_keys(self, visible: _Visible) -> dict[str, Any]:
-        """The most used keys of the cluster in the last minute."""
+    async def hot_keys(self, visible: _Visible, *, with_clients: bool) -> dict[str, Any]:
+        """The most used keys of the cluster in the last minute. Without `with_clients`, their `clients` are empty."""
         answers, missing = await self._inspector.gather("hot_keys", list[tuple[float, bytes]])
         rates, nodes = Counter[bytes](), dict[bytes, list[str]]()
         for node, hot in sorted(answers.items()):
             for rate, key in hot:
                 rates.update({key: rate})
                 nodes.setdefault(key, []).append(node)
-        ranked = ((key, {"per_second": rate, "nodes": nodes[key]}) for key, rate in rates.most_common())
+        callers = (
+            (await self._inspector.gather("hot_key_clients", dict[bytes, list[Caller]]))[0] if with_clients else {}
+        )
+
+        def clients(key: bytes) -> list[dict[str, str]]:
+            found = (each._replace(node=each.node or node) for node in callers for each in callers[node].get(key, ()))
+            return [each._asdict() for each in dict.fromkeys(found)]
+
+        ranked = (
+            (key, {"per_second": rate, "nodes": nodes[key], "clients": clients(key)})
+            for key, rate in rates.most_common()
+        )
         return {"items": _items(ranked, visible), "missing": missing}
 
     async def big_keys(self, visible: _Visible, *, start: bool) -> dict[str, Any]:

@@ -45,7 +45,7 @@ Respond = Callable[[Reply | Exception], None]
 class FastPath(Protocol):
     """Serves complete requests with callbacks instead of a task."""
 
-    def start(self, request: ParsedRequest, certified: bool, host: str, respond: Respond, /) -> bool:
+    def start(self, request: ParsedRequest, certified: bool, address: str, respond: Respond, /) -> bool:
         """Take a request, and call `respond` once, now or later. False: nothing was done; the application gets it."""
         ...
 
@@ -55,7 +55,7 @@ class FastPath(Protocol):
 
 
 class _NoFastPath:
-    def start(self, _request: ParsedRequest, _certified: bool, _host: str, _respond: Respond, /) -> bool:
+    def start(self, _request: ParsedRequest, _certified: bool, _address: str, _respond: Respond, /) -> bool:
         return False
 
     def flush(self) -> None:

@@ -101,7 +101,8 @@ def cluster_routes(node: ClusterNode) -> list[Route]:
 
     async def hot_keys(request: Request) -> Response:
         """List the most used keys of the last minute."""
-        return json_response(await node.workload.hot_keys(visible(request)))
+        sees_clients = node.access.policy.check(request.scope[USER_KEY], [b"SLOWLOG", b"GET"], None) is None
+        return json_response(await node.workload.hot_keys(visible(request), with_clients=sees_clients))
 
     async def big_keys(request: Request) -> Response:
         """List the largest keys that the last scan of this region has found."""

@@ -26,7 +26,7 @@ cdef class FastLane:
     cdef public bint closing            # the connection's last response has been written
     cdef public double renew_at         # when to move the deadline of an idle connection again
     cdef public object on_response      # wakes the connection's task, if that waits outside the lobby
-    cdef object server, lobby, wire, place, on_failure, offer, responder, host
+    cdef object server, lobby, wire, place, on_failure, offer, responder, address
     cdef dict responses
     cdef bytes response                 # that waits for the end of the lobby's round
     cdef RequestParser parser
@@ -36,7 +36,8 @@ cdef class FastLane:
 
     def __cinit__(self, server, wire, place, on_failure):
         self.server, self.lobby, self.wire, self.place, self.on_failure = server, server.lobby, wire, place, on_failure
-        self.offer, self.responder, self.host = server.fast_path.start, self.respond, place.host
+        self.offer, self.responder = server.fast_path.start, self.respond
+        self.address = "{}:{}".format(*wire.client or ("unknown", 0))
         self.responses = server.counters.responses
         self.parser = wire.parser
         self.keep_alive_seconds = server.limits.keep_alive_seconds
@@ -100,7 +101,7 @@ cdef class FastLane:
             return False
         self.request, self.place.serving = request, True
         try:
-            if self.offer(request, self.wire.certified, self.host, self.responder):
+            if self.offer(request, self.wire.certified, self.address, self.responder):
                 return True
         except Exception as error:
             self.respond(error)

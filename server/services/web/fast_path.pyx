@@ -12,6 +12,7 @@ from everwrite.server.services.web.parser cimport ParsedRequest
 from functools import partial
 
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.callers import CALLER, http_caller
 from everwrite.server.requests.quorum.admission_queue import BUSY
 from everwrite.server.requests.quorum.error_replies import error_reply as command_error
 from everwrite.server.requests.quorum.rpc import no_answer
@@ -56,6 +57,7 @@ cdef class _Request:
     cdef ParsedRequest request
     cdef list segments
     cdef object operation, user, respond, execution
+    cdef bytes caller
 
     def __call__(self, bytes reply not None):
         try:
@@ -95,7 +97,11 @@ cdef class _Request:
 
     cdef bint submit(self, command) except -1:
         self.path.submitted = True
-        return self.path.node.intake.submit(command, self.execution.level, self, cached=self.execution.cached)
+        previous = CALLER.set(self.caller)
+        try:
+            return self.path.node.intake.submit(command, self.execution.level, self, cached=self.execution.cached)
+        finally:
+            CALLER.reset(previous)
 
 
 @cython.final
@@ -127,7 +133,7 @@ cdef class DataFastPath:
             self.submitted = False
             self.node.intake.flush()
 
-    def start(self, ParsedRequest request not None, bint certified, host, respond):
+    def start(self, ParsedRequest request not None, bint certified, str address, respond):
         """Begin a complete request, unless it needs the application; see `adapter.FastPath`."""
         cdef _Request begun
         cdef bytes key
@@ -146,7 +152,7 @@ cdef class DataFastPath:
         if self.crowded < 0:
             self.crowded = self.gate.crowded
         if self.crowded:
-            return self._refuse_if_overloaded(key, host, respond)
+            return self._refuse_if_overloaded(key, address.rpartition(":")[0], respond)
         if self.shedding.is_low(key):
             return False
         user = self._user_of(request, certified)
@@ -155,6 +161,7 @@ cdef class DataFastPath:
         begun = _Request.__new__(_Request)
         begun.path, begun.request, begun.segments = self, request, segments
         begun.operation, begun.user, begun.respond = operation, user, respond
+        begun.caller = http_caller(address.encode(), user)
         if self._take_shortcut(begun, key):
             return True
         first = begun.begin()
@@ -194,5 +201,5 @@ cdef class DataFastPath:
         if level >= OF_REGIONS:
             return False
         self.submitted = True
-        self.submit(text, level, self.timeout_seconds, begun)
+        self.submit(text, level, self.timeout_seconds, begun, caller=begun.caller)
         return True

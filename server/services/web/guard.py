@@ -16,6 +16,7 @@ from everwrite.server.commands.auth.directory import NO_PASSWORD
 from everwrite.server.commands.auth.logins import TooManyLogins
 from everwrite.server.commands.auth.policy import denial_text
 from everwrite.server.commands.auth.rules import DEFAULT
+from everwrite.server.common.util.callers import CALLER, http_caller
 from everwrite.server.services.web.adapter import CERTIFIED_KEY
 from everwrite.server.services.web.bodies import error_response
 from everwrite.server.services.web.error_responses import ApiError
@@ -211,6 +212,8 @@ class Guard:
             access.audit.denied(user, client, "http", *denial)
             return error_response(403, "forbidden", denial_text(user, *denial).removeprefix("NOPERM "))
         scope[USER_KEY], scope[AUTHORIZE_KEY] = user, partial(self.authorize, client=client, database=database)
+        # The task serves only this connection.
+        CALLER.set(http_caller(client.encode(), user) if scope["path"].startswith(_WITH_KEYS) else b"")
         if command == ADMIN and method not in ("GET", "HEAD"):
             access.audit.acted(user, client, b"%s %s" % (method.encode(), scope["raw_path"]))
         return None

@@ -24,6 +24,8 @@ from everwrite.server.common.settings.version import software_version
 from everwrite.server.replication.leadership.leadership import Leadership
 from everwrite.server.requests.conflicts.unsafe_sharing import Sharing
 from everwrite.server.services.inspection.cluster_status import Vitals
+from everwrite.server.services.inspection.inspector import Inspector
+from everwrite.server.services.inspection.problems import PROBLEMS
 from everwrite.server.services.web.adapter import HttpStatistics
 
 __all__ = ["CONTENT_TYPE", "FAMILIES", "Family", "MeasuredNode", "render"]
@@ -145,6 +147,8 @@ class MeasuredNode(Protocol):
     @property
     def monitor(self) -> MeasuredMonitor: ...
     @property
+    def inspector(self) -> Inspector: ...
+    @property
     def missed_writes(self) -> Callable[[], Mapping[str, int]]: ...
     def status(self) -> Mapping[str, Any]: ...
 
@@ -205,12 +209,14 @@ PEER_ERRORS = _counter(
 REPLIES = _counter("client_replies", "Replies to this node's Redis clients and HTTP data requests.")
 ERRORS = _counter("client_errors", "Errors in those replies, by Redis error code or as HTTP_<status>.", "code")
 
+PROBLEM = _gauge("problem", "1 while the node finds this problem; for those that no other metric shows.", "problem")
+
 # By field of `Vitals`.
 VITALS: Final[Mapping[str, Family]] = {
     "disk_free_bytes": _gauge("disk_free_bytes", "Available space on the file system of the data directory."),
     "disk_headroom_bytes": _gauge("disk_headroom_bytes", "Data that still fits before the disk's reserve."),
     "disk_full_seconds": _gauge(
-        "disk_full_seconds", "Time until the headroom is used up, at the rate of the last ten minutes, if it shrinks."
+        "disk_full_seconds", "Time until the headroom is used up, at the rate of the last hour, if it shrinks."
     ),
     "disk_capacity_bytes": _gauge("disk_capacity_bytes", "Size of the file system of the data directory."),
     "expired_bytes": _gauge("expired_bytes", "Estimated size of the expired keys that wait for an absent node."),
@@ -550,6 +556,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     LATENCY,
     REPLIES,
     ERRORS,
+    PROBLEM,
     *VITALS.values(),
     *FRONTEND.values(),
     *CACHE.values(),
@@ -595,6 +602,8 @@ class _NodeCollector(Collector):
         yield from _node(status)
         yield from _frontend(self.node.frontend)
         yield from _monitor(self.node.monitor)
+        found = {each.problem.name for each in self.node.inspector.own_problems()}
+        yield from _labelled(PROBLEM, (((each.name,), each.name in found) for each in PROBLEMS if each.is_exported))
         yield from _labelled(FORWARDED, (((name,), count) for name, count in self.node.forwarded.items()))
         forwarder = self.node.forwarder
         yield from _labelled(HOME_WRITES, (((name,), count) for name, count in forwarder.writes.items()))

@@ -9,14 +9,12 @@ from typing import Any
 import click
 
 from everwrite.server.tools.cmdline.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.options import echo_line, output_option, shown_time
-from everwrite.util.quantities import plural
+from everwrite.server.tools.cmdline.options import echo_line, output_option
+from everwrite.server.tools.cmdline.status import EVENTS_SHOWN, event_line
 
 __all__ = ["health"]
 
 WATCH_SECONDS = 0.5
-EVENTS_SHOWN = 10
-HEARD_SECONDS = 1.0
 
 
 @click.command(hidden=True)
@@ -60,17 +58,5 @@ def _why(region: Any) -> str:
 def _tell_event(event: Any, output: str) -> None:
     if output == "json":
         click.echo(json.dumps(event))
-        return
-    why = "; ".join(event["reasons"]) or event["signal"]
-    if "missed" in event:  # no change of its state
-        echo_line(f"{shown_time(event['at_ms'])} {event['region']}: {event['signal']}: {why}")
-        return
-    lag, behind = event.get("lag_seconds") or 0.0, ""
-    # One that was heard a moment ago still sends what it has.
-    if lag >= HEARD_SECONDS:
-        behind = f"; its writes of the last {lag:.1f} s may be missing until it recovers"
-    lacking = [
-        f"{each['node']} lacks {plural(each['changes'], 'change')}" for each in event.get("lag", ()) if each["changes"]
-    ]
-    behind += f" ({', '.join(lacking)})" if lacking else ""
-    echo_line(f"{shown_time(event['at_ms'])} {event['region']} is {event['after']}: {why}{behind}")
+    else:
+        echo_line(event_line(event))

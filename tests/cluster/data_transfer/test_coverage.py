@@ -36,7 +36,7 @@ def test_regions_share_a_destination_and_the_status_names_the_one_that_is_missin
     cluster.command("r1", 0, "SET", "us:1", "value")
     cluster.must("backup", "shop", "--keep=1", at="r0")
     assert eventually(problems) == [
-        "no recent backup has the keys of bucket us:. Run `everwrite backup` at a node of r1"
+        "no recent backup has the keys of bucket us:. Next: run `everwrite backup DEST` at a node of r1"
     ]
     assert cluster.tool("backups", "check", "shop")[0] == 1
     assert "deleted" not in cluster.must("backup", "shop", "--keep=1", at="r1")

@@ -76,6 +76,10 @@ function events(list) {
   ]));
 }
 
+const problem = ({ name, severity, cause, advice }) => h("p", { class: "notice" },
+  name && pill(severity === "critical" ? "bad" : "warn", name), h("span", { class: "wrap" }, cause),
+  advice ? h("strong", { class: "wrap" }, `Next: ${advice}`) : null);
+
 const operations = (list) => table(["Operation", "Phase", ">Done", "Waits for", "Can be cancelled"], list.map((each) => [
   [h("code", {}, each.id), h("small", { class: "wrap" }, each.subject)], each.phase, `${each.done} of ${each.total}`,
   Object.entries(each.waiting_for).map(([node, doing]) => h("div", { class: "wrap" }, `${node}: ${doing}`)),
@@ -87,9 +91,10 @@ export const overview = {
     const { cluster, history } = state;
     renderLab(state);
     render(byId("tiles"), tiles(cluster, history.latest), vitalTiles(cluster));
-    const notices = [...cluster.problems, cluster.upgrade?.notice].filter(Boolean);
+    const upgrade = cluster.upgrade?.notice;
+    const notices = [...cluster.problem_details, ...(upgrade ? [{ cause: upgrade }] : [])];
     byId("problems").parentElement.hidden = notices.length === 0;
-    render(byId("problems"), notices.map((text) => h("p", { class: "notice" }, text)));
+    render(byId("problems"), notices.map(problem));
     byId("operations").parentElement.hidden = cluster.operations.length === 0;
     render(byId("operations"), operations(cluster.operations));
     drawMap(byId("map"), cluster, history.latest?.rates, (one, other) => isCut(state.lab, one, other));

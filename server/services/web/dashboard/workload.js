@@ -14,6 +14,9 @@ const forbidden = new Set();
 const wrapped = (text) => h("code", { class: "wrap" }, text);
 const nodeName = (name) => name.split("/").at(-1);
 
+const client = ({ address, name, user, node }) => h("div", {}, address === "forwarded:0" ? "a node" : address,
+  h("small", { class: "wrap" }, [name, user && `user ${user}`, node && `at ${nodeName(node)}`].filter(Boolean).join(", ")));
+
 function keyCell({ key, database }) {
   const name = wrapped(preview(key, CHARACTERS_MAX));
   return [h("a", { href: keyLink(fromJson(key), database) }, name), database > 0 && h("small", {}, `database ${database}`)];
@@ -32,8 +35,9 @@ function errors(nodes) {
 
 function hotKeys({ items }) {
   if (items.length === 0) return empty("No key stands out.");
-  return table(["Key", "Served by", ">Accesses/s"],
-    items.map((item) => [keyCell(item), item.nodes.map(nodeName).join(", "), rate(item.per_second)]));
+  return table(["Key", "Served by", "Clients", ">Accesses/s"], items.map((item) => [
+    keyCell(item), item.nodes.map(nodeName).join(", "), item.clients.map(client), rate(item.per_second),
+  ]));
 }
 
 function bigKeys({ items, progress, started_at_ms: startedAt, errors: failed }) {
@@ -54,7 +58,7 @@ function slowLog({ items }) {
     return [
       time(item.at_ms), nodeName(item.node), duration(item.duration_seconds),
       wrapped(command.length > CHARACTERS_MAX ? `${command.slice(0, CHARACTERS_MAX)}\u2026` : command),
-      [item.client === "forwarded:0" ? "another node or HTTP" : item.client, h("small", {}, item.client_name)],
+      client({ address: item.client, name: item.client_name, user: item.client_user, node: item.client_node }),
     ];
   }));
 }

@@ -14,7 +14,6 @@ from everwrite.server.commands.auth.logins import Logins
 from everwrite.server.common.settings.config import load
 from everwrite.server.common.util.fair_shares import EVENTS_MIN
 from everwrite.server.services.admin import access
-from everwrite.server.services.inspection.problems import problems_of
 from tests.server.commands.auth.conftest import PASSWORD, running
 from tests.support import eventually
 from tests.support.differential import decode
@@ -243,4 +242,5 @@ def test_an_old_password_keeps_no_http_connection_and_is_named_by_the_status(sec
             sock.sendall(b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer outdated:old\r\n\r\n")
             assert b"".join(iter(partial(sock.recv, 4096), b"")).startswith(b"HTTP/1.1 401 ")
     status = json.loads(secured.http("GET", "/v1/cluster", "admin")[1])
-    assert any("logins failed" in each and "127.0.0.7 as user 'outdated' (10)" in each for each in problems_of(status))
+    problems = status["problems"]
+    assert any("logins failed" in each and "127.0.0.7 as user 'outdated' (10)" in each for each in problems)

@@ -103,7 +103,7 @@ def test_only_failed_data_requests_count_over_http(server):
 def test_failing_calls_are_a_problem(server):
     pipeline(server, [("SET", "k", "v")] * 28 + [("LLEN", "k")] * 71)
     problem = "node local-0 answered 71% of its requests with errors in the last minute: 71 WRONGTYPE"
-    eventually(lambda: problem in get(server)["problems"])
+    eventually(lambda: problem in [each["cause"] for each in get(server)["problem_details"]])
     assert get(server)["expected_error_codes"] == ["NOSCRIPT", "BUSYGROUP"]
     assert b'everwrite_client_errors_total{code="WRONGTYPE"}' in server.http("GET", "/metrics", "admin")[1]
 

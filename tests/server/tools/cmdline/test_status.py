@@ -6,7 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from everwrite.errors import UnreachableError
-from everwrite.server.services.inspection.cluster_status import Link, NodeReport, RingSummary, Vitals, summarize
+from everwrite.server.services.inspection.cluster_status import (
+    Backlog,
+    Link,
+    Margins,
+    NodeReport,
+    RingSummary,
+    Vitals,
+    summarize,
+)
 from everwrite.server.tools.cmdline import status
 from tests.server.tools.cmdline.test_cli import Command
 
@@ -20,13 +28,13 @@ WELL = NodeReport(
 )  # fmt: skip
 
 
-def cluster(us=WELL, state="healthy", reasons=()):
+def cluster(us=WELL, state="healthy", reasons=(), eu=WELL):
     health = [{"region": "eu", "state": "healthy"}, {"region": "us", "state": state, "reasons": list(reasons)}]
     return {
         "cluster": "shop",
         "node": "eu-0",
         "at_ms": 10**9,
-        **summarize(health, {"eu/eu-0": WELL, "us/us-0": us}, {"us": (4.0, 2)}),
+        **summarize(health, {"eu/eu-0": eu, "us/us-0": us}, {"us": (4.0, 2)}),
     }
 
 
@@ -52,16 +60,17 @@ def test_a_lost_region_is_listed_with_its_rpo(run):
         """\
 cluster shop, as seen by eu-0
 
-region  state      nodes ready  RPO
-eu      healthy    1/1          0.2 s
-us      unhealthy  0/1          4.0 s
+region  state      for  nodes ready  RPO
+eu      healthy    -    1/1          0.2 s
+us      unhealthy  -    0/1          4.0 s
 
-node  address  state        version  uptime  keys  disk    clients  partitions  leads
-eu-0  h:7379   ready        0.2.0    2 h     12    2.5 MB  3        16          16
-us-0  -        unreachable  -        -       -     -       -        -           -
+node  address  state        version  uptime  keys  disk    clients  partitions  leads  store
+eu-0  h:7379   ready        0.2.0    2 h     12    2.5 MB  3        16          16     -
+us-0  -        unreachable  -        -       -     -       -        -           -      -
 
-node us-0 does not report: no connection
-region us is unhealthy: eu finds it \\x1b[2Jdown
+node us-0 does not report: no connection. Next: start us-0, or restore its network. If it is gone for good, \
+replace the node or expel its region
+region us is unhealthy: eu finds it \\x1b[2Jdown. Next: start us-0
 """,
         "",
     )
@@ -81,7 +90,8 @@ region us is unhealthy: eu finds it \\x1b[2Jdown
 )
 def test_a_problem_fails_the_check(run, changes, problem):
     code, out, _ = run([cluster(replace(WELL, **changes))], "--wait=0", "--output=json")
-    assert (code, json.loads(out)["problems"]) == (1, [problem])
+    (found,) = json.loads(out)["problem_details"]
+    assert (code, json.loads(out)["problems"]) == (1, [f"{problem}. Next: {found['advice']}"])
 
 
 def test_waiting_outlasts_a_node_that_is_starting(run):
@@ -98,7 +108,7 @@ def test_waiting_outlasts_a_node_that_is_starting(run):
         ("errors", Vitals(replies=9, errors={"ERR": 9}), None),
         ("errors", Vitals(replies=10_000, errors={"ERR": 100, "NOSCRIPT": 5000}), None),
         ("disk", Vitals(disk_free_bytes=0, disk_capacity_bytes=10**12), "has 0% of its disk free"),
-        ("disk", Vitals(disk_refuses="local"), "refuses writes that add data: delete"),
+        ("disk", Vitals(disk_refuses="local"), "refuses writes that add data. Next: delete"),
         ("disk", Vitals(disk_refuses="all"), "also replicated ones"),
         ("disk", Vitals(join_needs_bytes=4_400_000_000), "needs 4,400 MB of free disk space to merge a large key"),
         ("disk", Vitals(disk_free_bytes=1, disk_capacity_bytes=20, disk_full_seconds=9000), "writes in 2 h"),
@@ -119,7 +129,7 @@ def test_waiting_outlasts_a_node_that_is_starting(run):
         ("memory", Vitals(memory_bytes=80, memory_limit_bytes=100), None),
         ("backup", Vitals(backup_at_ms=1, backup_max_age_seconds=60), "the last backup is 11 d old"),
         ("backup", Vitals(backup_at_ms=1), None),
-        ("backup", Vitals(backup_max_age_seconds=60), None),
+        ("backup", Vitals(backup_max_age_seconds=60), "no recorded backup"),
     ],
 )
 def test_vital_signs_are_checked_unless_ignored(run, check, vitals, problem):
@@ -144,7 +154,7 @@ def test_a_plain_wait_fails_for_a_node_that_lacks_writes(run):
 
 def test_a_missing_link_between_nodes_is_a_problem_unless_its_author_is_down(run):
     code, out, _ = run([cluster(replace(WELL, missing_links=["eu/eu-0", "eu/eu-1"]))], "--wait=0")
-    assert (code, out.splitlines()[-1]) == (1, "node us/us-0 has no link to eu/eu-0")
+    assert (code, out.splitlines()[-1].partition(". Next")[0]) == (1, "node us/us-0 has no link to eu/eu-0")
     assert run([cluster(replace(WELL, missing_links=["eu/eu-1"]))], "--wait=0")[0] == 0
 
 
@@ -155,3 +165,66 @@ def test_an_older_node_gets_a_warning_that_checks_are_missing(run):
     code, _, warning = run([found], "--strict", "--wait=0")
     assert code == 0
     assert warning.startswith("warning: eu-0 runs an older release, which leaves out checks")
+
+
+BUSY, STARVED = Margins(loop_running=0.95), Margins(loop_running=0.2, loop_waiting=0.75)
+
+
+@pytest.mark.parametrize(
+    ("backlog", "sender", "receiver", "said"),
+    [
+        ({"rate_limit": 1000}, Margins(), BUSY, "link_bytes_per_second of 1,000 allows. Next: raise"),
+        ({"connected": False, "error": "refused"}, BUSY, BUSY, "the link is down (refused)"),
+        ({"connected": False, "error_cause": "peer_clock_drift"}, Margins(), Margins(), "differs too much"),
+        ({}, Margins(spare_replicas=-1, absent_replicas=["eu-1"]), Margins(), "no quorum to commit"),
+        ({"unacked_bytes": 1 << 22}, BUSY, STARVED, "the receiver us-0 is short of CPU"),
+        ({"unacked_bytes": 1 << 22}, Margins(), STARVED, "Next: give us-0 more cores"),
+        ({"unsent_changes": 9}, BUSY, BUSY, "the sender eu-0 is short of CPU"),
+        ({"unacked_bytes": 99}, Margins(), Margins(fsync_seconds=0.7), "an fsync takes 0.7 s at us-0"),
+        ({"unacked_bytes": 99}, Margins(), Margins(paused_logs=["eu"]), "us-0 has paused the log"),
+        ({"resync_progress": 0.5}, Margins(), Margins(), "resync, 50% done"),
+        ({"unacked_bytes": 1 << 22}, Margins(), Margins(), "the network is too slow"),
+        ({}, Margins(), Margins(), "neither end reports a cause"),
+    ],
+)
+def test_lag_is_blamed_on_its_cause_and_not_on_the_region_that_it_degrades(run, backlog, sender, receiver, said):
+    eu = replace(WELL, margins=sender, backlogs=[Backlog(to="us", seconds=20, **backlog)])
+    late = "us/us-0: writes made in eu in the last 20 s, 5 changes or more, may be missing"
+    code, out, _ = run([cluster(replace(WELL, margins=receiver), "degraded", [late], eu)], "--wait=0")
+    assert (code, "region us is" in out) == (1, False)
+    assert out.splitlines()[-1].startswith("replication from eu to us is 20 s behind: ")
+    assert said in out.splitlines()[-1]
+
+
+def test_clocks_that_drift_apart_are_reported_before_they_stop_replication(run):
+    for ahead_ms, said in ((200, "no problems"), (300, "the clock of eu/eu-0 is 300 ms ahead of that of us-0")):
+        margins = Margins(clocks_ahead_ms={"eu/eu-0": ahead_ms}, clock_drift_ms_max=500)
+        assert said in run([cluster(replace(WELL, margins=margins))])[1]
+
+
+def test_the_status_has_cpu_use_stores_expelled_nodes_and_events(run):
+    members = [
+        {"region": "eu", "nodes": [{"node": "eu-0", "store": "00000000abcd", "state": "connected"}]},
+        {"region": "ap", "nodes": [{"node": "ap-0", "store": None, "state": "expelled"}]},
+    ]
+    event = {"at_ms": 10**9, "region": "us", "after": "healthy", "signal": "all is well", "reasons": []}
+    us = replace(WELL, vitals=Vitals(), margins=Margins(cpu_cores=1.2, loop_running=0.5))
+    out = run([cluster(us) | {"members": members, "events": [event]}])[1]
+    for text in ("120% (50%)", "00000000abcd", "expelled: ap/ap-0", "us is healthy: all is well"):
+        assert text in out
+
+
+def test_a_watch_prints_a_problem_once_when_it_begins_and_when_it_ends(run):
+    def using(used):
+        return cluster(replace(WELL, vitals=Vitals(memory_bytes=used, memory_limit_bytes=100))) | {"events": []}
+
+    class Answers(list):
+        def pop(self, index):
+            if not self:
+                raise KeyboardInterrupt
+            return super().pop(index)
+
+    _, out, _ = run(Answers([using(50), using(95), None, using(96), using(50)]), "--watch")
+    began, ended = out.partition("no problems\n")[2].splitlines()
+    assert "uses 95% of its memory limit. Next: " in began
+    assert ended.endswith("ended: node us-0 uses 96% of its memory limit")

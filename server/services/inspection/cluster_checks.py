@@ -1,0 +1,198 @@
+"""The checks of the cluster as a whole: its nodes, quorums, regions, links, configuration and backups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from everwrite.server.services.inspection.findings import Finding, described, each_node, rough_duration
+from everwrite.server.services.inspection.lag_checks import lag_source
+from everwrite.util.quantities import plural
+
+# A new cluster gets this long for its first backup.
+FIRST_BACKUP_SECONDS: Final = 3600
+# By the cause with which a link has ended, where that is not the network.
+_LINK_ADVICE: Final = {
+    "disk_full": "free or enlarge the full disks in {}",
+    "clock_drift": "correct the system clocks, for example with NTP",
+    "descriptors": "raise the limit of open files",
+}
+
+
+def backup_age_seconds(status: Any) -> float | None:
+    """The age of the newest complete backup; None if no node knows of one."""
+    newest = max((vitals["backup_at_ms"] or 0 for _, vitals in each_node(status, "vitals")), default=0)
+    return max(0.0, (status["at_ms"] - newest) / 1000) if newest else None
+
+
+def _absent(status: Any, region: str) -> str:
+    return ", ".join(node["node"] for node in status["nodes"] if node["region"] == region and not node["reachable"])
+
+
+def nodes_down(status: Any) -> Iterator[Finding]:
+    """Nodes that do not report."""
+    for node in status["nodes"]:
+        if not node["reachable"]:
+            yield Finding(f"node {node['node']} does not report: {node['error']}", node=node["node"])
+
+
+def nodes_not_ready(status: Any) -> Iterator[Finding]:
+    """Nodes that run, but cannot serve."""
+    for node in status["nodes"]:
+        if node["reachable"] and node["reasons"]:
+            absent = _absent(status, node["region"])
+            cause = f"node {node['node']} is not ready: {'; '.join(node['reasons'])}"
+            yield Finding(cause, absent and f"start {absent}")
+
+
+def _weakest(status: Any) -> Iterator[tuple[str, str, int, str]]:
+    """For each region with absent replicas: its node with the fewest to spare, that number, and the absent ones."""
+    found: dict[str, tuple[int, str, str]] = {}
+    for node in status["nodes"]:
+        if (margins := node.get("margins")) and margins["absent_replicas"]:
+            seen = margins["spare_replicas"], node["node"], ", ".join(margins["absent_replicas"])
+            found[node["region"]] = min(seen, found.get(node["region"], seen))
+    return ((region, node, spare, absent) for region, (spare, node, absent) in found.items())
+
+
+def quorums(status: Any) -> Iterator[Finding]:
+    """Regions in which a node has no quorum."""
+    for region, node, spare, absent in _weakest(status):
+        if spare < 0:
+            yield Finding(f"node {node} has no quorum in region {region} without {absent}", nodes=absent)
+
+
+def margins(status: Any) -> Iterator[Finding]:
+    """Majorities that one more failure would end."""
+    for region, _, spare, absent in _weakest(status):
+        if spare == 0:
+            yield Finding(f"without {absent}, region {region} loses its quorum if another node fails", nodes=absent)
+    names = [region["region"] for region in status["regions"]]
+    down = [name for name in names if not any(each["reachable"] for each in status["nodes"] if each["region"] == name)]
+    if down and len(names) - len(down) == len(names) // 2 + 1:
+        yield Finding(
+            f"without {', '.join(down)}, GLOBAL_QUORUM, SERIAL and changes of the configuration stop if another "
+            "region fails",
+            nodes=", ".join(_absent(status, name) for name in down),
+        )
+
+
+def leaders(status: Any) -> Iterator[Finding]:
+    """Regions with leaderless partitions."""
+    for region in status["regions"]:
+        if (ring := region["ring"]) and (count := ring["partitions_without_leader"]):
+            absent = _absent(status, region["region"])
+            cause = f"region {region['region']} has no leader for {plural(count, 'partition')}"
+            yield Finding(cause, absent and f"start {absent}")
+
+
+def regions(status: Any) -> Iterator[Finding]:
+    """Regions that are not healthy, for another reason than lag."""
+    for region in status["regions"]:
+        name, state = region["region"], region["state"]
+        # The receiver reports lag, whatever its cause. The check for lag names that.
+        reasons = [each for each in region["reasons"] if not lag_source(status, name, each)]
+        if state == "healthy" or (state == "degraded" and region["reasons"] and not reasons):
+            continue
+        if region.get("declared"):
+            advice = f"run `everwrite region restore {name}` once it can serve again"
+        else:
+            advice = (absent := _absent(status, name)) and f"start {absent}"
+        yield Finding(": ".join(filter(None, [f"region {name} is {state}", "; ".join(reasons)])), advice)
+
+
+def rebalancing(status: Any) -> Iterator[Finding]:
+    """Regions that are moving partitions."""
+    for region in status["regions"]:
+        if (ring := region["ring"]) and (change := ring["change"]):
+            absent = _absent(status, region["region"])
+            yield Finding(
+                f"region {region['region']} is rebalancing: {plural(change['partitions_left'], 'partition')} left, "
+                f"{plural(change['replicas_left'], 'replica')} to copy",
+                absent and f"start {absent}",
+            )
+
+
+def links(status: Any) -> Iterator[Finding]:
+    """Missing connections between running regions or nodes."""
+    reporting = {node["region"] for node in status["nodes"] if node["reachable"]}
+    for link in status["links"]:
+        source, target = link["from"], link["to"]
+        if not link["connected"] and {source, target} <= reporting:
+            error = f": {link['error']}" if link.get("error") else ""
+            advice = _LINK_ADVICE.get(link.get("error_cause", "").removeprefix("peer_"), "").format(target)
+            cause = f"replication from {source} to {target} is interrupted{error}"
+            yield Finding(cause, advice, one=source, other=target)
+    running = {f"{node['region']}/{node['node']}" for node in status["nodes"] if node["reachable"]}
+    for node in status["nodes"]:
+        if authors := ", ".join(each for each in node.get("missing_links", ()) if each in running):
+            name = f"{node['region']}/{node['node']}"
+            yield Finding(f"node {name} has no link to {authors}", one=name, other=authors)
+
+
+def configuration(status: Any) -> Iterator[Finding]:
+    """Obstacles to changing the configuration, and presets that are not applied."""
+    changeable = {each["configuration_changeable"] for _, each in each_node(status, "margins")}
+    if problem := next(filter(None, (node.get("configuration_problem") for node in status["nodes"])), None):
+        yield Finding(f"the configuration cannot be changed: {problem}")
+    elif changeable == {False}:
+        absent = ", ".join(node["node"] for node in status["nodes"] if not node["reachable"])
+        cause = "the configuration cannot be changed: too few of its voters are reachable"
+        yield Finding(cause, f"start {absent}" if absent else "restore the links between them")
+    # Only the node that applies them knows the cause.
+    if problem := max((node.get("preset_problem") or "" for node in status["nodes"]), key=len, default=""):
+        yield Finding(problem)
+
+
+def _awaiting(status: Any, cause: str) -> Finding:
+    """Work that needs every node."""
+    absent = ", ".join(node["node"] for node in status["nodes"] if not node["reachable"])
+    return Finding(cause, absent and f"start {absent}")
+
+
+def missing_writes(status: Any) -> Iterator[Finding]:
+    """Nodes that lack writes which no log will bring."""
+    return (_awaiting(status, each.cause) for each in described("missing_writes")(status))
+
+
+def residency(status: Any) -> Iterator[Finding]:
+    """Residency rules that do not hold yet."""
+    if (found := status.get("residency")) and not found["hold"]:
+        nodes = "".join(f"; {node} is {text}" for node, text in found["pending"].items())
+        yield _awaiting(status, f"the residency rules do not hold yet: phase {found['phase']}{nodes}")
+
+
+def erasures(status: Any) -> Iterator[Finding]:
+    """Unfinished erasures."""
+    return (_awaiting(status, text) for text in status.get("erasures", ()))
+
+
+def sharing(status: Any) -> Iterator[Finding]:
+    """Races between regions, with the clients of their keys."""
+    found = list(described("unsafe_sharing")(status))
+    for each in found:
+        clients = [name for _, known in each_node(status, "racing_clients") for name in known.get(each.cause, ())]
+        each.cause += f". Clients of these keys: {', '.join(dict.fromkeys(clients))}" if clients else ""
+    if any(race["prefix"] for node in status["nodes"] for race in node.get("races", ())):
+        found[-1].cause += ". `everwrite preset races` prints a preset file that ends all reported races"
+    return iter(found)
+
+
+def backups(status: Any) -> Iterator[Finding]:
+    """A backup that is missing, old or incomplete."""
+    import msgspec  # too slow for --help
+
+    from everwrite.server.common.settings.coverage import Gap, gaps_by_holders
+
+    age, vitals = backup_age_seconds(status), [each for _, each in each_node(status, "vitals")]
+    age_max = min(filter(None, (each["backup_max_age_seconds"] for each in vitals)), default=0)
+    uptime = max((node["uptime_seconds"] or 0 for node in status["nodes"]), default=0)
+    if age_max and age is None and uptime > FIRST_BACKUP_SECONDS:
+        yield Finding("the cluster has no recorded backup")
+    if age_max and age is not None and age > age_max:
+        yield Finding(f"the last backup is {rough_duration(age)} old")
+    reported: Any = next((each["backup_gaps"] for each in vitals if each.get("backup_gaps")), [])
+    for holders, names in gaps_by_holders(msgspec.convert(reported, list[Gap])).items():
+        yield Finding(
+            f"no recent backup has the keys of {names}", f"run `everwrite backup DEST` at a node of {holders}"
+        )

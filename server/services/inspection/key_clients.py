@@ -1,0 +1,41 @@
+"""The clients of the keys that a node has sampled, for hot keys and for reports of races."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from everwrite.server.common.util.callers import Caller
+
+__all__ = ["KeyClients"]
+
+CLIENTS_MAX: Final = 3
+PAIRS_MAX: Final = 512
+# As in `CommandStats.take_key_callers`.
+KEY_BYTES_KEPT: Final = 256
+
+
+class KeyClients:
+    """Keeps the last `windows` samples of pairs of a stored key and a caller. `take()` gives the new pairs."""
+
+    def __init__(self, take: Callable[[], Iterable[tuple[bytes, bytes]]], windows: int) -> None:
+        self._take = take
+        self._windows = deque[list[tuple[tuple[bytes, bytes], int]]](maxlen=windows)
+
+    def sample(self) -> None:
+        """Advance the window."""
+        pairs = Counter((key, caller) for key, caller in self._take() if caller)
+        self._windows.append(pairs.most_common(PAIRS_MAX))
+
+    def of_key(self, key: bytes) -> list[Caller]:
+        """The most frequent clients of a stored key."""
+        return self.matching(key[:KEY_BYTES_KEPT].__eq__)
+
+    def matching(self, accepts: Callable[[bytes], object]) -> list[Caller]:
+        """The most frequent clients of the stored keys that a test accepts. It gets the beginning of long ones."""
+        counts = Counter[bytes]()
+        for window in self._windows:
+            for (key, caller), count in window:
+                counts[caller] += count if accepts(key) else 0
+        return [Caller.parse(caller) for caller, _ in (+counts).most_common(CLIENTS_MAX)]

@@ -1,0 +1,1 @@
+"""The problems that `everwrite status` reports, and the clients that diagnostics name."""
