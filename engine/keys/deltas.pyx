@@ -230,12 +230,15 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
     if over:
         # Before the removals, so that who has given the key a newer deadline knows what they are for.
         status = put_deadline_over(&keys.delta, keys.head.expiry_dot)
-        if head_evicted(&keys.head):
+        if keys.expired and head_evicted(&keys.head):
             status |= put_seen(&keys.delta, NULL, 0)    # the mark of an eviction: no extension restores the content
         if keys.expired:
             status |= _put_lifetime_floor(keys)
         if anew and keys.claims is not None:
-            keys.claims.add(EXPIRED_AT if keys.expired else EMPTIED_AT, keys.loaded_key(), keys.clock.last)
+            if keys.expired:
+                keys.claims.add(EXPIRED_AT, keys.loaded_key(), keys.clock.last)
+            if not (keys.expired and head_kind(&keys.head)):
+                keys.claims.add(EMPTIED_AT, keys.loaded_key(), keys.clock.last)
     if keep != Kind.KIND_STRING and keep != Kind.KIND_BITS and head_string_live(&keys.head):
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register(

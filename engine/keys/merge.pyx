@@ -15,10 +15,10 @@ from everwrite.crdt.field_expiry cimport first_indexed
 from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_replacement, join_rows
 from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_SORTED_SET, SPACE_USER, TTL_EVICTED, Collection,
-    Replacement, Row, Sum, TtlWrite, element_add_dot, element_clear, element_key, head_collection, head_context,
-    head_count, head_deadline, head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot,
-    put_expiry_key, reset_row,
+    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_FLAG, KIND_SORTED_SET, SPACE_USER, TTL_EVICTED,
+    Collection, Replacement, Row, Sum, TtlWrite, element_add_dot, element_clear, element_key, head_collection,
+    head_context, head_count, head_deadline, head_decode, head_encode, head_evicted, head_kind, head_row,
+    head_write_dot, put_expiry_key, reset_row,
 )
 from everwrite.crdt.ttl_writes cimport prune_ttl_writes, ttl_setter
 from everwrite.keys.conflicts cimport (
@@ -207,7 +207,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
     cdef Written stood
     cdef Written came
     cdef const uint8_t* start
-    cdef bint own = change.dot.origin == keys.own_origin, first_element = True
+    cdef bint own = change.dot.origin == keys.own_origin, first_element = True, ends_lifetime = False
     seen.rows = NULL
     seen.own = change.dot
     keys.notes.moved = False
@@ -258,6 +258,8 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             status = join_expiry(&keys.head, dot, part.deadline, part.flags)
         elif part.tag == PART_SEEN:
             status = check_override_notice(keys, change, &part)
+            if ends_lifetime and part.dot_count == 0:
+                status = _mark_eviction(keys, change.dot)
             for i in range(part.dot_count):
                 dot = dot_at(part.dots, i)
                 held = head_row(&keys.head, dot.origin)
@@ -265,6 +267,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                     return Status.ERR_MEMORY
                 held.seen = max(held.seen, dot.timestamp)
         elif part.tag == PART_DEADLINE_OVER:
+            ends_lifetime = True
             status = Status.OK if own else note_standing(&keys.notes, keys, part.over, keys.clock.now_ms())
             if status >= 0:
                 status = join_expiry(&keys.head, part.over, 0)
@@ -288,6 +291,19 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             status = _delta_replacement(keys, change, &part)
         if status < 0:
             return status
+
+
+cdef int _mark_eviction(Keyspace keys, Dot removal) noexcept nogil:
+    """Let the state show that an eviction has ended a lifetime, for expiry_conflicts.pyx.
+
+    The mark is the newest dot of an empty flag: every release joins that, and collects it once the key is settled.
+    """
+    cdef Collection* mark = head_collection(&keys.head, KIND_FLAG)
+    if mark == NULL:
+        return Status.ERR_MEMORY
+    if dot_compare(removal, mark.newest) > 0:
+        mark.newest = removal
+    return Status.OK
 
 
 cdef Reader _prefetch_elements(Keyspace keys, Reader r) noexcept nogil:

@@ -35,25 +35,29 @@ cdef enum Effect:
     EFFECT_ON_SOURCE = 29       # any change. It is no race, but makes the key LINK_TARGET depend on EFFECT_ON_TARGET
     EFFECT_ON_TARGET = 30
     EFFECT_TAKEN = 31           # a removal from a value that a transaction has read and deleted
+    EFFECT_RENEWAL = 32         # a change of the TTL, or a removal, other than by DEL or SET
+    EFFECT_BOUNDED_TTL = 33     # one with a condition
     # Of an element, or of the items with one value.
-    EFFECT_ELEMENT_ADD = 32
-    EFFECT_ELEMENT_RESET = 33   # it is removed, or overwritten unconditionally
-    EFFECT_ELEMENT_INCREMENT = 34
-    EFFECT_ELEMENT_SPLIT = 35   # a reset that this store's increments survive, whenever it was made
+    EFFECT_ELEMENT_ADD = 34
+    EFFECT_ELEMENT_RESET = 35   # it is removed, or overwritten unconditionally
+    EFFECT_ELEMENT_INCREMENT = 36
+    EFFECT_ELEMENT_SPLIT = 37   # a reset that this store's increments survive, whenever it was made
+    EFFECT_ELEMENT_MOVE = 38    # it is added to a set right after its removal from one
     # In place of times, the operands of the above.
-    LIMIT_LOW = 36
-    LIMIT_HIGH = 37
-    LIMIT_SIZE = 38
-    LINK_TARGET = 39
-    OVERLAPPED_AT = 40          # a replacement by this store that has missed a change
-    DEFEATED_AT = 41            # a winning delete that has removed a change
-    EXPIRED_AT = 42             # a write of this store that has found the key expired
-    EMPTIED_AT = 43             # one that has found it empty, but with a TTL
-    ANY_EFFECT = 44             # the newest dependency on the key or its elements
+    LIMIT_LOW = 39
+    LIMIT_HIGH = 40
+    LIMIT_SIZE = 41
+    LINK_TARGET = 42
+    REMOVED_MEMBER = 43         # of an origin: the member that its last change of a set has removed
+    OVERLAPPED_AT = 44          # a replacement by this store that has missed a change
+    DEFEATED_AT = 45            # a winning delete that has removed a change
+    EXPIRED_AT = 46             # a write of this store that has found the key expired
+    EMPTIED_AT = 47             # one that has found it empty, but with a TTL
+    ANY_EFFECT = 48             # the newest dependency on the key or its elements
 
 cdef enum:
     # Reported only: a replacement has arrived, so the EFFECT_OUTSIDE races of its origin on that key were none.
-    RACE_REPLACED = 45
+    RACE_REPLACED = 49
 
 
 cdef inline uint64_t effect_bit(int effect) noexcept nogil:

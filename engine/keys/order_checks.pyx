@@ -14,7 +14,7 @@ from everwrite.crdt.join cimport Seen, seen_covers
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.scores cimport SCORE_SIZE, score_of, score_of_bits
 from everwrite.crdt.state cimport (
-    IF_FIRST, IF_GREATER, IF_SET, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE,
+    IF_FIRST, IF_GREATER, IF_SET, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE, KIND_SET,
     KIND_SORTED_SET, KIND_STREAM, KIND_STRING, Head, Row, TtlWrite, head_context, head_count, head_deadline, head_kind,
     row_live, rows_find,
 )
@@ -131,6 +131,7 @@ cdef Effects _effects_of(Keyspace keys, uint64_t key, const Change* change) noex
                 found.seen = max(found.seen, part.over.timestamp)
         elif part.tag == PART_EXPIRY and not found.expires:
             found.mask |= effect_bit(Effect.EFFECT_TTL if part.deadline else Effect.EFFECT_PERSIST)
+            found.mask |= effect_bit(Effect.EFFECT_BOUNDED_TTL) * (part.flags != 0)
             found.saw_no_ttl, found.needs_ttl = part.flags == IF_FIRST, part.flags in (IF_GREATER, IF_SET)
         elif part.tag == PART_CLEAR:
             for i in range(part.dot_count):
@@ -143,6 +144,8 @@ cdef Effects _effects_of(Keyspace keys, uint64_t key, const Change* change) noex
         found.mask |= effect_bit(Effect.EFFECT_ADD)
     if found.overwrites or found.deletes:
         found.mask |= _clearing_effects()
+    elif found.mask & (_clearing_effects() | effect_bit(Effect.EFFECT_TTL)):
+        found.mask |= effect_bit(Effect.EFFECT_RENEWAL)
     return found
 
 
@@ -173,15 +176,11 @@ cdef int _check_surviving_ttl(
             < before.dot.timestamp < change.dot.timestamp
         ))
     # They keep the TTL that they had, which is right if it was set after them.
-    if not (
-        is_own and before.deadline and before.dot.timestamp == head_context(&keys.head, keys.own_origin)
-        and (deadline == before.deadline or change.dot.timestamp > before.dot.timestamp)
+    if is_own and before.deadline and before.dot.timestamp == head_context(&keys.head, keys.own_origin) and (
+        deadline == before.deadline or change.dot.timestamp > before.dot.timestamp
     ):
-        return CLAIM_PRESENT * (deadline != 0 or before.deadline != 0 or before.dot.timestamp > effects.seen)
-    # So they count as made after the delete, which holds only if its writer has not added to them.
-    cdef uint64_t key = key_cell(keys.loaded_key())
-    depend_on(keys, key, key, effect_bit(Effect.EFFECT_OUTSIDE), current_time(keys))
-    return 0
+        return 0
+    return CLAIM_PRESENT * (deadline != 0 or before.deadline != 0 or before.dot.timestamp > effects.seen)
 
 
 cdef uint64_t _passed_item(Keyspace keys, uint64_t removed) noexcept nogil:
@@ -235,6 +234,15 @@ cdef bint _hides_type(const Head* head) noexcept nogil:
     )
 
 
+cdef bint _has_own_first_ttl(Keyspace keys) noexcept nogil:
+    """Whether this store has set the loaded key's TTL with NX."""
+    cdef int i
+    for i in range(keys.head.ttl_count):
+        if keys.head.ttls[i].condition == IF_FIRST and keys.head.ttls[i].dot.origin == keys.own_origin:
+            return True
+    return False
+
+
 cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint was_live) noexcept nogil:
     cdef const Head* head = &keys.head
     cdef uint64_t key = key_cell(keys.loaded_key()), timestamp = change.dot.timestamp
@@ -253,7 +261,9 @@ cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint
         # It counts as made before the delete, which matters only to what was computed from or for another key.
         keys.claims.put(Effect.DEFEATED_AT, key, head.deleted.timestamp)
         found = _missed_effect(keys, key, effect_bit(Effect.EFFECT_ON_TARGET), stable + 1)
-        effects.mask &= 0 if effects.replaces else _clearing_effects()
+        if effects.replaces or not effects.mask & _clearing_effects():
+            effects.mask = 0
+        effects.mask &= _clearing_effects() | effect_bit(Effect.EFFECT_RENEWAL)
     elif effects.replaces:
         if replaced_at <= stable:
             # An empty result of this store has no record that could compete with it.
@@ -284,7 +294,7 @@ cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint
         # The TTL now counts as set after the refill, which a pop or another TTL may rule out.
         found = _missed_effect(
             keys, key, effect_bit(Effect.EFFECT_TTL) | effect_bit(Effect.EFFECT_REMOVE), stable + 1
-        ) or found
+        ) or CLAIM_TTL * _has_own_first_ttl(keys) or found
     if keys.claims.get(Effect.ANY_EFFECT, key) >= timestamp:
         if effects.mask & (effect_bit(Effect.EFFECT_TTL) | effect_bit(Effect.EFFECT_PERSIST)):
             # The old content will be restored, and this store's removals have missed it.
@@ -339,8 +349,16 @@ cdef uint64_t _unseen_write(Keyspace keys, const Change* change, const Part* par
     return 0
 
 
+cdef bint _ends_move(Keyspace keys, uint64_t origin, const Part* part) noexcept nogil:
+    """Whether a part of a set adds the member that the origin's previous one has removed, as SMOVE does."""
+    cdef uint64_t member = key_cell(part.name), removed = keys.claims.get(Effect.REMOVED_MEMBER, origin)
+    keys.claims.put(Effect.REMOVED_MEMBER, origin, 0 if part.flags else member)
+    return part.flags != 0 and removed == member
+
+
 cdef void check_element_order(Keyspace keys, const Change* change, const Part* part) noexcept nogil:
     cdef uint64_t key = key_cell(keys.loaded_key()), timestamp = change.dot.timestamp, effects = 0, increment = 0
+    cdef bint moves = part.kind == KIND_SET and _ends_move(keys, change.dot.origin, part)
     if part.kind == KIND_FIELD_TTL or is_defeated(&keys.head, change) or is_eviction(change):
         return
     if keys.head.field_deadline and not part.flags and _surviving_increment(keys, part) > _stable_time(keys):
@@ -369,7 +387,7 @@ cdef void check_element_order(Keyspace keys, const Change* change, const Part* p
     elif written and not part.flags:
         found = _missed_effect(keys, key, effect_bit(Effect.EFFECT_OVER_CAP), written) or found
     if part.flags:
-        effects |= effect_bit(Effect.EFFECT_ELEMENT_ADD)
+        effects |= effect_bit(Effect.EFFECT_ELEMENT_ADD) | effect_bit(Effect.EFFECT_ELEMENT_MOVE) * moves
     elif is_removed_here(keys, part):
         found = _missed_effect(keys, key, effect_bit(Effect.EFFECT_TAKEN), dot_at(part.dots, 0).timestamp) or found
     if part.kind == KIND_SEQUENCE and keys.element.size:

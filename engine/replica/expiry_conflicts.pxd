@@ -6,7 +6,8 @@ change arrives here, this store may have to repair the result:
 - It extended the TTL in time. Then the lifetime did not end, and the removed content is written back.
 - It updated the key during the old lifetime, unseen by the writer. Then these updates are removed, too.
 
-A delete replaces the TTL, too. If this store's updates survive it and had another TTL, they get that one back.
+A delete replaces the TTL, too. If this store's updates survive it and had another TTL, they get that one back. That
+repair is newer than the changes that are still in flight, so it is made again for each of them that sets the TTL.
 The second rule also holds for increments of a field with a TTL of its own.
 The repairs of renumbering_repairs.pxd use the same queue.
 
@@ -16,7 +17,7 @@ until the writer's backlog has arrived, so that it does not override the later w
 Thread safety: `repair` takes the lock; the other methods need it.
 """
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
@@ -32,6 +33,8 @@ cdef class ExpiryConflicts:
     cdef bint has_urgent
     cdef dict watched                   # by key, the extensions that some replica has missed
     cdef bint watching
+    cdef dict restored                  # by the timestamp of each recent LostTtl, its `original`
+    cdef uint64_t newest_restored
     cdef dict progress                  # by origin: its applied timestamp, and when that last moved (Unix ms)
 
     # As `merge.apply_change`, and queues the repair that the change calls for.
@@ -47,6 +50,8 @@ cdef class ExpiryConflicts:
     cdef int _unwatch_stable(self) except -1
     cdef int _forget_removed(self, const Change* change) noexcept with gil
     cdef int _queue_lost_ttl(self, int64_t deadline) noexcept with gil
+    cdef int _follow_restored_ttl(self, const Change* change) noexcept with gil
+    cdef int _run(self, object repair) except -1
     cdef int _queue_renumbering(self, const Change* change) noexcept with gil
     cdef int _queue_leftovers(self, Dot ended) noexcept with gil
     cdef bint _caught_up(self, origin, int64_t since_ms) except -1

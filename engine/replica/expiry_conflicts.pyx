@@ -3,16 +3,17 @@
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_DEADLINE_OVER, PART_ELEMENT, PART_HEAD, PART_SEEN, Change, Part,
-    change_parse, part_next,
+    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT, PART_EXPIRY, PART_HEAD,
+    PART_REGISTER, PART_REPLACEMENT, PART_SEEN, REGISTER_TOMBSTONE, Change, Part, change_parse, part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.field_expiry cimport field_deadline, fields_due
 from everwrite.crdt.json_format cimport json_is_trace
 from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SPACE_USER, Element, Head, Row,
-    element_decode, head_context, head_deadline, head_decode, head_kind, head_write_dot, row_live, rows_find,
+    IF_FIRST, IF_GREATER, IF_LESS, IF_SET, KIND_BOUNDED, KIND_FIELD_TTL, KIND_FLAG, KIND_JSON, KIND_MAP, KIND_MULTI,
+    KIND_STRING, SPACE_USER, Collection, Element, Head, Row, element_decode, head_context, head_deadline, head_decode,
+    head_find, head_kind, head_write_dot, row_live, rows_find,
 )
 from everwrite.crdt.ttl_writes cimport ttl_setter
 from everwrite.keys.delete_wins cimport is_defeated
@@ -44,6 +45,7 @@ cdef class ExpiryConflicts:
         self.pending = []
         self.urgent = []
         self.watched = {}
+        self.restored = {}
         self.progress = {}
 
     def __len__(self):
@@ -77,8 +79,8 @@ cdef class ExpiryConflicts:
             if _ends_expired(self.keys, &change, &ended):
                 status = merge_change(self.keys, &change)
                 return status if status < 0 or not head_kind(&self.keys.head) else self._queue_leftovers(ended)
-        elif deadline and _refills_evicted(&change):
-            return merge_change(self.keys, &change)
+        elif deadline and _refills_evicted(self.keys, &change):
+            pass
         elif change.flags & CHANGE_FULL_STATE:
             if _state_missed_ttl(self.keys, &change, &ended):
                 return self._merge_extended(&change, ended)
@@ -125,6 +127,9 @@ cdef class ExpiryConflicts:
         # A key may lack a TTL only because that has not arrived yet.
         cdef bint known = deadline != 0 or _has_own_ttl(self.keys)
         cdef int status = merge_change(self.keys, change)
+        if status >= 0 and change.dot.timestamp < ttl.timestamp <= self.newest_restored and head_kind(head):
+            if dot_compare(head.expiry_dot, ttl) == 0 and dot_compare(change.dot, register) > 0:
+                return self._follow_restored_ttl(change) if ttl.origin == self.keys.own_origin else status
         if (
             status < 0
             or not known
@@ -230,7 +235,7 @@ cdef class ExpiryConflicts:
         try:
             repair = LostTtl()
             repair.key = copied(self.keys.loaded_key())
-            repair.deadline = deadline
+            repair.deadline = repair.original = deadline
             repair.deleted = self.keys.head.dot
             checked(self.keys, self.keys.load(SPACE_USER, bytes_slice(repair.key)))
             if own_removals(self.keys, repair.deleted):
@@ -241,6 +246,40 @@ cdef class ExpiryConflicts:
             # As above.
             self.keys.errors.stop_writing(error)
             return Status.ERR_FAILED
+
+    cdef int _follow_restored_ttl(self, const Change* change) noexcept with gil:
+        """If the loaded key's TTL is a repair that has overtaken a change, queue the TTL that this would have left."""
+        cdef Keyspace keys = self.keys
+        cdef int64_t held = head_deadline(&keys.head)
+        cdef bint clears = False
+        cdef LostTtl repair
+        try:
+            if (original := self.restored.get(keys.head.expiry_dot.timestamp)) is None:
+                return Status.OK
+            repair = LostTtl()
+            repair.key, repair.original, repair.deleted = copied(keys.loaded_key()), original, keys.head.dot
+            repair.deadline = _deadline_after(change, held, &clears)
+            checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
+            if clears and own_removals(keys, repair.deleted):
+                repair.deadline = original
+            if repair.deadline >= 0:
+                self.urgent.append(repair)
+                self.has_urgent = True
+            return Status.OK
+        except BaseException as error:
+            # As above.
+            keys.errors.stop_writing(error)
+            return Status.ERR_FAILED
+
+    cdef int _run(self, object repair) except -1:
+        """Make a repair of the key that `begin` has loaded."""
+        cdef int made = (<Repair>repair).run(self.keys)
+        if made and type(repair) is LostTtl:
+            self.newest_restored = self.keys.head.expiry_dot.timestamp
+            self.restored[self.newest_restored] = (<LostTtl>repair).original
+            if len(self.restored) > 2 * WATCHED_MAX:
+                self.restored = dict(list(self.restored.items())[WATCHED_MAX:])
+        return made
 
     cdef int _queue_renumbering(self, const Change* change) noexcept with gil:
         try:
@@ -260,7 +299,7 @@ cdef class ExpiryConflicts:
             for repair in urgent:
                 try:
                     checked(self.keys, self.keys.begin(bytes_slice(repair.key)))
-                    repair.run(self.keys)
+                    self._run(repair)
                 except ReadOnlyError:
                     self.pending.append(repair)
                 except TooLargeError:
@@ -309,7 +348,7 @@ cdef class ExpiryConflicts:
                     # Without a head the key's partition has moved away.
                     if keys.head.size or keys.head.collection_count:
                         try:
-                            made += repair.run(keys)
+                            made += self._run(repair)
                         except TooLargeError:
                             pass    # it can never be logged, and must not block the queue
                 at += 1
@@ -386,16 +425,43 @@ cdef bint _ended_by(const Change* change, Dot* ended) noexcept nogil:
     return False
 
 
-cdef bint _refills_evicted(const Change* change) noexcept nogil:
+cdef bint _refills_evicted(Keyspace keys, const Change* change) noexcept nogil:
     """Whether a change writes a key anew after its eviction, which a longer TTL would not have prevented."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
+    cdef const Collection* mark
     if change.flags & CHANGE_FULL_STATE:
-        return False    # a state does not show why a lifetime has ended, and an expired key must be repaired
+        mark = head_find(&keys.theirs, KIND_FLAG) if _load_theirs(keys, change) else NULL   # see `_mark_eviction`
+        return mark != NULL and mark.newest.timestamp > keys.key_context(mark.newest.origin)
     while part_next(&r, &part) == 1:
         if part.tag == PART_DEADLINE_OVER:
             return part_next(&r, &part) == 1 and part.tag == PART_SEEN
     return False
+
+
+cdef int64_t _deadline_after(const Change* change, int64_t held, bint* clears) noexcept nogil:
+    """The expiry time that a delta gives a key that has `held`; -1: it sets none. *clears: it is a DEL or SET."""
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    cdef int64_t deadline = -1
+    cdef bint holds
+    while part_next(&r, &part) == 1:
+        # A new lifetime only drops the TTL that its writer saw. The mark is that of an eviction or of a repair.
+        if part.tag == PART_DEADLINE_OVER or (part.tag == PART_SEEN and part.dot_count == 0):
+            return -1
+        if part.tag == PART_EDIT or (part.tag == PART_REGISTER and part.flags in (0, REGISTER_TOMBSTONE)):
+            deadline, clears[0] = 0, True
+        elif part.tag == PART_REPLACEMENT:
+            clears[0] = False
+        elif part.tag == PART_EXPIRY:
+            if held == 0:
+                holds = part.flags in (IF_FIRST, IF_LESS)
+            elif part.deadline > held:
+                holds = part.flags in (IF_SET, IF_GREATER)
+            else:
+                holds = part.flags in (IF_SET, IF_LESS, IF_LESS | IF_SET)
+            deadline = part.deadline if holds or not part.flags else deadline
+    return deadline
 
 
 cdef bint _only_ends_fields(const Change* change) noexcept nogil:

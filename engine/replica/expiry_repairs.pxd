@@ -23,6 +23,7 @@ cdef class Leftovers(Repair):
 
 cdef class LostTtl(Repair):
     cdef int64_t deadline        # 0: none
+    cdef int64_t original        # of this store's updates
     cdef Dot deleted
 
 

@@ -4,6 +4,7 @@ from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.change cimport (
     ELEMENT_WRITE, REGISTER_EXPIRED, REGISTER_TOMBSTONE, put_deadline_over, put_expiry, put_floors, put_register,
+    put_seen,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport walk_element
@@ -55,9 +56,19 @@ cdef class LostTtl(Repair):
     """Gives this store's updates that have survived a concurrent delete the TTL that they had before."""
 
     cdef int run(self, Keyspace keys) except -1:
-        if dot_compare(head_write_dot(&keys.head), self.deleted) > 0:
+        if head_deadline(&keys.head) == self.deadline:
             return 0
-        return _set_deadline(keys, self.deadline)
+        if dot_compare(head_write_dot(&keys.head), self.deleted) > 0:
+            # The delete's transaction has gone on. A replacement brings its own TTL.
+            if is_own(keys, keys.head.dot.origin) or dot_compare(keys.head.dot, keys.head.replacement.dot) == 0:
+                return 0
+            if not own_removals(keys, self.deleted):
+                return 0
+            checked(keys, keys.begin(bytes_slice(self.key)))
+        checked(keys, delta_begin(keys))
+        # The mark keeps two stores from repeating each other's repairs.
+        checked(keys, put_expiry(&keys.delta, self.deadline) or put_seen(&keys.delta, NULL, 0))
+        return 1 + checked(keys, delta_end(keys))
 
 
 cdef class Extension(Repair):

@@ -6,7 +6,7 @@ from libc.string cimport memcpy
 
 from everwrite.crdt.clock cimport vector_get
 from everwrite.crdt.scores cimport score_bits
-from everwrite.crdt.state cimport KIND_STREAM, head_context, head_count, head_deadline
+from everwrite.crdt.state cimport KIND_STREAM, head_context, head_count, head_deadline, head_kind
 from everwrite.keys.claims cimport ClaimKind, element_cell, key_cell
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_checks cimport Effect, current_time, depend_on, effect_bit
@@ -32,7 +32,7 @@ cdef enum DependencyScope:
 
 cdef enum DependencyCondition:
     # As DEPENDENCY_CONDITIONS.
-    IF_ANY, IF_UNCHANGED, IF_CHANGED, IF_COMBINED
+    IF_ANY, IF_UNCHANGED, IF_CHANGED, IF_COMBINED, IF_MIXED
 
 
 cdef struct Dependency:
@@ -50,23 +50,25 @@ cdef struct Dependencies:
     int count
     size_t count_min        # of the arguments, for any to apply
     bint only_in_groups     # none applies outside of a transaction
+    bint increments
+    uint64_t effects        # of all of them
 
 
 cdef Dependencies dependency_rules[COMMANDS_MAX]
-cdef uint64_t ELEMENT_ADDS = effect_bit(Effect.EFFECT_ELEMENT_ADD)
+cdef uint64_t TTL_EFFECTS = effect_bit(Effect.EFFECT_TTL) | effect_bit(Effect.EFFECT_PERSIST)
 cdef dict EFFECTS = {
     "add": Effect.EFFECT_ADD, "remove": Effect.EFFECT_REMOVE, "clear": Effect.EFFECT_CLEAR, "head": Effect.EFFECT_HEAD,
     "tail": Effect.EFFECT_TAIL, "insert": Effect.EFFECT_INSERT, "rescore": Effect.EFFECT_RESCORE,
     "ttl": Effect.EFFECT_TTL, "persist": Effect.EFFECT_PERSIST, "entry": Effect.EFFECT_ENTRY,
     "group": Effect.EFFECT_GROUP, "survivor": Effect.EFFECT_SURVIVOR, "write": Effect.EFFECT_ELEMENT_ADD,
     "reset": Effect.EFFECT_ELEMENT_RESET, "increment": Effect.EFFECT_ELEMENT_INCREMENT,
-    "split": Effect.EFFECT_ELEMENT_SPLIT,
+    "split": Effect.EFFECT_ELEMENT_SPLIT, "move": Effect.EFFECT_ELEMENT_MOVE,
 }
 cdef tuple DEPENDENCY_SCOPES = (
     "keys", "first key", "sources of first", "sources of last", "elements", "reply", "scores", "lowest", "highest",
     "kept ranks", "removed ranks", "maxlen",
 )
-cdef tuple DEPENDENCY_CONDITIONS = ("always", "unchanged", "changed", "combined")
+cdef tuple DEPENDENCY_CONDITIONS = ("always", "unchanged", "changed", "combined", "mixed")
 
 
 def define_dependencies(int index, dependencies):
@@ -88,11 +90,13 @@ def define_dependencies(int index, dependencies):
             if not _needs_group(rule):
                 rules.only_in_groups = False
                 rules.count_min = min(rules.count_min, rule.first + 1 if option and not rule.unless else 0)
+            rules.increments |= rule.when == IF_MIXED
+            rules.effects |= rule.effects
             rules.count += 1
 
 
 cdef inline bint _needs_group(const Dependency* rule) noexcept nogil:
-    return rule.when == IF_COMBINED or rule.scope == OF_REPLY
+    return rule.when >= IF_COMBINED or rule.scope == OF_REPLY
 
 
 cdef inline bint _needs_preceding(const Dependencies* rules, const Call* call) noexcept nogil:
@@ -105,16 +109,20 @@ cdef inline bint _needs_preceding(const Dependencies* rules, const Call* call) n
     return False
 
 
+cdef inline uint64_t _last_write(Keyspace keys) noexcept nogil:
+    """The time of this store's last write of the loaded key; 0: every node has that."""
+    cdef uint64_t written = head_context(&keys.head, keys.own_origin)
+    return written * (written > vector_get(keys.key_horizon(), keys.own_origin))
+
+
 cdef void note_preceding(Keyspace keys, const Call* call, Preceding* before) noexcept nogil:
     cdef KeyWalk walk
-    cdef uint64_t written
     before.changes, before.live_keys, before.key_count = keys.user_change_count, keys.live_keys, 0
     if not _needs_preceding(&dependency_rules[call.command.index], call):
         return
     walk = keys_begin(call.command, call.args, call.count)
     while before.key_count < DEPENDING_KEYS_MAX and keys_next(&walk) and walk.position:
-        written = head_context(&keys.head, keys.own_origin) if keys.begin(walk.key) >= 0 else 0
-        before.written[before.key_count] = written * (written > vector_get(keys.key_horizon(), keys.own_origin))
+        before.written[before.key_count] = _last_write(keys) if keys.begin(walk.key) >= 0 else 0
         before.key_count += 1
 
 
@@ -130,7 +138,7 @@ cdef void note_dependencies(Keyspace keys, const Call* call, const Preceding* be
         if changed and has_steps():
             _follow_steps(keys, call, walk.key, before)
         elif not changed and rules.count and keys.begin(walk.key) == 0 and keys.expired:
-            _depend_on_expiry(keys, key_cell(walk.key))
+            _depend_on_expiry(keys, rules, key_cell(walk.key))
         written = before.written[walk.found - 1] if walk.found <= before.key_count else 0
         for i in range(rules.count):
             if _dependency_applies(call, &rules.each[i], changed):
@@ -144,15 +152,30 @@ cdef void _follow_steps(Keyspace keys, const Call* call, Slice name, const Prece
     cdef bint ends = keys.live_keys < before.live_keys or (not before.in_script and is_word(call.args[0], b"SET"))
     if call.command.creates:
         mark_step(name, StepFlag.STEP_REFILLED if flags & StepFlag.STEP_FILLED else StepFlag.STEP_FILLED)
+        if not dependency_rules[call.command.index].increments:
+            mark_step(name, StepFlag.STEP_ASSIGNED)
     if flags & StepFlag.STEP_READ and (ends or _wins_unseen(keys, name)) and not _is_temporary(keys, name):
         keys.claims.put(ClaimKind.CLAIM_TAKE, key, keys.clock.last)
         defer_dependency(Deferred(key, key, effect_bit(Effect.EFFECT_TAKEN), 0, 0))
         _depend_if_filled(key, StepFlag.STEP_REFILLED if call.command.creates else StepFlag.STEP_FILLED)
 
 
-cdef void _depend_on_expiry(Keyspace keys, uint64_t key) noexcept nogil:
-    cdef uint64_t effects = effect_bit(Effect.EFFECT_TTL) | effect_bit(Effect.EFFECT_PERSIST)
-    depend_on(keys, key, key, effects | effect_bit(Effect.EFFECT_REMOVE), current_time(keys))
+cdef void _depend_on_expiry(Keyspace keys, const Dependencies* rules, uint64_t key) noexcept nogil:
+    """A command that finds the loaded key expired can count as before a SET or DEL, unless it follows a write."""
+    cdef uint64_t effects = effect_bit(Effect.EFFECT_RENEWAL), written = _last_write(keys)
+    if written and not _is_deleted_by(keys, written):
+        effects = TTL_EFFECTS | effect_bit(Effect.EFFECT_REMOVE)
+    elif _only_sets_ttl(rules):
+        effects = effect_bit(Effect.EFFECT_BOUNDED_TTL)     # any other extension overwrites it
+    depend_on(keys, key, key, effects, current_time(keys))
+
+
+cdef inline bint _only_sets_ttl(const Dependencies* rules) noexcept nogil:
+    return rules.effects != 0 and not rules.effects & ~TTL_EFFECTS
+
+
+cdef inline bint _is_deleted_by(Keyspace keys, uint64_t timestamp) noexcept nogil:
+    return keys.head.tombstone and keys.head.dot.timestamp == timestamp and not head_kind(&keys.head)
 
 
 cdef void _depend_if_filled(uint64_t key, int needs) noexcept nogil:
@@ -202,13 +225,14 @@ cdef void _depend(
     cdef Deferred made = Deferred(key, key, rule.effects, written, others if rule.when == IF_COMBINED else 0)
     cdef size_t i
     cdef int kind
+    if rule.when == IF_MIXED:
+        made.needs = StepFlag.STEP_ASSIGNED
     if rule.scope in (OF_SOURCES_OF_FIRST, OF_SOURCES_OF_LAST):
         _depend_on_source(keys, call, key, rule.scope == OF_SOURCES_OF_LAST, others, written, changed)
         return
     if rule.scope == OF_FIRST_KEY and walk.found > 1:
         return
-    # A write to another key may precede a removal that finds nothing, and leaves no trace of it here.
-    if rule.at_once or (rule.scope == OF_ELEMENTS and not changed and rule.effects == ELEMENT_ADDS):
+    if rule.at_once:
         made.timestamp = current_time(keys)
         if changed and rule.scope == OF_FIRST_KEY and keys.begin(walk.key) >= 0:
             made.timestamp = head_context(&keys.head, keys.own_origin)  # its write of the other key came later
@@ -229,6 +253,8 @@ cdef void _depend(
     elif rule.scope <= OF_FIRST_KEY and (rule.at_once or (changed and call.command.creates)):
         pass
     elif (kind := keys.begin(walk.key)) <= 0:
+        if _only_sets_ttl(&dependency_rules[call.command.index]) and rule.effects and _is_deleted_by(keys, written):
+            return      # it counts as made with the delete, before whatever survives that
         # Unless more writes follow, none is left for another region's addition to precede.
         _depend_if_filled(key, StepFlag.STEP_FILLED)
         made.effects &= effect_bit(Effect.EFFECT_REMOVE) | effect_bit(Effect.EFFECT_TTL)
@@ -261,6 +287,10 @@ cdef void _depend_on_source(
         _record_dependency(keys, Deferred(source, source, effect_bit(Effect.EFFECT_ON_SOURCE), keys.clock.last, 0))
     if written and not changed:
         _record_dependency(keys, Deferred(target, target, effect_bit(Effect.EFFECT_ON_TARGET), written, 0))
+    if not changed:
+        # An empty result leaves no record to compete, so a transaction that then adds to the target needs the source.
+        defer_dependency(Deferred(source, source, 0, 0, 0))
+        defer_dependency(Deferred(target, source, effect_bit(Effect.EFFECT_ADD), 0, StepFlag.STEP_FILLED))
     _depend_if_filled(source, needs)
     # Later writes of the target are no part of the replacement, even after a delete.
     mark_step(walk.key, StepFlag.STEP_READ)

@@ -16,6 +16,7 @@ cdef enum StepFlag:
     STEP_FILLED = 2     # a command has added data
     STEP_REFILLED = 4   # so has another one
     STEP_DELETED = 8
+    STEP_ASSIGNED = 16  # a command has added data other than by an increment
 
 
 cdef struct Deferred:

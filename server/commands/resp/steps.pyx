@@ -18,7 +18,7 @@ cdef extern from *:
 
 cdef enum:
     STEP_MARKS_MIN = 32
-    STEP_FLAG_BITS = 4
+    STEP_FLAG_BITS = 5
     DEFERRED_BYTES_MAX = 1 << 20    # more dependencies would only displace each other
 
 

@@ -19,6 +19,7 @@ class Dependency(NamedTuple):
         options: If given, one of these words must be among the first arguments, of which there are over `first`.
         unless: The option must be absent instead.
         when: Whether the command has written anything. `combined`: its transaction has another that adds to the key.
+            `mixed`: it is an increment, and that other one is not.
         at_once: The command is a write that the other region's next command may have to precede.
     """
 
@@ -29,7 +30,7 @@ class Dependency(NamedTuple):
     ] = "keys"  # fmt: skip
     options: str = ""
     unless: bool = False
-    when: Literal["always", "unchanged", "changed", "combined"] = "always"
+    when: Literal["always", "unchanged", "changed", "combined", "mixed"] = "always"
     at_once: bool = False
     first: int = 2
     step: int = 1
@@ -44,7 +45,8 @@ _MISSES: Final = Dependency(of="reply", when="unchanged")
 _POPS: Final = (_SHOWS, Dependency("add", when="combined"))
 _RESETS: Final = Dependency("survivor")
 # Of a transaction's writes, an increment alone would survive a concurrent overwrite.
-_COUNTS: Final = Dependency("clear", when="combined")
+_COUNTS: Final = Dependency("clear", when="mixed")
+_PATCHES: Final = Dependency("clear", when="combined")
 _GROUPS: Final = {
     "set": (
         Dependency("remove", options="NX", when="unchanged", first=3),
@@ -57,15 +59,18 @@ _GROUPS: Final = {
     "getset": (_SHOWS, Dependency("clear", at_once=True)),
     "del unlink": (_MISSES,),
     "delex delifeq pfadd": (_EXISTED,),
-    "incr incrby decr decrby incrbyfloat setrange bitfield": (_COUNTS,),
-    "setbit": (_COUNTS, _EXISTED, Dependency("add", options="0", when="unchanged")),
+    "incr incrby decr decrby incrbyfloat": (_COUNTS,),
+    "setrange bitfield": (_PATCHES,),
+    "setbit": (_PATCHES, _EXISTED, Dependency("add", options="0", when="unchanged")),
     "expire pexpire expireat pexpireat": (
         Dependency("persist", options="NX GT LT", when="unchanged", first=3),
         Dependency("ttl", options="NX", unless=True, when="unchanged"),
         _MISSES,
     ),
     "persist": (Dependency("ttl"),),
-    "srem hdel zrem": (Dependency("write", "elements"),),
+    "hdel zrem": (Dependency("write", "elements"),),
+    # A write to the source of a move may precede a removal that finds nothing, and leaves no trace of it here.
+    "srem": (Dependency("write", "elements"), Dependency("move", "elements", when="unchanged", at_once=True)),
     "smove": (
         Dependency("write", "elements", at_once=True, first=3),
         Dependency("clear", "first key", when="changed", at_once=True),
@@ -75,7 +80,7 @@ _GROUPS: Final = {
     "hset hmset hsetex": (_RESETS,),
     "hsetnx": (Dependency("reset", "elements", step=0), Dependency("clear", when="unchanged"), _SHOWS),
     "hgetdel": (Dependency("write", "elements", first=4), _SHOWS),
-    "hincrby hincrbyfloat": (Dependency("reset", "elements", when="combined", step=0), _COUNTS),
+    "hincrby hincrbyfloat": (Dependency("reset", "elements", when="mixed", step=0), _COUNTS),
     "hexpire hpexpire hexpireat hpexpireat hpersist hgetex": (
         Dependency("add remove ttl persist", when="unchanged"),
         Dependency("split", "elements", when="changed", at_once=True, first=4),
@@ -99,7 +104,7 @@ _GROUPS: Final = {
         Dependency("write", "elements", "XX", first=3, step=2),
         Dependency("clear", when="unchanged"),
     ),
-    "zincrby": (Dependency("reset", "elements", when="combined", first=3), _COUNTS),
+    "zincrby": (Dependency("reset", "elements", when="mixed", first=3), _COUNTS),
     "zpopmin bzpopmin": (Dependency("remove rescore", "lowest"), _SHOWS),
     "zpopmax bzpopmax": (Dependency("remove rescore", "highest"), _SHOWS),
     "zmpop bzmpop zremrangebylex": (_ANY, _SHOWS),

@@ -5,7 +5,7 @@ import pytest
 from everwrite.bindings import discarded
 from everwrite.bindings.races import take_races, watch_races
 from tests.support.regions import regions
-from tests.support.stores import exchange, replayed
+from tests.support.stores import exchange, replayed, stream_changes
 
 REFILL = "redis.call('del', KEYS[1]); redis.call('rpush', KEYS[1], ARGV[1])"
 
@@ -43,6 +43,30 @@ def test_the_newer_refill_wins_and_the_other_is_journaled(both, script):
         assert (note.rule, [item for _, item in note.content][-1]) == ("replace", b"older")
         with replayed(region.store) as copy:
             assert copy.digest() == east.store.digest()
+
+
+@pytest.mark.parametrize(
+    ("later", "seconds"),
+    [
+        ("multi / del k / rpush k c / exec", -1),
+        ("multi / del k / rpush k c / expire k 900 / exec", 900),
+        ("rpush k c / expire k 900", 900),
+        ("rpush k c / expire k 900 / del k", 500),
+        ("rpush k c / expire k 900 nx", 500),
+    ],
+)
+def test_the_ttl_that_survives_a_delete_gives_way_to_later_ones(tmp_path, later, seconds):
+    """Two regions repair the TTL before the later commands arrive, and do not repeat each other's repairs."""
+    with regions(tmp_path, 3, shared=True) as every:
+        east, west, third = every
+        for region in (east, west):
+            region.run("multi / del k / rpush k a / expire k 500 / exec")
+        third.after(east, west).run(f"del k / {later}")
+        for region in (east.after(third), west.after(third)):
+            stream_changes(third.store, region.store)
+        exchange(*(region.store for region in every))
+        assert east.store.applied == west.store.applied == third.store.applied
+        assert [region("ttl", "k") for region in every] == [pytest.approx(seconds, rel=0.2)] * 3
 
 
 def test_a_refill_keeps_its_values_and_ttls(both):

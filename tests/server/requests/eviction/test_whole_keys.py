@@ -269,25 +269,34 @@ def test_no_key_returns_after_a_delete_or_a_second_eviction(volatile):
     assert [region("dbsize") for region in volatile] == [0] * 3
 
 
-def test_a_longer_ttl_does_not_double_a_key_that_was_evicted_and_filled_again(three):
-    east, west, _ = three
-    fill = "rpush list 1 2 / expire list 900 / incrby counter 5 / expire counter 900"
-    for region in three:
-        limit(region, "1gb", "volatile-lru")
-    east.run(fill)
-    settle(*three)
+@pytest.mark.parametrize("route", ["log", "state", "relayed state"])
+def test_a_longer_ttl_adds_nothing_to_a_key_that_was_evicted_and_filled_again(volatile, route):
+    east, west, third = volatile
+    east.run(UPDATE)
+    for_each_key(east, "expire", 1000)
+    settle(*volatile)
+    for region in volatile:
+        region.store.expiry_conflicts.enabled = True
     for_each_key(west, "expire", 2000)
     evict_all(east.after(west), "volatile-lru")
-    east.run(fill)
-    collect_garbage(*(region.store for region in three))
-    assert [region.run("lrange list 0 -1 / get counter") for region in three] == [[[b"1", b"2"], b"5"]] * 3
+    east.run(CREATE)
+    for_each_key(east, "expire", 900)
+    expected = east.run(READ)
+    for sender, receiver in {"state": [(east, west)], "relayed state": [(east, third), (third, west)]}.get(route, ()):
+        for key in east("keys", "*"):
+            join_state(sender.store, receiver.store, key)
+    collect_garbage(*(region.store for region in volatile))
+    assert [region.run(READ) for region in volatile] == [expected] * 3
+    assert west.store.verify().ok
 
 
 @pytest.mark.parametrize("by_state", [False, True])
-def test_a_longer_ttl_restores_a_list_that_has_expired_without_an_eviction(three, by_state):
+def test_a_longer_ttl_restores_a_list_that_has_expired_since_its_last_eviction(three, by_state):
     east, west, _ = three
     for region in three:
         limit(region, "1gb", "volatile-lru")
+    east.run("rpush list 0 / expire list 100")
+    evict_all(east, "volatile-lru")
     east.run("rpush list 1 2 / expire list 100")
     settle(*three)
     west("expire", "list", 2000)

@@ -16,7 +16,7 @@ from everwrite.bindings.races import take_races, watch_races
 from tests.reference.resp_twin import split_reply
 from tests.server.requests.conflicts.sequences.domains import Domain
 from tests.server.requests.conflicts.sequences.oracle import LENGTH_MAX, READS, Observed, Oracle, Unit, units_of
-from tests.server.requests.conflicts.sequences.wire import NOW_MS, PONG, case_names, encoded, run_cases
+from tests.server.requests.conflicts.sequences.wire import NOW_MS, PONG, case_names, encoded, encoded_script, run_cases
 from tests.server.requests.eviction.conftest import limit
 from tests.support import eventually
 from tests.support.regions import Region, regions
@@ -37,12 +37,20 @@ class Verdict(enum.Enum):
 
 
 class Case(NamedTuple):
-    """`expires_at`: the index in `timing` before which the setup's TTL ends, or -1."""
+    """Two regions' commands, and how they run.
+
+    Attributes:
+        expires_at: The index in `timing` before which the setup's TTL ends, or -1.
+        as_scripts: Each transaction is sent as a script.
+        by_states: The regions exchange the keys' whole states before their logs, as in a resync.
+    """
 
     setup: str
     sides: tuple[tuple[Unit, ...], tuple[Unit, ...]]
     timing: tuple[tuple[int, int], ...] = SUCCESSIVE
     expires_at: int = -1
+    as_scripts: bool = False
+    by_states: bool = False
 
     def schedule(self) -> list[Unit | None]:
         return [self.sides[side][at] if at < len(self.sides[side]) else None for side, at in self.timing]
@@ -117,7 +125,7 @@ class Search:
         batches = defaultdict(list)
         for case in cases:
             evictions = self._domain.eviction and tuple(_evicts(unit) for unit in case.schedule())
-            batch = batches[case.timing, case.expires_at, evictions]
+            batch = batches[case.timing, case.expires_at, case.as_scripts, case.by_states, evictions]
             batch.append(case)
             if len(batch) == size:
                 yield from self._run(batch)
@@ -138,8 +146,11 @@ class Search:
             self._advance(2 * SOON_MS if slot == first.expires_at else 1)
             if slot < len(first.timing):
                 units = [(number, unit) for number, each in enumerate(schedules) if (unit := each[slot])]
-                for (number, unit), replies in zip(units, self._send(side, names, units), strict=True):
+                received = self._send(side, names, units, as_scripts=first.as_scripts)
+                for (number, unit), replies in zip(units, received, strict=True):
                     histories[number][side].append((unit, _decisive_replies(unit, replies)))
+        if first.by_states:
+            self._swap_states([name + key for name in names for key in (b":k", b":j")])
         self._merge()
         races = self._races()
         reads = encoded(tuple(self._domain.reads.split(" / ")))
@@ -155,10 +166,10 @@ class Search:
         if self._domain.eviction:
             run_cases(self._both[1], [(name, encoded(("del k",))) for name in names])
 
-    def _send(self, side: int, names: list[bytes], units: list[tuple[int, Unit]]) -> list[bytes]:
+    def _send(self, side: int, names: list[bytes], units: list[tuple[int, Unit]], *, as_scripts: bool) -> list[bytes]:
         region, policy = self._both[side], self._domain.eviction
         if not (units and _evicts(units[0][1])):
-            return run_cases(region, [(names[number], _encoded_unit(unit)) for number, unit in units])
+            return run_cases(region, [(names[number], _encoded_unit(unit, as_scripts)) for number, unit in units])
         evictable = [(name, encoded(("pexpiretime k",))) for name in names]
         gone = (b":-2", b":-1") if policy.startswith("volatile") else (b":-2",)
         limit(region, 1, policy)
@@ -179,6 +190,13 @@ class Search:
         self._now_ms += milliseconds
         for region in self._both:
             region.store.set_time(self._now_ms)
+
+    def _swap_states(self, keys: list[bytes]) -> None:
+        east, west = (region.store for region in self._both)
+        for key in keys:
+            for_east, for_west = west.answer(east.question([key])), east.answer(west.question([key]))
+            east.join_states(for_east)
+            west.join_states(for_west)
 
     def _merge(self) -> None:
         east, west = (region.store for region in self._both)
@@ -215,9 +233,11 @@ def _evicts(unit: Unit | None) -> bool:
 
 
 @cache
-def _encoded_unit(unit: Unit) -> bytes:
+def _encoded_unit(unit: Unit, as_script: bool) -> bytes:
     if not unit.atomic:
         return encoded(unit.commands)
+    if as_script:
+        return encoded_script(unit.commands)
     return b"multi\r\n" + encoded(unit.commands).replace(b"*1\r\n$4\r\nping\r\n", b"") + b"exec\r\n"
 
 
@@ -225,7 +245,7 @@ def _encoded_unit(unit: Unit) -> bytes:
 def _decisive_replies(unit: Unit, received: bytes) -> tuple[bytes, ...]:
     if not unit.atomic:
         return tuple(received.removesuffix(PONG) for _ in unit.decisive)
-    replies, rest = [], received.partition(b"+QUEUED\r\n*%d\r\n" % len(unit.commands))[2]
+    replies, rest = [], received.rpartition(b"+QUEUED\r\n")[2].partition(b"\r\n")[2]
     while found := split_reply(rest):
         replies.append(found[0])
         rest = found[1]

@@ -18,11 +18,13 @@ from tests.server.requests.conflicts.sequences.domains import (
     ZSET,
     Domain,
 )
-from tests.server.requests.conflicts.sequences.oracle import units_of
+from tests.server.requests.conflicts.sequences.patterns import PATTERNS, cases_of, units
 from tests.server.requests.conflicts.sequences.search import ALTERNATING, SUCCESSIVE, Case, Verdict, searching
-from tests.support.sampling import SOAK
+from tests.server.requests.conflicts.sequences.wire import PONG
+from tests.support.sampling import SOAK, sized
 
 SAMPLE = 150
+FITTING = (Verdict.RIGHT, Verdict.CAUTIOUS)
 # What applications send: the reads, the setup, and each region's commands. Those in brackets are a transaction.
 COMMON = [
     (LIST, "rpush k x", f"[del k / rpush k @ @@ / {LATE}]"),
@@ -42,6 +44,10 @@ COMMON = [
     (HASH, f"hset k f 9 / {OLD_TTL}", f"[hset k seen @ / hincrby k hits 1 / {LATE}]"),
     (HASH, "hset k f1 9 f2 9", "hset k g@ 1 / hdel k f@ / hset k h@ 1"),
     (HASH, f"hset k f 9 / {OLD_TTL}", f"[hset k g 1 / {LATE}]", "del k"),
+    (SET, "sadd k x", "sadd k x", "del j / srem k x"),
+    (SET, "", "sadd k x", "srem k x"),
+    (HASH, "", "hset k f 1", "hdel k f"),
+    (ZSET, "", "zadd k 1 x", "zrem k x"),
     (SET, "sadd k x", f"sadd k @ / {LATE} / srem k @"),
     (LIST, "rpush k x y", "rpush k @ / rpush k @", "rpush k @ / lpop k / lpop k"),
     (LIST, "rpush k x y", "lpush k @", "lpush k @ / rpop k"),
@@ -58,12 +64,7 @@ COMMON = [
 ]
 
 
-def units(text, side):
-    return units_of(tuple(text.strip("[]").split(" / ")), side, atomic=text.startswith("["))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
+each_domain = pytest.mark.parametrize(
     ("name", "policy"),
     [
         pytest.param(name, policy, marks=[pytest.mark.soak] * (policy != "lww" or bool(domain.eviction)))
@@ -71,6 +72,10 @@ def units(text, side):
         for policy in domain.policies
     ],
 )
+
+
+@pytest.mark.slow
+@each_domain
 def test_no_outcome_is_wrong_in_silence(tmp_path, name, policy, record_property):
     with searching(tmp_path, DOMAINS[name], policy) as search:
         counts, silent = Counter(), []
@@ -82,12 +87,64 @@ def test_no_outcome_is_wrong_in_silence(tmp_path, name, policy, record_property)
     assert counts["RIGHT"]
 
 
+@pytest.mark.slow
+@each_domain
+def test_scripts_and_whole_states_merge_alike(tmp_path, name, policy):
+    domain = DOMAINS[name]
+    with searching(tmp_path, domain, policy) as search:
+        cases = search.sample(Random(f"forms of {name}"), sized(50, 600))
+        plain = {outcome.case: outcome for outcome in search.judge(cases)}
+        scripts = search.judge(case._replace(as_scripts=True) for case in plain)
+        differing = [each for each in scripts if not merges_alike(plain[each.case._replace(as_scripts=False)], each)]
+        # A state does not show what an expired key had, and no race is found in it.
+        right = [case for case, outcome in plain.items() if outcome.verdict is Verdict.RIGHT and not domain.expiring]
+        for outcome in search.judge(case._replace(by_states=True) for case in right):
+            if outcome.verdict not in FITTING:
+                expected = plain[outcome.case._replace(by_states=False)].final
+                differing += [outcome] * (not differs_in_ttl_after_delete(outcome, expected))
+    assert [f"{each.case} gives {each.final!r}" for each in differing] == []
+
+
+def merges_alike(transactions, scripts):
+    """Where they fit no order, the result may depend on the key's name or on when it is collected."""
+    if transactions.verdict is Verdict.REPORTED or scripts.case.expires_at >= 0:
+        return scripts.verdict is not Verdict.SILENT
+    return scripts.final == transactions.final and scripts.verdict in FITTING
+
+
+def differs_in_ttl_after_delete(outcome, expected):
+    """A state shows the TTL of a refill, but not that it followed a delete."""
+    return "del k" in str(outcome.case) and outcome.final.split(PONG)[0] == expected.split(PONG)[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PATTERNS)
+def test_patterns_of_applications_are_reported_only_if_they_fit_no_order(tmp_path, name):
+    pattern = PATTERNS[name]
+    with searching(tmp_path, Domain((), "", pattern.reads), pattern.policy) as search:
+        outcomes = list(search.judge(cases_of(pattern)))
+    odd = [each for each in outcomes if each.verdict in (Verdict.CAUTIOUS, Verdict.SILENT)]
+    assert [f"{each.case}: {each.verdict.value} {each.races}" for each in odd] == []
+    assert any(each.verdict is Verdict.RIGHT for each in outcomes)
+
+
 @pytest.mark.parametrize(
     ("name", "policy", "setup", "east", "west"),
     [
         ("set stores", "lww", "sadd j x", "sunionstore k j", "srem j x / sunionstore k j"),
         ("set stores", "lww", "sadd j x", "srem j x / sunionstore k j", "sunionstore k j"),
+        (
+            "set stores",
+            "lww",
+            "sadd j x",
+            "[srem j x / sunionstore k j / sadd j @]",
+            "[srem j x / sunionstore k j / sadd k @]",
+        ),
+        ("set stores", "lww", "", "[sunionstore k j / sadd j @]", "[sunionstore k j / sadd k @]"),
+        ("set moves", "lww", "sadd k x y", "smove k j x", "del k / srem j x"),
         ("strings", "delete-wins", "", "set k @1 nx / del k / set k @1 nx", "set k @1 nx / del k"),
+        ("ttls", "lww", f"set k 9 / {OLD_TTL}", f"incr k / {LATE}", f"del k / incr k / {LATE} nx"),
+        ("ttls", "lww", f"set k 9 / {OLD_TTL}", f"del k / incr k / {LATE} nx", f"[del k / incr k / {LATE}]"),
         ("ttls", "lww", f"set k 9 / {OLD_TTL}", "persist k / del k / incr k", f"{LATER} gt"),
         ("expiring lists", "lww", f"rpush k x / {SOON}", f"{LATE} / rpush k @", "[lpop k / rpush k @ / lpop k]"),
         ("expiring lists", "lww", f"rpush k x / {SOON}", f"{LATE} / rpush k @", "lpop k / lpop k / rpush k @"),
@@ -97,7 +154,22 @@ def test_races_that_a_sample_would_miss_are_reported(tmp_path, name, policy, set
     with searching(tmp_path, DOMAINS[name], policy) as search:
         cases = [Case(setup, (units(east, 1), units(west, 2)), timing) for timing in (SUCCESSIVE, ALTERNATING)]
         verdicts = {outcome.verdict for outcome in search.judge(cases)}
-    assert verdicts - {Verdict.RIGHT, Verdict.CAUTIOUS} == {Verdict.REPORTED}
+    assert verdicts - {*FITTING} == {Verdict.REPORTED}
+
+
+@pytest.mark.parametrize(
+    ("policy", "east", "west", "expires_at"),
+    [
+        ("lww", "lpop k / lpop k / rpush k @", f"{LATE} / rpush k @", 4),
+        ("lww", f"lpop k / {LATE} / rpush k @", f"{LATE} / rpush k @", 4),
+        ("delete-wins", "[lpop k / rpush k @]", "lpop k / del k", 1),
+    ],
+)
+def test_races_with_an_expiry_that_a_sample_would_miss_are_reported(tmp_path, policy, east, west, expires_at):
+    with searching(tmp_path, DOMAINS["expiring lists"], policy) as search:
+        case = Case(f"rpush k x / {SOON}", (units(east, 1), units(west, 2)), ALTERNATING, expires_at)
+        (outcome,) = search.judge([case])
+    assert outcome.verdict is Verdict.REPORTED
 
 
 def test_the_search_finds_a_race_that_nothing_reports(tmp_path, monkeypatch):

@@ -31,6 +31,14 @@ def encoded(commands: tuple[str, ...]) -> bytes:
     return b"".join(request(*(keys.get(word, word) for word in each.split())) + request("ping") for each in commands)
 
 
+def encoded_script(commands: tuple[str, ...]) -> bytes:
+    """A script that runs the commands and returns their replies, as EXEC does."""
+    keys = {"k": "KEYS[1]", "j": "KEYS[2]"}
+    calls = (",".join(keys.get(word, f"'{word}'") for word in each.split()) for each in commands)
+    source = "return {" + ",".join(f"redis.pcall({each})" for each in calls) + "}"
+    return request("eval", source, 2, PLACEHOLDER + b":k", PLACEHOLDER + b":j")
+
+
 def run_cases(region: Region, cases: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
     """Send (name, encoded commands) pairs, and return each one's replies with their delimiters."""
     end = request("echo", "end")
@@ -40,4 +48,5 @@ def run_cases(region: Region, cases: Sequence[tuple[bytes, bytes]]) -> list[byte
         chunk = region.peer.sock.recv(1 << 20)
         assert chunk, "the connection has ended"
         received += chunk
-    return _VARYING.sub(b"+?", received).split(b"$3\r\nend\r\n")[:-1]
+    # Scripts have only one kind of nil.
+    return _VARYING.sub(b"+?", received).replace(b"*-1\r\n", b"$-1\r\n").split(b"$3\r\nend\r\n")[:-1]
