@@ -1,5 +1,5 @@
 """What three regions make of keys that they write while they are cut off from each other: the examples of
-docs/concepts/conflicts.md."""
+docs/concepts/conflicts.md and docs/reference/types.md."""
 
 from __future__ import annotations
 
@@ -105,11 +105,11 @@ def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
 
 
 def example(name: str) -> dict[str, Any]:
-    """The functions of the example in docs/concepts/conflicts.md that defines one of this name."""
-    page = (ROOT / "docs" / "concepts" / "conflicts.md").read_text(encoding="utf-8")
+    """The functions of the example in docs/reference/types.md that defines one of this name."""
+    page = (ROOT / "docs" / "reference" / "types.md").read_text(encoding="utf-8")
     code = next(code for code in re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE) if name in code)
     found: dict[str, Any] = {}
-    exec(compile(code.partition("\n\nwith ")[0], "docs/concepts/conflicts.md", "exec"), found)
+    exec(compile(code.partition("\n\nwith ")[0], "docs/reference/types.md", "exec"), found)
     return found
 
 
