@@ -98,7 +98,7 @@ def database_routes(host: StandbyHost) -> list[Route]:
         return json_response({"running": True}, 202) if result is None else json_response(msgspec.json.decode(result))
 
     async def show(_request: Request) -> Response:
-        """List the instances of the regional databases, and the databases whose home was sealed."""
+        """List the instances of the regional databases, and the databases with writes that were set aside."""
         return await answer(Show())
 
     @describe(query=_EXACT, other_statuses=_RUNNING)
