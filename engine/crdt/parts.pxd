@@ -20,5 +20,5 @@ cdef class PartStore:
 
 
 cdef list part_slices(const uint8_t* data, size_t size, bint groups)
-# Make the store ready to take a valid part, with a spool in the folder of `lsm`. Returns the state's bytes so far.
+# Make ready for a valid part, with a spool in the folder of `lsm`. Returns the state's bytes so far; 0 for a repeat.
 cdef int64_t expect_part(PartStore store, object scope, Slice body, Lsm lsm, int64_t now_ms) except -1

@@ -158,7 +158,7 @@ cdef int64_t expect_part(PartStore store, object scope, Slice body, Lsm lsm, int
     # The newest last: what has waited longest is forgotten first.
     store.waiting.pop(named, None)
     store.waiting[named], state.touched_ms = state, now_ms
-    return state.spool.size
+    return 0 if index < state.count else state.spool.size
 
 
 cdef class PartStore:

@@ -369,6 +369,8 @@ cdef class LiveTables:
             self.store.clock.last = max(self.store.clock.last, clock)
             self.store.log.transactions.assume(positions)
             rebuild_memory(self.store.keyspace)
+            # The new tables may lack states of a resync under way, which therefore has to start again.
+            self.store.receiver.staging.resume({})
             # The discarded memtables may have had the only checkpoint that records a rollback.
             self.store.maintenance.freeze()
         except BaseException as error:

@@ -96,7 +96,8 @@ cdef class Receiver:
         try:
             self.keys.errors.check_usable()
             self._admit(envelope, decoded.newest)
-            self.staging.forget_idle()
+            if not self.joins.joins:    # a state waits for its join, however long that takes
+                self.staging.forget_idle()
             if is_claim_batch(envelope):
                 # One that brings nothing must not cost this store its position index.
                 states_came = self.staging.resync.pop(envelope.resync, None) is not None

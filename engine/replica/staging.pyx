@@ -39,11 +39,12 @@ cdef class Staging:
         self.kept = {}
         self.parts = PartStore()
 
-    def unfinished(self):
-        """As `Store.unfinished_transfers`."""
+    def unfinished(self, bint joining):
+        """As `Store.unfinished_transfers`. While a state is `joining`, nothing counts as idle."""
         self.keys.lock()
         try:
-            self.forget_idle()
+            if not joining:
+                self.forget_idle()
             return self._unfinished()
         finally:
             self.keys.unlock()

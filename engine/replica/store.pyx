@@ -720,7 +720,7 @@ cdef class Store:
 
     def unfinished_transfers(self):
         """How much has arrived of what this store is receiving: batches by a resync's id, parts by a state's name."""
-        return self.receiver.staging.unfinished()
+        return self.receiver.staging.unfinished(bool(self.receiver.joins.joins))
 
     def select_changes(self, bytes batch not None, bytes partitions not None, int bits, bytes passed=None):
         """Of a batch of another store's changes those in some partitions: see `selection.select_changes`."""

@@ -300,3 +300,30 @@ def test_a_join_waits_for_disk_space_and_says_so(monkeypatch):
             foreign.unlink()
         finish(receiver, batch, joining)
         assert (len(receiver.map(KEY)), receiver.stats()["join_lacks_bytes"]) == (1000, 0)
+
+
+def test_a_state_is_kept_however_long_its_join_takes():
+    sender, receiver, now = with_set(), store(2), [NOW_MS]
+
+    def wait():
+        now[0] += 30_000
+        receiver.set_time(now[0])
+        assert receiver.unfinished_transfers()
+
+    assert finish(receiver, *deliver(sender, receiver), wait) * 30_000 > 600_000
+    assert len(receiver.set(KEY)) == 300
+
+
+def test_a_finished_join_is_committed_without_room_for_a_second_copy(monkeypatch):
+    use_small_parts(monkeypatch, 100_000)
+    sender, rng = store(1), Random(1)
+    sender.map(KEY).set({b"%d" % number: rng.randbytes(4000) for number in range(2000)})
+    with volume(128 << 20) as root, everwrite.open(root / "db", "os", background=False) as receiver:
+        join_in_steps(receiver)
+        batch, joining = deliver(sender, receiver)
+        while joining.step():
+            pass
+        fill(root, leave=receiver.stats()["disk_reserve_bytes"] + (4 << 20))
+        receiver.maintain()
+        finish(receiver, batch, receiver.apply_batch(batch))
+        assert len(receiver.map(KEY)) == 2000
