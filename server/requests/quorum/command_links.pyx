@@ -15,7 +15,7 @@ __all__ = ["BatchSender", "CommandLinks"]
 cdef object COMMANDS = request_kinds.COMMANDS, FIRST_CALL = pending_calls.FIRST_CALL, Forward = messages.Forward
 cdef object ForwardAnswered = effects.ForwardAnswered, ForwardReceived = effects.ForwardReceived
 cdef int BLOCKING = request_flags.BLOCKING, BOUNDED = request_flags.BOUNDED, PACED = request_flags.PACED
-cdef int CONGESTED = request_flags.CONGESTED
+cdef int CONGESTED = request_flags.CONGESTED, RELAY = request_flags.RELAY
 
 cdef enum:
     # Unsent on a link. At twice as much it is no longer read, which also delays acknowledgements.
@@ -72,7 +72,8 @@ cdef class BatchSender:
         node = self._name_of(member)
         self.forwarded[node] = self.forwarded.get(node, 0) + count
         request_id = self.request_base + <uint64_t>number if tenure else 0
-        flags |= 0 if flags & BLOCKING else BOUNDED
+        # A relay of release 0.4 would pass the flag on, and not understand the refusals.
+        flags |= 0 if flags & (BLOCKING | RELAY) else BOUNDED
         callers = b"" if self._callers is None else self._callers.of_batch(number, self._place)
         self.carrier.forward(
             node,
