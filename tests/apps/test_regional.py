@@ -1,5 +1,6 @@
 """Job queues with the same configuration in three regions run every job once, if their database is regional."""
 
+import re
 from contextlib import ExitStack
 
 import pytest
@@ -135,6 +136,6 @@ def test_a_queue_in_a_global_database_is_reported(library, prefix, tmp_path):
             stack.enter_context(running(worker, url))
         eventually(lambda: all(each.hlen("runs") == 10 for each in clients), seconds=HANG_SECONDS)
         lab.heal()
-        line = f"keys {prefix}* in database 1: empty it and run `everwrite config set databases.1.scope=regional`"
+        line = f"keys with the prefix {prefix} in database 1: .*`everwrite config set databases.1.scope=regional`"
         node = f"--node={HOST}:{lab.port('us-east', 'http')}"
-        eventually(lambda: line in everwrite("status", node, cwd=tmp_path).stdout)
+        eventually(lambda: re.search(line, everwrite("status", node, cwd=tmp_path).stdout))

@@ -116,7 +116,8 @@ cdef class Callers:
                 elif previous != NULL and previous.connection == c:
                     continue
                 previous, text.size = slot, 0
-                failed |= put_bytes(&text, bytes_slice(node).data, len(node))
+                if put_bytes(&text, bytes_slice(node).data, len(node)):
+                    return b""
                 if c != NULL:
                     self._put_caller(&text, c, tail)
                 caller = slice_of(text.data, text.size)

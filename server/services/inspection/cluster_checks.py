@@ -42,7 +42,7 @@ def nodes_not_ready(status: Any) -> Iterator[Finding]:
         if node["reachable"] and node["reasons"]:
             absent = _absent(status, node["region"])
             cause = f"node {node['node']} is not ready: {'; '.join(node['reasons'])}"
-            yield Finding(cause, absent and f"start {absent}")
+            yield Finding(cause, absent and f"start {absent}, and remove any other cause named here")
 
 
 def _weakest(status: Any) -> Iterator[tuple[str, str, int, str]]:

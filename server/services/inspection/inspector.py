@@ -160,10 +160,15 @@ class Inspector:
         self._routes: dict[str, tuple[str, ...]] = {}
         node.remote.servers[INSPECT] = self._serve
 
-    async def status(self) -> dict[str, Any]:
-        """The status of all regions, nodes and links. Health is as this node sees it."""
+    async def status(self, *, with_clients: bool = False) -> dict[str, Any]:
+        """The status of all regions, nodes and links. Health is as this node sees it.
+
+        Only `with_clients` does it name the clients of racing keys.
+        """
         await self._refresh(STATUS_SECONDS)
         status = self._summary(self._reports)
+        for node in () if with_clients else status["nodes"]:
+            node["racing_clients"] = {}
         problems = find_problems(status)
         return {
             **status,

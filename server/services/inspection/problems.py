@@ -81,7 +81,7 @@ PROBLEMS: Final = (
     # -- availability
     Problem(
         "node-down", "", cluster.nodes_down, "a node does not report",
-        "start {node}, or restore its network. If it is gone for good, replace the node or expel its region",
+        "start {node}, or restore its network. If it is gone for good, replace it",
         (Alert("NodeDown", "2m", 'up{job=~"everwrite.*"} == 0', f"{_AT} cannot be scraped."),), blocks=True,
     ),
     Problem(
@@ -299,8 +299,9 @@ PROBLEMS: Final = (
     Problem(
         "certificate", "certificate", node.peer_certificate,
         f"a peer certificate or its authority expires within {node.CERTIFICATE_DAYS_MIN} days",
-        "run `everwrite certs node CA_DIR --region {region} --node {node} --force`, and replace the node's files, "
-        "which it reloads",
+        "with a cluster file, repeat its init and deploy the node. Otherwise run `everwrite certs node CA_DIR --region "
+        "{region} --name {node} --force` with a --host for each name that clients use, and replace the node's files. "
+        "An authority that expires must be replaced first",
         (Alert(
             "CertificateExpires", "1h",
             f"everwrite_certificate_expiry_timestamp_seconds - time() < {node.CERTIFICATE_DAYS_MIN} * 86400",

@@ -54,9 +54,12 @@ class ClusterNode(Protocol):
 def cluster_routes(node: ClusterNode) -> list[Route]:
     """The routes of /v1/cluster."""
 
-    async def status(_request: Request) -> Response:
+    def sees_clients(request: Request) -> bool:
+        return node.access.policy.check(request.scope[USER_KEY], [b"SLOWLOG", b"GET"], None) is None
+
+    async def status(request: Request) -> Response:
         """Get the status of all regions, nodes and links."""
-        return json_response(await node.inspector.status())
+        return json_response(await node.inspector.status(with_clients=sees_clients(request)))
 
     @describe(query=_KEY_QUERY)
     async def key_by_region(request: Request) -> Response:
@@ -101,8 +104,7 @@ def cluster_routes(node: ClusterNode) -> list[Route]:
 
     async def hot_keys(request: Request) -> Response:
         """List the most used keys of the last minute."""
-        sees_clients = node.access.policy.check(request.scope[USER_KEY], [b"SLOWLOG", b"GET"], None) is None
-        return json_response(await node.workload.hot_keys(visible(request), with_clients=sees_clients))
+        return json_response(await node.workload.hot_keys(visible(request), with_clients=sees_clients(request)))
 
     async def big_keys(request: Request) -> Response:
         """List the largest keys that the last scan of this region has found."""

@@ -96,11 +96,9 @@ def _watch(address: str, found: Any, ignored: tuple[str, ...]) -> None:
     """Print each change of a region's state, and each problem that begins or ends, until interrupted."""
 
     def problems_in(found: Any) -> dict[object, Occurrence]:
-        # A problem stays the same while only its figures change. A name such as eu-1 is no figure.
-        return {
-            re.sub(r"(?<![\w-])\d[\d,.]*( (s|min|h|d)\b)?", "", each.cause): each
-            for each in find_problems(found, ignored)
-        }
+        # A problem stays the same while only its figures or clients change. Names such as eu-1 are no figures.
+        changing = r"(?<![\w-])(?<!database )\d[\d,.]*( (s|min|h|d)\b)?|\. Clients of these keys: .*"
+        return {re.sub(changing, "", each.cause): each for each in find_problems(found, ignored)}
 
     events, problems, failure = found.get("events", []), problems_in(found), ""
     while True:

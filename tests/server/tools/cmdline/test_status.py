@@ -69,7 +69,7 @@ eu-0  h:7379   ready        0.2.0    2 h     12    2.5 MB  3        16          
 us-0  -        unreachable  -        -       -     -       -        -           -      -
 
 node us-0 does not report: no connection. Next: start us-0, or restore its network. If it is gone for good, \
-replace the node or expel its region
+replace it
 region us is unhealthy: eu finds it \\x1b[2Jdown. Next: start us-0
 """,
         "",
