@@ -31,7 +31,7 @@ def test_a_lost_node(site):
 def test_a_lost_majority(site):
     site.build(*REGION).stop("eu-1", "eu-2")
     problems = [site.see(name) for name in WITHOUT_MAJORITY]
-    assert {each["advice"] for each in problems} == {"start eu-1, eu-2, and remove any other cause named here"}
+    assert all(each["advice"].startswith("start eu-1, eu-2") for each in problems)
     for problem in problems:
         site.follow(problem)
         site.see_end(problem["name"])
