@@ -221,6 +221,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
         seen.dots = part.dots
         seen.dot_count = part.dot_count
         seen.vector = part.tag == PART_CLEAR
+        ends_lifetime |= part.tag == PART_DEADLINE_OVER     # also if it is defeated, which depends on the order
         if is_defeated(&keys.head, change) and 1 << part.tag & COMPETING_PARTS:
             continue
         if part.tag == PART_REGISTER:
@@ -267,7 +268,6 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                     return Status.ERR_MEMORY
                 held.seen = max(held.seen, dot.timestamp)
         elif part.tag == PART_DEADLINE_OVER:
-            ends_lifetime = True
             status = Status.OK if own else note_standing(&keys.notes, keys, part.over, keys.clock.now_ms())
             if status >= 0:
                 status = join_expiry(&keys.head, part.over, 0)

@@ -33,7 +33,7 @@ cdef class ExpiryConflicts:
     cdef bint has_urgent
     cdef dict watched                   # by key, the extensions that some replica has missed
     cdef bint watching
-    cdef dict restored                  # by the timestamp of each recent LostTtl, its `original`
+    cdef dict restored                  # recent LostTtl repairs, by the timestamp of their update
     cdef uint64_t newest_restored
     cdef dict progress                  # by origin: its applied timestamp, and when that last moved (Unix ms)
 

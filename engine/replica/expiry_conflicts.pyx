@@ -22,7 +22,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.replica.expiry_repairs cimport (
     Extension, Leftovers, LostTtl, Repair, checked, copied, entries_of, field_deadlines_of, is_own,
-    own_increment_removals, own_removals, removed_values,
+    own_increment_removals, own_removals, removed_values, shows_survivors,
 )
 from everwrite.replica.renumbering_repairs cimport may_renumber, renumbering_repair
 from everwrite.util.arguments cimport bytes_slice
@@ -252,17 +252,19 @@ cdef class ExpiryConflicts:
         cdef Keyspace keys = self.keys
         cdef int64_t held = head_deadline(&keys.head)
         cdef bint clears = False
-        cdef LostTtl repair
+        cdef LostTtl last, repair
         try:
-            if (original := self.restored.get(keys.head.expiry_dot.timestamp)) is None:
+            last = self.restored.get(keys.head.expiry_dot.timestamp)
+            if last is None or dot_compare(change.dot, last.followed) < 0:
                 return Status.OK
             repair = LostTtl()
-            repair.key, repair.original, repair.deleted = copied(keys.loaded_key()), original, keys.head.dot
+            repair.key, repair.original, repair.deleted = last.key, last.original, keys.head.dot
             repair.deadline = _deadline_after(change, held, &clears)
             checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
-            if clears and own_removals(keys, repair.deleted):
-                repair.deadline = original
+            if clears and shows_survivors(keys, repair.deleted):
+                repair.deadline = last.original
             if repair.deadline >= 0:
+                repair.followed = last.followed = change.dot
                 self.urgent.append(repair)
                 self.has_urgent = True
             return Status.OK
@@ -276,7 +278,7 @@ cdef class ExpiryConflicts:
         cdef int made = (<Repair>repair).run(self.keys)
         if made and type(repair) is LostTtl:
             self.newest_restored = self.keys.head.expiry_dot.timestamp
-            self.restored[self.newest_restored] = (<LostTtl>repair).original
+            self.restored[self.newest_restored] = repair
             if len(self.restored) > 2 * WATCHED_MAX:
                 self.restored = dict(list(self.restored.items())[WATCHED_MAX:])
         return made
@@ -432,7 +434,7 @@ cdef bint _refills_evicted(Keyspace keys, const Change* change) noexcept nogil:
     cdef const Collection* mark
     if change.flags & CHANGE_FULL_STATE:
         mark = head_find(&keys.theirs, KIND_FLAG) if _load_theirs(keys, change) else NULL   # see `_mark_eviction`
-        return mark != NULL and mark.newest.timestamp > keys.key_context(mark.newest.origin)
+        return mark != NULL and not mark.count and mark.newest.timestamp > keys.key_context(mark.newest.origin)
     while part_next(&r, &part) == 1:
         if part.tag == PART_DEADLINE_OVER:
             return part_next(&r, &part) == 1 and part.tag == PART_SEEN

@@ -25,6 +25,7 @@ cdef class LostTtl(Repair):
     cdef int64_t deadline        # 0: none
     cdef int64_t original        # of this store's updates
     cdef Dot deleted
+    cdef Dot followed            # the newest change of the TTL that `deadline` includes
 
 
 cdef class Extension(Repair):
@@ -47,6 +48,8 @@ cdef class Extension(Repair):
 cdef list entries_of(Keyspace keys, int kind)
 cdef list removed_values(Keyspace keys, int kind, bytes name, bytes stored)
 cdef list own_removals(Keyspace keys, Dot ended)
+# Whether the loaded key's value has updates of this store that survived a DEL or SET. Load the key again afterwards.
+cdef bint shows_survivors(Keyspace keys, Dot deleted) except -1
 cdef dict field_deadlines_of(Keyspace keys, list fields)  # `fields`: from `entries_of`
 cdef list own_increment_removals(Keyspace keys, list names)
 

@@ -14,7 +14,7 @@ from everwrite.crdt.kind_traits cimport JOINED_KINDS, element_counts
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, PLAIN_BYTES, PLAIN_REGISTER,
     SHOWN_BYTES, Element, Head, Row, element_decode, element_encode, element_live, head_count, head_deadline,
-    head_decode, head_kind, head_write_dot, rows_find, show,
+    head_decode, head_kind, head_write_dot, row_live, rows_find, show,
 )
 from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
@@ -62,7 +62,7 @@ cdef class LostTtl(Repair):
             # The delete's transaction has gone on. A replacement brings its own TTL.
             if is_own(keys, keys.head.dot.origin) or dot_compare(keys.head.dot, keys.head.replacement.dot) == 0:
                 return 0
-            if not own_removals(keys, self.deleted):
+            if not shows_survivors(keys, self.deleted):
                 return 0
             checked(keys, keys.begin(bytes_slice(self.key)))
         checked(keys, delta_begin(keys))
@@ -273,6 +273,19 @@ cdef size_t _keep_own_rows(Keyspace keys, Row* rows, size_t size) noexcept nogil
             rows[kept] = rows[i]
             kept += 1
     return kept
+
+
+cdef bint shows_survivors(Keyspace keys, Dot deleted) except -1:
+    cdef const Head* head = &keys.head
+    cdef bint adds = False
+    cdef size_t i
+    if head_kind(head) == KIND_STRING and head.has_register and not head.tombstone:
+        # A string hides surviving elements; only increments add to it.
+        for i in range(head.size):
+            adds |= is_own(keys, head.rows[i].origin) and row_live(&head.rows[i])
+        if not adds:
+            return False
+    return bool(own_removals(keys, deleted))
 
 
 cdef list own_removals(Keyspace keys, Dot ended):

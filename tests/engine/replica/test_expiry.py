@@ -1,15 +1,17 @@
 """Expiry across replicas: extensions made in time hold, and updates end with the lifetime they were made in."""
 
 import os
+from contextlib import nullcontext
 
 import pytest
 
 import everwrite
+from everwrite.bindings import access
 from everwrite.crdt.expiry_bound import ExpiryBound, decode_clock_report, expiry_bound
 from everwrite.crdt.stability import encode_report
 from everwrite.reconcile import Initiator, Responder
 from tests.support import eventually
-from tests.support.stores import exchange, open_store
+from tests.support.stores import exchange, open_store, stream_changes
 
 KEY = b"k"
 NOW_MS = 1_800_000_000_000
@@ -452,3 +454,43 @@ def test_the_bound_is_the_slowest_clock_and_needs_every_report_in_its_stream():
     # A report of release 0.1.0 has no clock.
     assert expiry_bound(own, applied, 900, reports | {3: (three, 6, encode_report({own: 8}))}).before_ms == 0
     assert decode_clock_report(b"\x82\xa7applied\x80\xa8clock_ms\xa1x") is None
+
+
+def survivor_and_deleter():
+    """The first store has a list with a TTL, and the second has deleted the key without seeing it."""
+    survivor, deleter = open_store(1, now_ms=NOW_MS), open_store(2, now_ms=NOW_MS + 1)
+    survivor.sequence(KEY).append(b"shared")
+    exchange(survivor, deleter)
+    survivor.sequence(KEY).append(b"survives")
+    access.expire_at(survivor, KEY, NOW_MS + 500_000)
+    survivor.set_time(NOW_MS + 100)
+    return survivor, deleter
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_string_does_not_get_the_ttl_of_the_survivors_that_it_hides(in_transaction):
+    survivor, deleter = survivor_and_deleter()
+    with survivor, deleter:
+        with deleter.batch() if in_transaction else nullcontext():
+            del deleter[KEY]
+            deleter[KEY] = b"permanent"
+        for _ in range(2):
+            exchange(survivor, deleter)
+        for each in (survivor, deleter):
+            each.set_time(NOW_MS + 600_000)
+            assert each[KEY] == b"permanent"
+
+
+def test_a_restored_ttl_follows_the_newest_change_whatever_their_order():
+    survivor, deleter = survivor_and_deleter()
+    with survivor, deleter, open_store(3, now_ms=NOW_MS + 2) as third:
+        del deleter[KEY]
+        stream_changes(deleter, survivor)
+        deleter.sequence(KEY).append(b"new")
+        access.expire_at(deleter, KEY, NOW_MS + 10_000)
+        third.sequence(KEY).append(b"other")
+        access.expire_at(third, KEY, NOW_MS + 900_000)
+        stream_changes(third, survivor)
+        stream_changes(deleter, survivor)
+        survivor.set_time(NOW_MS + 600_000)
+        assert b"survives" in survivor.sequence(KEY)

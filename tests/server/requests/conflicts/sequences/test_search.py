@@ -1,5 +1,6 @@
 """Every outcome of two regions' sequences fits an order on one server or is reported, and common ones are right."""
 
+import re
 from collections import Counter
 from random import Random
 
@@ -114,7 +115,7 @@ def merges_alike(transactions, scripts):
 
 def differs_in_ttl_after_delete(outcome, expected):
     """A state shows the TTL of a refill, but not that it followed a delete."""
-    return "del k" in str(outcome.case) and outcome.final.split(PONG)[0] == expected.split(PONG)[0]
+    return bool(re.search(r"\bdel k", str(outcome.case))) and outcome.final.split(PONG)[0] == expected.split(PONG)[0]
 
 
 @pytest.mark.slow
