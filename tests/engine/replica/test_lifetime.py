@@ -54,21 +54,20 @@ assert drop_store() == drop_store() == drop_store()
 
 def test_a_dropped_store_is_freed_without_the_cycle_collector(tmp_path):
     def components():
-        kinds = (type(each) for each in gc.get_objects())
-        return sum(kind.__name__ in ("Keyspace", "Lsm", "WalWriter") for kind in kinds)
+        return [each for each in gc.get_objects() if type(each).__name__ in ("Keyspace", "Lsm", "WalWriter")]
 
     gc.collect()
     gc.disable()
     try:
-        before = components()
+        before = components()  # held, since the threads of earlier tests' stores may release theirs meanwhile
         db = everwrite.open(tmp_path, "os", background=False)
         db[b"key"] = b"value"
         db.compact()
-        assert components() == before + 3
+        assert len(components()) == len(before) + 3
         reference = weakref.ref(db)
         del db
         assert reference() is None
-        assert components() == before
+        assert len(components()) == len(before)
     finally:
         gc.enable()
 
