@@ -152,6 +152,7 @@ def test_a_session_has_the_same_calls_and_carries_what_they_have_seen(twin: Twin
     assert session.token == before
 
 
+@pytest.mark.slow
 def test_what_a_node_lacks_of_a_session_is_an_error_until_it_is_reset(twin: Twin) -> None:
     ahead = encode_token({0xABCD0001: 99})
     session = twin.client.session(ahead)

@@ -44,6 +44,7 @@ def test_any_call_may_fail_in_many_runs(durability: str) -> None:
 
 
 @pytest.mark.parametrize("durability", ["always", "os"])
+@pytest.mark.slow
 def test_a_full_disk_refuses_writes_and_nothing_else(durability: str) -> None:
     counts = fill_disk(1, durability, 60, stride=sized(2, 1))
     assert counts["runs"] > 20
@@ -59,6 +60,7 @@ def test_a_full_disk_in_many_runs(durability: str) -> None:
 
 
 @pytest.mark.parametrize(("durability", "error"), [("always", errno.EMFILE), ("os", errno.ENFILE)])
+@pytest.mark.slow
 def test_a_lack_of_descriptors_refuses_writes_and_nothing_else(durability: str, error: int) -> None:
     counts = fill_disk(1, durability, 60, stride=sized(3, 1), error=error)
     assert counts["runs"] > 10

@@ -148,6 +148,7 @@ def callback_slots(modules: list[ast.Module]) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 def test_objects_get_their_callbacks_when_they_are_constructed() -> None:
     # A callback that is assigned later is a dependency that the layer test cannot see.
     paths = [path for path in CODE if path.suffix == ".py" and name_of(path).startswith("server/")]

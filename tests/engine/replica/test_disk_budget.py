@@ -197,6 +197,7 @@ def test_more_tombstones_than_the_reserve_holds_do_not_wedge_the_store(in_one_ma
 
 
 @pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.slow
 def test_deletes_alone_free_a_volume_without_a_free_byte(root, restart):
     with ExitStack() as stack:
         db = stack.enter_context(open_store(root) if restart else everwrite.open(root / "db", "os"))

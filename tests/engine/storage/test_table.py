@@ -95,6 +95,7 @@ def test_many_blocks() -> None:
 
 
 @pytest.mark.parametrize("size", [16_384, 100_000, (64 << 20) + (64 << 10)])
+@pytest.mark.slow
 def test_large_values(size: int) -> None:
     value = random.Random(6).randbytes(1_000) * (size // 1_000 + 1)
     entries = {b"a": b"1", b"large": value[:size], b"z" * 132_000: b"2", b"zz": value[: size // 2]}
@@ -266,6 +267,7 @@ SEVERAL_BLOCKS = {b"%d" % i: random.Random(i).randbytes(700) for i in range(12)}
 
 @pytest.mark.parametrize("entries", [ENTRIES, SEVERAL_BLOCKS], ids=["one block", "several"])
 @pytest.mark.parametrize("flip", sized([0x01], [0x01, 0x80, 0xFF]))
+@pytest.mark.slow
 def test_every_flipped_byte_is_found(flip: int, entries: dict[bytes, bytes]) -> None:
     files = store(entries)
     content = files.read_file(TABLE)
@@ -280,6 +282,7 @@ def test_every_flipped_byte_is_found(flip: int, entries: dict[bytes, bytes]) -> 
 
 
 @pytest.mark.parametrize("flip", sized([0xFF], [0x01, 0xFF]))
+@pytest.mark.slow
 def test_with_a_flipped_byte_each_key_reads_right_or_as_damaged(flip: int) -> None:
     files = store(SEVERAL_BLOCKS)
     content = files.read_file(TABLE)

@@ -59,6 +59,7 @@ def node(monkeypatch, autojump_clock):
         (lambda n: (b"shop", b"guess %d" % n, "other"), 400),
     ],
 )
+@pytest.mark.slow
 async def test_a_first_login_is_prompt_among_failing_ones(node, attempt, hashes_max):
     async with trio.open_nursery() as nursery:
         for number in range(400):
@@ -71,6 +72,7 @@ async def test_a_first_login_is_prompt_among_failing_ones(node, attempt, hashes_
 
 
 @pytest.mark.trio
+@pytest.mark.slow
 async def test_guessing_addresses_share_one_turn(node):
     async with trio.open_nursery() as nursery:
         for number in range(200):

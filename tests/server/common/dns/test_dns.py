@@ -272,6 +272,7 @@ SUBNETS = [
     cut=st.integers(0, 9),
     more=st.sampled_from([b"", b"\0", b"\0\0\1"]),
 )
+@pytest.mark.slow
 def test_replies_that_are_kept_are_those_that_would_be_made(
     kind: str,
     subnets: list[bytes | None],

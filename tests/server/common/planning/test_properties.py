@@ -92,6 +92,7 @@ def run(seed, counts):
                 check_change(model, change, plan, store)
 
 
+@pytest.mark.slow
 def test_accepted_changes_keep_keys_usable_and_can_be_undone():
     counts = Counter()
     for seed in seed_range(sized(6, 80)):

@@ -149,6 +149,7 @@ def test_the_node_that_was_asked_knows_at_once(world: World) -> None:
     world.play(main)
 
 
+@pytest.mark.slow
 def test_nodes_take_as_long_as_they_need_and_all_at_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     async def hand_over(region: str, note: Callable[[], object], _wanted: Callable[[], bool]) -> bool:
         assert region == "eu"

@@ -441,6 +441,7 @@ def test_what_another_region_was_asked_for_isnt_done_once_it_was_given_up() -> N
     script.run(play)
 
 
+@pytest.mark.slow
 def test_what_fails_alone_costs_few_rounds_in_vain() -> None:
     script = Script()
 

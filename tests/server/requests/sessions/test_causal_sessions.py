@@ -48,6 +48,7 @@ def test_without_a_session_the_token_names_all_that_the_node_has(host: Serving) 
         assert token_of(peer) == {host.store.origin: host.store.last_timestamp}
 
 
+@pytest.mark.slow
 def test_what_lacks_is_waited_for_and_named_and_nothing_is_done(host: Serving) -> None:
     with host.connect() as peer, host.connect() as other:
         wanted = {ELSEWHERE: 99}
