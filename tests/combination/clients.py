@@ -11,7 +11,7 @@ from tests.combination.connection import Connection, Failed, Refused, Rejected, 
 from tests.combination.contents import as_map, differences, read_keys, string
 from tests.combination.ledger import Anything, Contended, GrowingSet, OneOf, Register, Sum, WholeLogin
 from tests.combination.scripts import CALLS, SCRIPT
-from tests.combination.tables.commands import cases_of
+from tests.combination.tables.commands import NEW_IN_THIS_RELEASE, cases_of
 from tests.combination.tables.data import DAY_MS, GLOBAL_LEVELS, MOVE_DATABASE, NAMES, Place
 from tests.combination.worker import Worker
 
@@ -81,6 +81,8 @@ class Writer(Client):
         self._numbers = count(1)
         self._last_read = None, set()  # the connection, and the members of the shared set
         cases = cases_of(lane)
+        if run.plan.release == "mixed":
+            cases = [case for case in cases if not case.names & NEW_IN_THIS_RELEASE]
         self._cases = cycle(self.rng.sample(cases, len(cases)))
         actions = [self.run_case, self.write_register, self.run_case, self.write_shared]
         actions += [self.run_case, self.publish] * (lane.level != "SERIAL")

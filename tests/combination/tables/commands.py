@@ -120,6 +120,8 @@ CASES = [
     for rest in own + SPILLING.get(name, []) + COALESCING.get(name, []) + FOR_EVERY_TYPE
 ]
 CASES += [Case(name, (TYPES[name][0], *rest.split("; "))) for name in LARGE for rest in LARGE[name]]
+# Nodes of the previous release refuse these as unknown.
+NEW_IN_THIS_RELEASE = {"INCREX", "XNACK"}
 
 
 def cases_of(lane):
