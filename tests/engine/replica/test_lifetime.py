@@ -54,20 +54,21 @@ assert drop_store() == drop_store() == drop_store()
 
 def test_a_dropped_store_is_freed_without_the_cycle_collector(tmp_path):
     def components():
-        return [each for each in gc.get_objects() if type(each).__name__ in ("Keyspace", "Lsm", "WalWriter")]
+        kinds = (type(each) for each in gc.get_objects())
+        return sum(kind.__name__ in ("Keyspace", "WatchedLsm", "WalWriter") for kind in kinds)
 
     gc.collect()
     gc.disable()
     try:
-        before = components()  # held, since the threads of earlier tests' stores may release theirs meanwhile
+        before = components()
         db = everwrite.open(tmp_path, "os", background=False)
         db[b"key"] = b"value"
         db.compact()
-        assert len(components()) == len(before) + 3
+        assert components() == before + 3
         reference = weakref.ref(db)
         del db
         assert reference() is None
-        assert len(components()) == len(before)
+        assert components() == before
     finally:
         gc.enable()
 
