@@ -18,7 +18,12 @@ def remove_stale_files(packages: Mapping[str, Path], extensions: Collection[str]
     def is_current(package: str, path: Path) -> bool:
         if path.suffix == ".so":
             return f"{package}.{path.name.partition('.')[0]}" in extensions
-        return package in packages and (packages[package] / path.name).exists()
+        # A package's data may lie in folders that are no packages.
+        parts = package.split(".")
+        for depth in range(len(parts), 0, -1):
+            if (folder := packages.get(".".join(parts[:depth]))) is not None:
+                return folder.joinpath(*parts[depth:], path.name).exists()
+        return False
 
     built = [(package, path) for package, folder in packages.items() for path in folder.glob("*.so")]
     built += [(".".join(path.parent.relative_to(build_lib).parts), path) for path in build_lib.rglob("*")]
