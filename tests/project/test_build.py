@@ -177,7 +177,15 @@ cdef inline short_t first(
 
 
 def test_products_of_an_earlier_build_are_removed(tmp_path):
-    current = {"src/a.py", "src/b.pyx", "src/_native.abi.so", "lib/p/a.py", "lib/p/_native.abi.so"}
+    current = {
+        "src/data/x.yaml",
+        "lib/p/data/x.yaml",
+        "src/a.py",
+        "src/b.pyx",
+        "src/_native.abi.so",
+        "lib/p/a.py",
+        "lib/p/_native.abi.so",
+    }
     stale = {"src/b.abi.so", "lib/p/b.abi.so", "lib/p/gone.py", "lib/p/gone/a.py"}
     for name in current | stale:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
