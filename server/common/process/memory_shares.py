@@ -27,11 +27,12 @@ class MemoryShares(NamedTuple):
     reply_cache: int
     redis_buffers: int
     http_buffers: int
+    indexes: int
 
     @property
     def total(self) -> int:
-        """The memory that a node needs when all of them are full at once."""
-        return sum(self) + (MEMTABLES_MAX - 1) * self.memtable + PROCESS_BYTES
+        """The memory that a node needs when all of them are full at once, while it has no search index."""
+        return sum(self) - self.indexes + (MEMTABLES_MAX - 1) * self.memtable + PROCESS_BYTES
 
 
 def memory_shares(capacity: int) -> MemoryShares:
@@ -46,4 +47,5 @@ def memory_shares(capacity: int) -> MemoryShares:
         reply_cache=share(32, MIB, 64 * MIB),
         redis_buffers=share(5, REDIS_BUFFER_BYTES_MIN, 1024 * MIB),
         http_buffers=share(10, HTTP_BUFFER_BYTES_MIN, 1024 * MIB),
+        indexes=capacity // 4,
     )
