@@ -68,6 +68,7 @@ from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.reloading import Reloader
 from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.runtime.subsystems.scattering import Scattering
+from everwrite.server.runtime.subsystems.search import assemble_search
 from everwrite.server.runtime.subsystems.web import DRAIN_HTTP_SECONDS, Web
 from everwrite.server.services.web.lab_routes import LabHost
 from everwrite.storage.checked_table import is_unreadable_table
@@ -127,6 +128,7 @@ class Node:
         self.sessions = intake  # its name up to release 0.3
         self.locator, scope = failover.locator, assemble_discovery(core, redis, messaging, routing, failover)
         self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope)
+        self.search = assemble_search(core, redis, routing, self.scattering, intake.sessions)
         self.eviction = assemble_eviction(
             core,
             redis,
@@ -139,7 +141,7 @@ class Node:
         routing.configure_admission()
         self.web = Web(
             self, core, redis, messaging, routing, events, regions, conflicts, failover, intake,
-            key_pages=self.scattering.key_pages, budget=budget, ports=self.ports, lab=lab,
+            key_pages=self.scattering.key_pages, search=self.search, budget=budget, ports=self.ports, lab=lab,
         )  # fmt: skip
         self._auto_join = None
         if config.auto_join:
@@ -318,7 +320,7 @@ class Node:
             multi_node.missed_keys, multi_node.watermarks, *regions.agents,
             conflicts.resolvers, conflicts.journal, failover, failover.health, failover.failing.missed,
             credentials.tokens, coordination.gate, multi_node.orphan_waits,
-            self.scattering.scatter.list_here, self.scattering.sweeps,
+            self.scattering.scatter.list_here, self.scattering.sweeps, self.search,
             self.redis.access, self.messaging.pubsub, self.web.backups, self._auto_join,
             self.web.monitor, self.web.margins, self.web.big_keys, self.web.address_lookup,
             self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,

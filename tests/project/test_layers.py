@@ -17,7 +17,7 @@ SERVER = {
     "common": "util process placement dns settings planning",
     "replication": "protocol leadership replicator",
     "commands": "rdb resp handlers table auth scripting",
-    "requests": "connections routing eviction reactor pubsub quorum homes conflicts scatter sessions deferred",
+    "requests": "connections routing eviction reactor pubsub quorum homes conflicts scatter sessions deferred search",
     "control": "operations healing region_health config_sync database_moves residency planning erasure rings traffic",
     "services": "feed inspection admin discovery backup web",
     "runtime": "subsystems node",

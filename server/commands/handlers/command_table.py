@@ -40,6 +40,7 @@ FAMILIES: Final = {
     "hyperloglog": "hyperloglog",
     "streams": "stream",
     "documents": "json",
+    "search": "search",
     "transactions": "transactions",
     "blocking": "blocking",
     "scripting": "scripting",

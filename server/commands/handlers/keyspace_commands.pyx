@@ -35,7 +35,9 @@ from everwrite.util.coding cimport (
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
 
+from everwrite.errors import EverwriteError
 from everwrite.server.commands.handlers.flush_history import record_flush
+from everwrite.server.commands.handlers.index_catalog import drop_flushed
 from everwrite.server.commands.resp.arguments import CommandError
 
 # What one call of SCAN may do, whatever its COUNT and pattern say.
@@ -646,6 +648,18 @@ cdef void _record_flush(Store store, const int* databases, int count, int view) 
     record_flush(store, [database for database in databases[:count]], view=view)
 
 
+cdef bint _drop_indexes(Store store, Call* call, const int* databases, int count) noexcept with gil:
+    """As in Redis, a flush drops the indexes of its databases. False: the error was replied."""
+    try:
+        drop_flushed(store, (<object>call.host).frontend.key_map, [database for database in databases[:count]])
+    except EverwriteError as error:
+        text = f"ERR the indexes could not be dropped: {error}".encode()
+        reply_error(call.reply, text)
+        call.aborted = True
+        return False
+    return True
+
+
 cdef bint _refuses_home(Call* call, int database) noexcept with gil:
     """Whether this node may not write a database, because of its home. True: the error was replied."""
     key_map = (<object>call.host).frontend.key_map
@@ -685,6 +699,9 @@ cdef void _flush(Store store, Call* call, const int* databases, int count) noexc
     database = databases[0] if count == 1 else <int>ALL_DATABASES
     if keys_in(store.keyspace, database):
         _record_flush(store, databases, count, view_of(call.databases, 0))
+    # Under residency rules, other regions may have keys that this flush leaves.
+    if call.host != NULL and store.keyspace.unheld is None and not _drop_indexes(store, call, databases, count):
+        return
     for i in range(count):
         database = databases[i]
         if status >= 0:

@@ -106,6 +106,7 @@ CLAIMS: Final = Merge(Outcome.RACE, "Two regions can claim an entry; the newest 
 # Scripts, users and extensions
 SCRIPTS: Final = Merge(Outcome.COMMUTES, "All loaded scripts survive.")
 LIBRARIES: Final = Merge(Outcome.ORDERED, "For one library the last writer wins.")
+INDEXES: Final = Merge(Outcome.ORDERED, "For one index the last writer wins.")
 USERS: Final = Merge(Outcome.ORDERED, "Of concurrent changes to one user, the last one wins as a whole.")
 KEEPS_SIBLINGS: Final = Merge(Outcome.SIBLINGS, "Replaces the values that it has seen; concurrent values all remain.")
 RIGHTS: Final = Merge(Outcome.COMMUTES, "Regions spend their own rights, so the bound holds across regions.")

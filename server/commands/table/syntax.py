@@ -14,6 +14,7 @@ _FIELDS: Final = "(FIELDS numfields field...)"
 _MATCH: Final = "cursor [MATCH pattern] [COUNT count]"
 _SIDES: Final = "source destination (LEFT|RIGHT) (LEFT|RIGHT)"
 _LIMIT: Final = "[LIMIT offset count]"
+_QUERY: Final = f"{_LIMIT} [PARAMS count (name value)...] [TIMEOUT milliseconds] [DIALECT dialect]"
 _WEIGHTS: Final = "numkeys key... [WEIGHTS weight...] [AGGREGATE (SUM|MIN|MAX|COUNT)]"
 _UNIT: Final = "(M|KM|FT|MI)"
 _DETAILS: Final = "[WITHCOORD] [WITHDIST] [WITHHASH]"
@@ -205,7 +206,7 @@ _COMMANDS: Final = {
     "message": "echo",
     "[protocol [AUTH username password] [SETNAME name]]": "hello",
     "[username] password": "auth",
-    "index": "select",
+    "index": "ft.info select",
     "numregions milliseconds": "wait",
     "numlocal numregions milliseconds": "waitaof",
     "client-id [TIMEOUT|ERROR]": "client|unblock",
@@ -260,6 +261,12 @@ _COMMANDS: Final = {
     "[PREFIX prefix] [COUNT count]": "ew.conflicts",
     "[CURSOR position] [PREFIX prefix] [SNAPSHOT (NEVER|INITIAL|WHEN_NEEDED)] [BLOCK milliseconds] "
     "[FORMAT (JSON|MSGPACK)] [STATE (DELTA|FULL)]": "ew.changes",
+    "index [ON (HASH|JSON)] [PREFIX count prefix...] [LANGUAGE language] [SCORE score] [STOPWORDS count [word...]] "
+    "SCHEMA (field [AS name] (TEXT|TAG|NUMERIC|GEO|VECTOR) [option...])...": "ft.create",
+    "index [DD]": "ft.dropindex",
+    f"index query [NOCONTENT] [WITHSCORES] [RETURN count field...] [SORTBY field [ASC|DESC]] {_QUERY}": "ft.search",
+    "index query [LOAD count field...] [APPLY expression AS name] [FILTER expression] "
+    f"[GROUPBY count field... [REDUCE function count argument...]] [SORTBY count field...] {_QUERY}": "ft.aggregate",
     "[TRUNCATE]": "ew.compact",
 }  # fmt: skip
 SYNTAX: Final = {name: syntax for syntax, names in _COMMANDS.items() for name in names.split()}

@@ -646,6 +646,15 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             extra={"default": str(64 << 20)},
         ),
     ] = _SHARES.reply_cache
+    index_bytes: Annotated[
+        int,
+        msgspec.Meta(
+            ge=1 << 20,
+            le=1 << 42,
+            description="Limit on the memory of all search indexes. Beyond it, the largest is unloaded.",
+            extra={"default": "1/4 of memory"},
+        ),
+    ] = _SHARES.indexes
     cache_ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=86_400_000, description="Maximum age of a cached reply.")] = (
         60_000
     )

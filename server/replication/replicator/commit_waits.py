@@ -26,13 +26,18 @@ class CommitWaits:
         """The writes to `partitions`, a bit mask, up to these positions."""
         return self._gate.upto(positions, partitions) if self._gate is not None else None
 
-    async def committed(self, awaited: Awaited | None, seconds: float) -> bool:
-        """Wait for the commit. Returns False after a rollback, or after `seconds`."""
+    def poll(self, awaited: Awaited | None) -> bool | None:
+        """True if the writes are committed, False after a rollback, and None if that is still open."""
         if awaited is None or self._gate is None:
             return True
-        began = now = trio.current_time()
-        while (outcome := self._gate.pursue(now, awaited)) is None:
+        if (outcome := self._gate.pursue(trio.current_time(), awaited)) is None:
             self._flush()
+        return outcome
+
+    async def committed(self, awaited: Awaited | None, seconds: float) -> bool:
+        """Wait for the commit. Returns False after a rollback, or after `seconds`."""
+        began = now = trio.current_time()
+        while (outcome := self.poll(awaited)) is None:
             if now >= began + seconds:
                 break
             await trio.sleep(min(max(now - began, POLL_SECONDS[0]) / 2, POLL_SECONDS[1]))

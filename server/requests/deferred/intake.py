@@ -60,6 +60,7 @@ class Intake:
         self._elsewhere = elsewhere
         self._stages, self._timeout_seconds = stages, timeout_seconds
         self._frontend, self._coordination, self._remote = stages.frontend, stages.coordination, stages.remote
+        self.sessions = stages.sessions
         self.home_of, self.held_by = stages.home_of, stages.sessions.fetches.held_by
         self._nursery: trio.Nursery | None = None
         self._remote.servers[SESSION] = self._serve

@@ -6,15 +6,18 @@ Later pages of a cursor need no check: a scan only promises the keys that exist 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 import trio
 
 from everwrite.crdt.clock import merge
-from everwrite.errors import ProtocolError
+from everwrite.errors import ProtocolError, Unavailable
+from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.leadership.replica_sets import decode_mask
 from everwrite.server.replication.protocol.messages import Mask, Vector
@@ -24,6 +27,7 @@ from everwrite.server.requests.quorum.remote import request_in
 from everwrite.server.requests.scatter.missed_keys import MissedKeys, MissedRequest
 
 if TYPE_CHECKING:
+    from everwrite.server.replication.leadership.commit_gate import Awaited
     from everwrite.server.replication.leadership.machine import Leases
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
@@ -100,6 +104,45 @@ class FreshListings:
         else:
             self._remote.call(node, LISTING, msgspec.msgpack.encode(_Run(fresh, text, protocol, flags)), seconds, done)
 
+    async def gather(
+        self, command: Callable[[bytes], list[bytes]], seconds: float, *, at_leaders: bool, database: int = 0
+    ) -> list[bytes]:
+        """The RESP3 replies of nodes that cover each partition once. Raises `Unavailable`.
+
+        `command(bitmap)` gives the listing of some partitions; the bitmap is empty if one node lists all.
+        """
+        coordination, count = self._coordination, self._coordination.partitions
+        send, receive = trio.open_memory_channel[tuple[str, "Outcome"]](math.inf)
+        replies, failed, left = [], set[str](), set(range(count))
+
+        def done(node: str, outcome: Outcome) -> None:
+            send.send_nowait((node, outcome))
+
+        # One timeout may pass at a leader that has stalled, and another at its successor.
+        deadline = trio.current_time() + 2 * seconds
+        while left:
+            if failed:
+                await trio.sleep(POLL_SECONDS)
+            shares = coordination.shares(left, without=failed, at_leaders=at_leaders)
+            if shares is None or trio.current_time() > deadline:
+                raise Unavailable(
+                    "the replicas of some keys are unreachable (required 1, alive 0)", required=1, alive=0
+                )
+            for node, share in shares.items():
+                bitmap = bitmap_of(share, count)
+                words = command(b"" if coordination.holds_all_keys and len(share) == count else bitmap)
+                fresh = bitmap if at_leaders else None
+                self.call(node, words, seconds, partial(done, node), fresh=fresh, database=database, protocol=3)
+            for _ in shares:
+                node, outcome = await receive.receive()
+                # An earlier release may not know an option.
+                if not outcome.data or outcome.data.startswith((b"-UNSERVED", b"-ERR syntax")):
+                    failed.add(node)
+                else:
+                    replies.append(outcome.data)
+                    left -= shares[node]
+        return replies
+
     async def catch_up(self) -> bool:
         """Wait until this node, which holds every key, has all acknowledged writes. False: the leader has to list.
 
@@ -166,10 +209,19 @@ class FreshListings:
         commits = self._remote.commits
         before = commits.upto({}, 0)
         reply = await self._remote.run_here(command, Level.ONE, protocol, seconds, flags=flags)
-        awaited = commits.upto(self._applied(), partitions or self._all)
+        return (reply or b"") if await commits.committed(self.shown_writes(before, partitions), seconds) else None
+
+    def shown_writes(self, before: Awaited | None, partitions: int = 0) -> Awaited | None:
+        """The writes that a listing may have shown. `before` is from `CommitWaits.upto` at its start."""
+        awaited = self._remote.commits.upto(self._applied(), partitions or self._all)
         if before is not None and awaited is not None:
             awaited.rollbacks = before.rollbacks
-        return (reply or b"") if await commits.committed(awaited, seconds) else None
+        return awaited
+
+    @property
+    def leads_all(self) -> bool:
+        """Whether this node may list every partition at once."""
+        return self._leads(self._all)
 
     async def _led_elsewhere(self, partitions: int) -> int:
         """Wait until this node may list all of `partitions` (returns 0), or other nodes lead some (returns those)."""

@@ -67,6 +67,8 @@ class Sweeps:
         self._timeout_seconds = timeout_seconds
         # Awaited before a flush deletes its first key, with the arguments of `record_flush`.
         self.before_flush: list[Callable[[list[int], int | None, int], Awaitable[None]]] = []
+        # Awaited after a flush, with its client and database ids.
+        self.after_flush: list[Callable[[Client, list[int]], Awaitable[None]]] = []
         # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
         self.scope, self.partition_of = scope, partition_of
         self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[bytes]], bytes]](
@@ -135,12 +137,13 @@ class Sweeps:
         async def delete(scope: _Scope, keys: list[bytes], failures: int) -> None:
             for hook in hooks:
                 await hook([each.database for each in scopes], min(scope.partitions or (), default=None), view)
-            for some in batches_of(keys, lambda key: len(key) + STATE_BYTES, DELETE_BYTES[failures], PAGE_KEYS):
-                await self._delete(scope, some)
+            await self._delete(scope, keys, failures)
 
         try:
             for scope in scopes:
                 await self._sweep(scope, b"*", partial(delete, scope))
+            for after in self.after_flush:
+                await after(scopes[0].client, [each.database for each in scopes])
         except CommandError as error:
             # Clients take UNAVAILABLE to mean that nothing was done.
             code = "WRITETIMEOUT" if error.reply.startswith(TRANSIENT) else "ERR"
@@ -150,10 +153,23 @@ class Sweeps:
             ) from None
         return encode(OK)
 
-    async def _delete(self, scope: _Scope, keys: list[bytes]) -> None:
-        _checked(await self._run_anywhere(scope, [b"DEL", *keys]))
+    async def delete(self, client: Client, keys: list[bytes]) -> None:
+        """Delete keys of the selected database of a client that is connected. Raises `CommandError`."""
+        await self._delete(self._scope(client), keys, 0)
+
+    async def write(self, client: Client, command: list[bytes]) -> bytes:
+        """Run a write without keys for a client, and return its reply. Raises `CommandError`."""
+        return await self._write(_Scope(client, 0, Level.LOCAL_QUORUM, None), command)
+
+    async def _delete(self, scope: _Scope, keys: list[bytes], failures: int) -> None:
+        for some in batches_of(keys, lambda key: len(key) + STATE_BYTES, DELETE_BYTES[failures], PAGE_KEYS):
+            await self._write(scope, [b"DEL", *some])
+
+    async def _write(self, scope: _Scope, command: list[bytes]) -> bytes:
+        reply = _checked(await self._run_anywhere(scope, command))
         # WAIT then covers this node's log, too.
         scope.client.wrote_at |= 1
+        return reply
 
     async def _sweep(self, scope: _Scope, pattern: bytes, take: Callable[[list[bytes], int], Awaitable[None]]) -> None:
         """Scan a database, and await `take(keys, failed attempts)` for each page with keys. Raises `CommandError`."""

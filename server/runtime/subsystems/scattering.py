@@ -39,7 +39,7 @@ class Scattering:
         config, store, membership, arrivals = core.config, core.store, core.membership, messaging.arrivals
         frontend, coordination, remote = redis.frontend, routing.coordination, routing.remote
         leases, timeout_seconds = core.replicator.leases, config.request_timeout_ms / 1000
-        fresh = FreshListings(
+        self.listings = fresh = FreshListings(
             leases,
             coordination,
             remote,
@@ -71,7 +71,7 @@ class Scattering:
             counts=counts,
             scope=scope,
         )
-        self.key_pages = KeyPages(coordination, fresh, timeout_seconds)
+        self.key_pages = KeyPages(fresh, timeout_seconds)
         self.sweeps = Sweeps(frontend, remote, timeout_seconds, scope=scope, partition_of=coordination.partition_of)
         self.sweeps.before_flush.append(
             partial(announce_flush, store, coordination, messaging.transport.local_write, config.max_clock_drift_ms)

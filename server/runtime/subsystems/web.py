@@ -21,6 +21,7 @@ from everwrite.server.requests.conflicts.lost_writes import LostWrites
 from everwrite.server.requests.conflicts.unsafe_sharing import UnsafeSharing
 from everwrite.server.requests.deferred.intake import Intake
 from everwrite.server.requests.scatter.key_pages import KeyPages
+from everwrite.server.requests.search.service import Search
 from everwrite.server.runtime.subsystems.conflicts import Conflicts
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.events import Events
@@ -59,13 +60,16 @@ __all__ = ["DRAIN_HTTP_SECONDS", "Web"]
 DRAIN_HTTP_SECONDS: Final = 5.0
 
 
-def _memory_consumers(redis: RedisServer, messaging: Messaging, http: ByteBudget) -> dict[str, Callable[[], int]]:
+def _memory_consumers(
+    redis: RedisServer, messaging: Messaging, search: Search, http: ByteBudget
+) -> dict[str, Callable[[], int]]:
     frontend = redis.frontend
     return {
         "reply_cache": lambda: frontend.caching.statistics().get("hot_cache_bytes", 0),
         "clients_normal": lambda: frontend.statistics()["buffer_bytes"],
         "clients_http": lambda: http.used,
         "peer_links": lambda: messaging.transport.unsent_total() + messaging.pubsub.router.backlog_bytes,
+        "search": search.memory_bytes,
         "scripts": lambda: frontend.scripts.memory_bytes,
         "eviction_table": lambda: sum(table for _, _, table in frontend.evictor.pools().values()),
     }
@@ -90,6 +94,7 @@ class Web:
         intake: Intake,
         *,
         key_pages: KeyPages,
+        search: Search,
         budget: ClientBudget,
         ports: dict[str, int],
         lab: LabHost | None,
@@ -130,7 +135,7 @@ class Web:
             return node_coverage(store, core.membership, settings, is_loading=failover.loading.closed)
 
         self.http_buffers = ByteBudget(memory_shares(memory_capacity()).http_buffers, core.overuse.note)
-        memory = MemoryWatch(config, store, _memory_consumers(redis, messaging, self.http_buffers))
+        memory = MemoryWatch(config, store, _memory_consumers(redis, messaging, search, self.http_buffers))
         redis.control.info_fields["memory"].append(memory.info_fields)
         self.monitor: Monitor = Monitor(
             config,

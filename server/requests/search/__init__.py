@@ -1,0 +1,1 @@
+"""Search indexes and their queries (`FT.*`); docs/internals/search.md has the design."""

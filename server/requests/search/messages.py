@@ -1,0 +1,53 @@
+"""What the client's node sends with EW.QUERY, and what it gets back."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+
+__all__ = ["Answer", "Context", "Hit", "Partial"]
+
+
+class Context(msgspec.Struct, array_like=True):
+    """How to run a command. `partitions` is a bitmap of those to search; empty for all, which gives the final reply.
+
+    `positions` are those of a causal session.
+    """
+
+    user: bytes
+    protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
+    seconds: Annotated[float, msgspec.Meta(ge=0, le=3600)]
+    partitions: bytes = b""
+    positions: dict[int, int] | None = None
+
+
+class Hit(msgspec.Struct, array_like=True, gc=False):
+    """A result. `distance` is that of KNN, and `sort_key` the value of SORTBY."""
+
+    key: bytes
+    score: float
+    distance: float
+    sort_key: float | bytes | None
+    fields: dict[bytes, Any]
+
+
+class Partial(msgspec.Struct, array_like=True):
+    """The outcome on some partitions, by the definition `record`.
+
+    `state` is that of the first stage of FT.AGGREGATE, unless KNN has to choose among all `hits` first.
+    """
+
+    record: bytes
+    total: int = 0
+    hits: list[Hit] = []
+    state: list[Any] = []
+    statistics: dict[str, Any] = {}
+    warnings: list[str] = []
+
+
+class Answer(msgspec.Struct, array_like=True):
+    """An encoded reply or a part of one, and the session's new positions."""
+
+    result: bytes | Partial
+    positions: dict[int, int] | None = None

@@ -1,0 +1,245 @@
+"""The arguments of FT.SEARCH and FT.AGGREGATE, parsed and checked against an index's definition."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from everwrite.server.commands.resp.arguments import CommandError, shown
+from everwrite.server.requests.search import query as q
+from everwrite.server.requests.search.definitions import Definition
+from everwrite.server.requests.search.expressions import Expression
+from everwrite.server.requests.search.pipeline import Stage
+from everwrite.server.requests.search.query_parser import QueryParser, indexed_field, range_of
+from everwrite.server.requests.search.reducers import parse_reducer
+from everwrite.server.requests.search.source import Projection
+from everwrite.server.requests.search.words import Words, unsupported
+
+__all__ = ["KEY", "SCORE", "Options", "Plan", "parse_options", "plan_of"]
+
+KEY: Final = b"__key"
+SCORE: Final = b"__score"
+DEFAULT_COUNT: Final = 10
+PIPELINE_STEPS_MAX: Final = 128
+EXPRESSION_BYTES_MAX: Final = 64 << 10
+TIMEOUT_MS_MAX: Final = 60_000
+_COUNT_MAX: Final = (1 << 63) - 1
+_SCORERS: Final = ("BM25STD", "BM25", "TFIDF", "TFIDF.DOCNORM", "DOCSCORE")
+
+
+@dataclass(slots=True)
+class Options:
+    """A command as it was given. `fields` are (source, name) of RETURN or LOAD; `whole` adds the whole document."""
+
+    aggregates: bool
+    text: bytes
+    whole: bool
+    parameters: dict[bytes, bytes] = field(default_factory=dict)
+    dialect: int = 1
+    verbatim: bool = False
+    language: str = ""
+    scorer: str = _SCORERS[0]
+    timeout_ms: int = 0
+    with_scores: bool = False
+    fields: Sequence[tuple[bytes, bytes]] = ()
+    # FT.SEARCH
+    content: bool = True
+    with_sort_keys: bool = False
+    sort_by: bytes | None = None
+    descending: bool = False
+    offset: int = 0
+    count: int = DEFAULT_COUNT
+    in_keys: Sequence[bytes] | None = None
+    in_fields: tuple[bytes, ...] = ()
+    filters: Sequence[q.Range] = ()
+    # FT.AGGREGATE: complete stages, and (name, text) of each APPLY and FILTER
+    steps: list[Stage | tuple[bytes | None, bytes]] = field(default_factory=list)
+
+
+def parse_options(command: Sequence[bytes]) -> Options:
+    """Parse a whole FT.SEARCH or FT.AGGREGATE. Raises `CommandError`."""
+    aggregates = command[0].upper() == b"FT.AGGREGATE"
+    options, words = Options(aggregates, command[2], whole=not aggregates), Words(command[3:])
+    while words:
+        match option := words.option():
+            case b"DIALECT":
+                options.dialect = words.integer(1, 4)
+            case b"PARAMS":
+                if len(pairs := words.counted()) % 2:
+                    raise words.error("each name needs a value")
+                options.parameters.update(zip(pairs[::2], pairs[1::2], strict=True))
+            case b"SCORER":
+                options.scorer = words.choice(_SCORERS)
+            case b"VERBATIM":
+                options.verbatim = True
+            case b"LANGUAGE":
+                options.language = shown(words.take()).lower()
+            case b"TIMEOUT":
+                options.timeout_ms = min(words.integer(0, _COUNT_MAX) or TIMEOUT_MS_MAX, TIMEOUT_MS_MAX)
+            case _:
+                (_aggregate_option if aggregates else _search_option)(options, option, words)
+        if len(options.steps) + len(options.filters) > PIPELINE_STEPS_MAX:
+            raise CommandError(f"ERR a query may have {PIPELINE_STEPS_MAX} steps or filters")
+    return options
+
+
+def _named_fields(words: Words) -> list[tuple[bytes, bytes]]:
+    pairs = []
+    while words:
+        source = words.take().removeprefix(b"@")
+        pairs.append((source, words.take() if words.accept(b"AS") else source))
+    return pairs
+
+
+def _search_option(options: Options, option: bytes, words: Words) -> None:
+    match option:
+        case b"LIMIT":
+            options.offset, options.count = words.integer(0, _COUNT_MAX), words.integer(0, _COUNT_MAX)
+        case b"RETURN":
+            options.fields, options.whole = _named_fields(words.group()), False
+            options.content &= bool(options.fields)
+        case b"SORTBY":
+            options.sort_by = words.take().removeprefix(b"@")
+            options.descending = words.accept(b"ASC", b"DESC") == b"DESC"
+        case b"NOCONTENT":
+            options.content = False
+        case b"WITHSCORES":
+            options.with_scores = True
+        case b"WITHSORTKEYS":
+            options.with_sort_keys = True
+        case b"INKEYS":
+            options.in_keys = words.counted(1 << 16)
+        case b"INFIELDS":
+            options.in_fields = tuple(words.counted())
+        case b"FILTER":
+            options.filters = [*options.filters, range_of(words.take(), words.take(), words.take())]
+        case b"WITHCOUNT":
+            pass  # counts are always exact
+        case _:
+            raise unsupported("option of FT.SEARCH", option)
+
+
+def _aggregate_option(options: Options, option: bytes, words: Words) -> None:
+    steps = options.steps
+    match option:
+        case b"ADDSCORES":
+            options.with_scores = True
+        case b"LOAD" if any(isinstance(each, Stage) and each.group_by is not None for each in steps):
+            raise words.error("it cannot follow GROUPBY")
+        case b"LOAD" if words.accept(b"*"):
+            options.whole = True
+        case b"LOAD":
+            options.fields = [*options.fields, *_named_fields(words.group())]
+        case b"APPLY":
+            text = words.take()
+            steps.append((words.take() if words.accept(b"AS") else text, text))
+        case b"FILTER":
+            steps.append((None, words.take()))
+        case b"GROUPBY":
+            steps.append(_grouping(words))
+        case b"SORTBY":
+            keys, order = words.group(), []
+            while keys:
+                order.append((keys.take().removeprefix(b"@"), keys.accept(b"ASC", b"DESC") == b"DESC"))
+            count = words.integer(0, _COUNT_MAX) if words.accept(b"MAX") else 0
+            steps.append(Stage(order=order, count=count or DEFAULT_COUNT))
+        case b"LIMIT":
+            if not (steps and isinstance(stage := steps[-1], Stage) and stage.group_by is None):
+                steps.append(stage := Stage())
+            stage.offset, stage.count = words.integer(0, _COUNT_MAX >> 1), words.integer(0, _COUNT_MAX >> 1)
+        case b"WITHCOUNT":
+            pass
+        case _:
+            raise unsupported("option of FT.AGGREGATE", option)
+
+
+def _grouping(words: Words) -> Stage:
+    stage = Stage(group_by=[name.removeprefix(b"@") for name in words.counted()])
+    while words.accept(b"REDUCE"):
+        function, arguments = words.option(), words.counted()
+        reducer = parse_reducer(function, rest := Words(arguments, function))
+        if rest or len(stage.reducers) == PIPELINE_STEPS_MAX:
+            raise words.error("there are too many")
+        generated = b"__generated_alias" + (function + b",".join(arguments)).replace(b"@", b"").lower()
+        stage.reducers[words.take() if words.accept(b"AS") else generated] = reducer
+    return stage
+
+
+@dataclass(slots=True)
+class Plan:
+    """What a command does on one index.
+
+    Attributes:
+        projection: The fields to load from the store.
+        computed: (source, name) of the other fields of a result: distances and `KEY`.
+        numeric: The loaded fields that FT.AGGREGATE treats as numbers.
+    """
+
+    query: q.Query
+    projection: Projection
+    computed: list[tuple[bytes, bytes]]
+    numeric: list[bytes]
+    stages: list[Stage]
+
+
+def plan_of(options: Options, definition: Definition) -> Plan:
+    """Raises `CommandError` if the command does not suit the index."""
+    if options.language not in ("", definition.language):
+        raise CommandError(f"ERR the LANGUAGE of a query must be that of its index, {definition.language}")
+    parser = QueryParser(definition, options.text, options.parameters, options.dialect, verbatim=options.verbatim)
+    query = parser.parse(options.in_fields)
+    for each in options.filters:
+        indexed_field(definition, each.field, "NUMERIC")
+        query = query._replace(filter=q.And((query.filter, each)))
+    schema, special = definition.fields, (KEY, *query.aliases)
+    fields = [(alias, alias) for alias in query.aliases if options.whole or options.aggregates] + [*options.fields]
+    stages = _stages(options, definition, fields) if options.aggregates else []
+    if (sort_by := options.sort_by) is not None and sort_by not in query.aliases:
+        if sort_by not in schema:
+            raise _unknown_property(sort_by)
+        fields += [(sort_by, sort_by)] * options.whole
+    fields *= options.content
+    loaded = [pair for pair in fields if pair[0] not in special]
+    return Plan(
+        query,
+        Projection(definition, loaded, whole=options.whole and options.content, as_arrays=options.dialect > 2),
+        [pair for pair in fields if pair[0] in special],
+        [name for source, name in loaded if stages and source in schema and schema[source].type == "NUMERIC"],
+        stages,
+    )
+
+
+def _unknown_property(name: bytes) -> CommandError:
+    return CommandError(f"Property `{shown(name)}` not loaded nor in schema")
+
+
+def _stages(options: Options, definition: Definition, fields: list[tuple[bytes, bytes]]) -> list[Stage]:
+    """Also adds to `fields` those of the schema that the pipeline uses without LOAD."""
+    if sum(len(step[1]) for step in options.steps if isinstance(step, tuple)) > EXPRESSION_BYTES_MAX:
+        raise CommandError(f"ERR the expressions of a query may have {EXPRESSION_BYTES_MAX} bytes")
+    known: set[bytes | None] = {*[name for _, name in fields], *[SCORE] * options.with_scores}
+    grouped, stages = False, []
+    expressions: list[tuple[bytes | None, Expression]] = []
+
+    def require(names: list[bytes]) -> None:
+        for name in names:
+            if name not in known:
+                if grouped or not (name in definition.fields or name == KEY or options.whole):
+                    raise _unknown_property(name)
+                known.add(name)
+                fields.append((name, name))
+
+    for step in options.steps:
+        if isinstance(step, tuple):
+            expressions.append((step[0], expression := Expression(step[1], options.parameters)))
+            require(expression.names)
+            known.add(step[0])
+            continue
+        step.expressions, expressions = expressions, []
+        stages.append(step)
+        require([name for name, _ in step.order])
+        if step.group_by is not None:
+            require(step.group_by + [name for each in step.reducers.values() for name in each.names])
+            grouped, known = True, {*step.group_by, *step.reducers}
+    return stages if stages and not expressions else [*stages, Stage(expressions)]

@@ -1,0 +1,139 @@
+"""The documents of one index in the store, under the keys that the clients of one database use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from everwrite.bindings.access import elements
+from everwrite.bindings.json_access import Documents
+from everwrite.crdt.database_keys import client_key, database_of, database_prefix, reserved_range_end
+from everwrite.crdt.json_text import dump_json
+from everwrite.errors import JsonError, TooLargeError, WrongTypeError
+from everwrite.server.commands.resp.arguments import CommandError, shown
+from everwrite.server.commands.resp.resp import format_float
+from everwrite.server.requests.search.definitions import Definition, json_path
+from everwrite.server.requests.search.documents import json_expiry, json_text, key_page, read_hash
+
+if TYPE_CHECKING:
+    from everwrite.crdt.key_map import KeyMap
+    from everwrite.documents.paths import Path
+    from everwrite.replica.store import Store
+    from everwrite.server.requests.search.index import Values
+
+__all__ = ["Projection", "Source"]
+
+RETURNED_FIELDS_MAX: Final = 100_000
+
+
+class Projection:
+    """The fields to load, from pairs of a source and the name in the result. Raises `CommandError` for a bad path.
+
+    A source is a field of the schema, any field of a hash, or a JSON path. `whole`: also load the whole document.
+    With `as_arrays` (dialect 3), a path gives the JSON array of all its matches.
+    """
+
+    def __init__(
+        self, definition: Definition, pairs: Iterable[tuple[bytes, bytes]], *, whole: bool, as_arrays: bool = False
+    ) -> None:
+        self.whole, self.as_arrays, fields = whole, as_arrays, definition.fields
+        sources = {
+            name: fields[source].identifier if source in fields else source
+            for source, name in pairs
+            if not definition.json or source in fields or source.startswith(b"$")
+        }
+        self.names, self.identifiers = list(sources), list(sources.values())
+        self.paths = [json_path(each) for each in self.identifiers] if definition.json else []
+
+
+def _json_scalar(value: object) -> bytes | None:
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, int | float):
+        return format_float(value) if isinstance(value, float) else b"%d" % value
+    return None if value is None else dump_json(value)
+
+
+class Source:
+    """Reads the database with the id `database`. `prefixes` are those of its stored keys, and none begins with another.
+
+    Its methods raise what reading the store raises.
+    """
+
+    def __init__(self, store: Store, key_map: KeyMap, database: int, definition: Definition) -> None:
+        self.store, self.key_map, self.database, self.definition = store, key_map, database, definition
+        own = definition.prefixes
+        self.prefixes = tuple(
+            database_prefix(each) + prefix
+            for prefix in sorted(set(own))
+            if not any(prefix != other and prefix.startswith(other) for other in own)
+            for each in key_map.listed_ids(database, prefix)
+        )
+        self._schema = Projection(definition, [(name, name) for name in definition.fields], whole=False)
+
+    def keys_among(self, stored: Iterable[bytes]) -> list[bytes]:
+        """The client's keys for those stored keys that the index covers."""
+        lists, database = self.key_map.lists, self.database
+        return [client_key(each) for each in stored if each.startswith(self.prefixes) and lists(database, each)]
+
+    def page(self, prefix: bytes, start: bytes) -> tuple[list[bytes], bytes | None]:
+        """Some keys under one of `prefixes`, and the next `start`; None at the end."""
+        if not database_of(prefix):
+            start = reserved_range_end(start) or start
+        stored, following = key_page(self.store, prefix, start, self.definition.json)
+        return self.keys_among(stored), following
+
+    def read(self, key: bytes) -> tuple[Values, int] | None:
+        """The arguments of `Index.put`; None if the key is absent, or has another type."""
+        stored = self.key_map.stored(self.database, key)
+        if not self.definition.json:
+            return read_hash(self.store, stored, self._schema.identifiers)
+        if (expiry_ms := json_expiry(self.store, stored)) is None:
+            return None
+        try:
+            return [each or None for each in self._matches(stored, self._schema.paths)], expiry_ms
+        except (JsonError, TooLargeError) as error:
+            return str(error), expiry_ms
+
+    def load(self, key: bytes, projection: Projection) -> dict[bytes, Any] | None:
+        """The fields of a result, as bytes or None; None if the document is gone."""
+        stored = self.key_map.stored(self.database, key)
+        try:
+            return (self._load_json if self.definition.json else self._load_hash)(stored, projection)
+        except WrongTypeError:
+            return None
+
+    def _load_hash(self, stored: bytes, projection: Projection) -> dict[bytes, Any] | None:
+        fields: dict[bytes, Any] = {}
+        if projection.names:
+            if (found := read_hash(self.store, stored, projection.identifiers)) is None:
+                return None
+            fields = {name: value for name, value in zip(projection.names, found[0], strict=True) if value is not None}
+        if projection.whole:
+            if not (pairs := elements(self.store, stored, "map", b"", RETURNED_FIELDS_MAX + 1)):
+                return None
+            if len(pairs) > RETURNED_FIELDS_MAX:
+                raise CommandError(
+                    f"ERR '{shown(client_key(stored))}' has over {RETURNED_FIELDS_MAX} fields: name some"
+                )
+            fields.update(pairs)
+        return fields
+
+    def _load_json(self, stored: bytes, projection: Projection) -> dict[bytes, Any] | None:
+        fields: dict[bytes, Any] = {}
+        if projection.names:
+            for name, matches in zip(projection.names, self._matches(stored, projection.paths), strict=True):
+                if matches:
+                    fields[name] = dump_json(matches) if projection.as_arrays else _json_scalar(matches[0])
+            if not fields and json_expiry(self.store, stored) is None:
+                return None
+        if projection.whole:
+            if (text := json_text(self.store, stored)) is None:
+                return None
+            fields[b"$"] = b"[%s]" % text if projection.as_arrays else text
+        return fields
+
+    def _matches(self, stored: bytes, paths: Sequence[Path]) -> list[list[Any]]:
+        with Documents(self.store) as documents:
+            document = documents.open(stored)
+            return [[document.value(node) for node in path.query.find(document)] for path in paths]

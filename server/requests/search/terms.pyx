@@ -1,0 +1,230 @@
+"""The inverted and the forward index of one TEXT or TAG field.
+
+The forward index has each document's term ids in order. It gives phrases and term frequencies, and tells which
+postings to remove, so a term is gone with its last document.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_FromStringAndSize
+from libc.stdint cimport uint32_t, uint64_t
+from libc.string cimport memcmp
+
+from everwrite.server.commands.resp.glob cimport glob_match
+from everwrite.util.arguments cimport bytes_slice
+
+from array import array
+
+from everwrite.server.common.util.lazy_module import LazyModule
+
+__all__ = ["FUZZY_LENGTH_MAX", "Terms"]
+
+cdef object _roaring = LazyModule("pyroaring")
+
+cdef enum:
+    GAP = 0                     # the id between the values of an array, so that no phrase spans two
+    FUZZY_CHARACTERS = 64
+    WORK_PER_STEP = 200_000     # comparisons
+    # Estimates of what the objects take beside their content.
+    TERM_BYTES = 150
+    BITMAP_BYTES = 220
+    SEQUENCE_BYTES = 48
+    OCCURRENCE_BYTES = 7
+
+FUZZY_LENGTH_MAX = FUZZY_CHARACTERS
+
+
+cdef bint _within_distance(str word, str term, int most) except -1:
+    """Whether the Levenshtein distance is at most `most`."""
+    cdef int row[FUZZY_CHARACTERS + 1]
+    cdef int j, diagonal, least, size = len(word)
+    cdef Py_UCS4 character
+    if size > FUZZY_CHARACTERS or not -most <= len(term) - size <= most:
+        return False
+    for j in range(size + 1):
+        row[j] = j
+    for character in term:
+        diagonal = row[0]
+        row[0] = least = diagonal + 1
+        for j in range(size):
+            diagonal, row[j + 1] = row[j + 1], min(row[j] + 1, row[j + 1] + 1, diagonal + (word[j] != character))
+            least = min(least, row[j + 1])
+        if least > most:
+            return False
+    return row[size] <= most
+
+
+cdef inline const uint32_t* _ids_in(bytes packed) noexcept:
+    return <const uint32_t*><const char*>packed
+
+
+cdef inline bint _is_among(uint32_t term, const uint32_t* ascending, Py_ssize_t count) noexcept nogil:
+    while count > 1:
+        ascending += count // 2 if ascending[count // 2] <= term else 0
+        count -= count // 2
+    return ascending[0] == term
+
+
+@cython.final
+cdef class Terms:
+    """`stem(word)` groups the forms of a word; None: there is no stemming. `size_bytes` is an estimate.
+
+    Methods that take `docs` expect the ids of documents that have terms, as packed uint32. They stop after a bounded
+    amount of work, and return how many documents they have handled.
+    """
+
+    cdef dict ids           # by term
+    cdef list names         # by id; None: the id is free
+    cdef list postings      # by id: a document, or a bitmap of them
+    cdef list free_ids
+    cdef list sequences     # by document: packed ids, or None
+    cdef dict forms         # by stem: the ids of the terms that differ from it
+    cdef object stem, bitmap
+    cdef readonly Py_ssize_t size_bytes, occurrences
+
+    def __cinit__(self, stem=None):
+        self.ids, self.forms, self.stem, self.bitmap = {}, {}, stem, _roaring.BitMap
+        self.names, self.postings, self.free_ids, self.sequences = [None], [None], [], []
+
+    def __len__(self):
+        return len(self.ids)
+
+    def add(self, doc, list terms not None):
+        """Index the terms of a document that has none. None among them separates two values."""
+        cdef bytes packed = PyBytes_FromStringAndSize(NULL, 4 * len(terms))
+        cdef uint32_t* sequence = <uint32_t*>_ids_in(packed)
+        cdef Py_ssize_t i
+        for i, term in enumerate(terms):
+            if term is None:
+                sequence[i] = GAP
+            elif (known := self.ids.get(term)) is None:
+                sequence[i] = self._define(term, doc)
+            else:
+                sequence[i] = known
+                posting = self.postings[sequence[i]]
+                if type(posting) is not int:
+                    posting.add(doc)
+                elif posting != doc:
+                    self.postings[sequence[i]] = self.bitmap((posting, doc))
+                    self.size_bytes += BITMAP_BYTES
+        while len(self.sequences) <= doc:
+            self.sequences.append(None)
+        self.sequences[doc] = packed
+        self.occurrences += len(terms)
+        self.size_bytes += SEQUENCE_BYTES + OCCURRENCE_BYTES * len(terms)
+
+    def remove(self, doc):
+        """Remove the terms of a document, if it has any."""
+        cdef bytes packed = self.sequences[doc] if doc < len(self.sequences) else None
+        cdef uint32_t term
+        if packed is None:
+            return
+        self.sequences[doc] = None
+        self.occurrences -= len(packed) // 4
+        self.size_bytes -= SEQUENCE_BYTES + OCCURRENCE_BYTES * (len(packed) // 4)
+        for term in _ids_in(packed)[: len(packed) // 4]:
+            posting = self.postings[term]
+            if posting is None:
+                continue
+            if type(posting) is not int:
+                posting.discard(doc)
+                if posting:
+                    continue
+                self.size_bytes -= BITMAP_BYTES
+            self._forget(term)
+
+    cdef uint32_t _define(self, bytes name, doc) except 0:
+        term = self.free_ids.pop() if self.free_ids else len(self.names)
+        if term == len(self.names):
+            self.names.append(None)
+            self.postings.append(None)
+        self.ids[name], self.names[term], self.postings[term] = term, name, doc
+        self.size_bytes += TERM_BYTES + len(name)
+        if self.stem is not None and (stem := self.stem(name)) != name:
+            self.forms[stem] = (*self.forms.get(stem, ()), term)
+            self.size_bytes += TERM_BYTES
+        return term
+
+    cdef _forget(self, uint32_t term):
+        name = self.names[term]
+        self.free_ids.append(self.ids.pop(name))
+        self.names[term] = self.postings[term] = None
+        self.size_bytes -= TERM_BYTES + len(name)
+        if self.stem is not None and (stem := self.stem(name)) != name:
+            self.size_bytes -= TERM_BYTES
+            if others := [each for each in self.forms.pop(stem) if each != term]:
+                self.forms[stem] = tuple(others)
+
+    def find(self, bytes word not None, bint stemmed):
+        """The ids of a word and, if `stemmed`, of the words with the same stem."""
+        found = set()
+        if stemmed and self.stem is not None:
+            word = self.stem(word)
+            found.update(self.forms.get(word, ()))
+        if word in self.ids:
+            found.add(self.ids[word])
+        return sorted(found)
+
+    def expand(self, bytes text not None, int distance, Py_ssize_t start):
+        """The ids from `start` on of terms within a Levenshtein `distance` of a word or, with 0, that match a glob.
+
+        Also returns the next start, or 0 at the end.
+        """
+        cdef str word = text.decode("utf-8", "replace")
+        cdef uint64_t work = 0
+        cdef list found = []
+        cdef bytes name
+        while start < len(self.names) and work < WORK_PER_STEP:
+            name = self.names[start]
+            work += 64 if distance else 8
+            if name is None or (distance and len(name) > 8 * FUZZY_CHARACTERS):
+                pass
+            elif (
+                _within_distance(word, name.decode("utf-8", "replace"), distance) if distance
+                else glob_match(bytes_slice(text), bytes_slice(name), &work)
+            ):
+                found.append(start)
+            start += 1
+        return found, start if start < len(self.names) else 0
+
+    def unite(self, list terms not None, into):
+        """Add the documents that have any of these term ids to a bitmap."""
+        for term in terms:
+            posting = self.postings[term]
+            if type(posting) is int:
+                into.add(posting)
+            elif posting is not None:
+                into |= posting
+
+    def with_phrase(self, bytes docs not None, list terms not None, into):
+        """Add those of `docs` to a bitmap that have these term ids in a row."""
+        cdef bytes packed, phrase = array("I", terms).tobytes()
+        cdef Py_ssize_t at, done = 0, work = 0
+        cdef const uint32_t* sequence
+        cdef uint32_t first = terms[0]
+        while done < len(docs) // 4 and work < WORK_PER_STEP:
+            packed = self.sequences[_ids_in(docs)[done]]
+            sequence = _ids_in(packed)
+            work += 32 + len(packed) // 4
+            for at in range(len(packed) // 4 - len(terms) + 1):
+                if sequence[at] == first and memcmp(sequence + at, _ids_in(phrase), len(phrase)) == 0:
+                    into.add(_ids_in(docs)[done])
+                    break
+            done += 1
+        return done
+
+    def count(self, bytes docs not None, bytes terms not None, bytearray into not None):
+        """Append to `into`, as uint32, how often each of `docs` has any of the packed, ascending term ids."""
+        cdef bytes packed, result = PyBytes_FromStringAndSize(NULL, len(docs))
+        cdef uint32_t* counts = <uint32_t*>_ids_in(result)
+        cdef const uint32_t* wanted = _ids_in(terms)
+        cdef Py_ssize_t done = 0, work = 0, wanted_count = len(terms) // 4
+        cdef uint32_t term, count
+        while done < len(docs) // 4 and work < WORK_PER_STEP:
+            packed, count = self.sequences[_ids_in(docs)[done]], 0
+            work += 16 + len(packed) // 4
+            for term in _ids_in(packed)[: len(packed) // 4 if wanted_count else 0]:
+                count += _is_among(term, wanted, wanted_count)
+            counts[done] = count
+            done += 1
+        into += result[: 4 * done]
+        return done
