@@ -11,7 +11,7 @@ repair is newer than the changes that are still in flight, so it is made again f
 The second rule also holds for increments of a field with a TTL of its own.
 The repairs of renumbering_repairs.pxd use the same queue.
 
-Only the store that made the extension or the updates repairs, with ordinary changes of its own. Content waits in memory
+Only the store that made the extension or the updates repairs, with ordinary changes of its own. Content is held
 until the writer's backlog has arrived, so that it does not override the later writes in it.
 
 Thread safety: `repair` takes the lock; the other methods need it.

@@ -17,12 +17,10 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl_writes cimport ttl_setter
 from everwrite.keys.delete_wins cimport is_defeated
-from everwrite.keys.json_view cimport json_shown_entries
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.replica.expiry_repairs cimport (
-    Extension, Leftovers, LostTtl, Repair, checked, copied, entries_of, field_deadlines_of, is_own,
-    own_increment_removals, own_removals, removed_values, shows_survivors,
+    Extension, Leftovers, LostTtl, Repair, checked, copied, is_own, own_increment_removals, shows_survivors,
 )
 from everwrite.replica.renumbering_repairs cimport may_renumber, renumbering_repair
 from everwrite.util.arguments cimport bytes_slice
@@ -30,6 +28,8 @@ from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status
 
 from everwrite.errors import ReadOnlyError, TooLargeError
+from everwrite.replica.expiry_repairs import own_removals
+from everwrite.storage.scratch_map import ScratchMap
 
 cdef enum:
     QUIET_MS = 10000             # a repair stops waiting for an origin that has sent nothing for so long
@@ -109,8 +109,7 @@ cdef class ExpiryConflicts:
             if status >= 0:
                 repair = Leftovers()
                 repair.key = copied(keys.loaded_key())
-                repair.parts = own_increment_removals(keys, expired)
-                if repair.parts:
+                if repair.plan(keys, own_increment_removals(keys, expired)):
                     self.pending.append(repair)
             return status
         except BaseException as error:
@@ -164,11 +163,7 @@ cdef class ExpiryConflicts:
                 repair = _begin_extension(keys)
                 # If the lifetime has ended here, too, only the TTL is at stake.
                 restores = state or not _has_ended(&keys.head, ended)
-            before = []
-            if restores and repair.kind != KIND_BOUNDED:
-                before = json_shown_entries(keys) if repair.kind == KIND_JSON else entries_of(keys, repair.kind)
-            if repair.kind == KIND_MAP and keys.head.field_deadline:
-                repair.field_deadlines.update(field_deadlines_of(keys, before))
+            before = repair.copy_entries(keys) if restores and repair.kind != KIND_BOUNDED else {}
             status = merge_change(keys, change)
             # The floor of an earlier lifetime can be new here, too, but no content is as old as that.
             if status < 0 or (state and repair.kind != KIND_STRING and not _began_by(keys, before, ended.timestamp)):
@@ -176,9 +171,7 @@ cdef class ExpiryConflicts:
             checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
             if repair.kind == KIND_MULTI and keys.keeps_siblings(keys.loaded_key()) and head_kind(&keys.head):
                 return status    # a SET, which replaces value and TTL
-            for name, stored in before:
-                for value in removed_values(keys, repair.kind, name, stored):
-                    repair.content.setdefault(name, []).append(value)
+            repair.keep_removed(keys, before)
             if state and not repair.content:
                 return status
             if deadline or not repair.queued:
@@ -220,7 +213,7 @@ cdef class ExpiryConflicts:
             if repair is not None and not 1 << repair.kind & JOINED_KINDS:
                 while part_next(&r, &part) == 1:
                     if part.tag == PART_ELEMENT and part.kind == repair.kind and not part.flags & ELEMENT_TOTAL:
-                        repair.content.pop(copied(part.name), None)
+                        repair.content.discard(copied(part.name))
                         is_root = part.kind == KIND_JSON and part.name.size == 1
                         if is_root and part.flags and not json_is_trace(part.value):
                             repair.content.clear()      # a new document
@@ -238,7 +231,7 @@ cdef class ExpiryConflicts:
             repair.deadline = repair.original = deadline
             repair.deleted = self.keys.head.dot
             checked(self.keys, self.keys.load(SPACE_USER, bytes_slice(repair.key)))
-            if own_removals(self.keys, repair.deleted):
+            if any(own_removals(self.keys, repair.deleted)):
                 self.urgent.append(repair)
                 self.has_urgent = True
             return Status.OK
@@ -319,8 +312,7 @@ cdef class ExpiryConflicts:
             repair = Leftovers()
             repair.key = copied(self.keys.loaded_key())
             checked(self.keys, self.keys.load(SPACE_USER, bytes_slice(repair.key)))
-            repair.parts = own_removals(self.keys, ended)
-            if repair.parts:
+            if repair.plan(self.keys, own_removals(self.keys, ended)):
                 self.pending.append(repair)
             return Status.OK
         except BaseException as error:
@@ -351,6 +343,8 @@ cdef class ExpiryConflicts:
                     if keys.head.size or keys.head.collection_count:
                         try:
                             made += self._run(repair)
+                            if repair.is_unfinished:
+                                return max(made, limit)
                         except TooLargeError:
                             pass    # it can never be logged, and must not block the queue
                 at += 1
@@ -394,8 +388,7 @@ cdef Extension _begin_extension(Keyspace keys):
     repair.key = copied(keys.loaded_key())
     repair.kind = head_kind(&keys.head)
     repair.ttl = keys.head.expiry_dot
-    repair.content = {}
-    repair.field_deadlines = {}
+    repair.content, repair.field_deadlines = ScratchMap(keys.lsm), ScratchMap(keys.lsm)
     repair.writers = {}
     return repair
 
@@ -533,12 +526,12 @@ cdef bint _state_missed_ttl(Keyspace keys, const Change* change, Dot* floor) noe
     return min(floor.timestamp, head_context(theirs, ttl.origin)) < ttl.timestamp
 
 
-cdef bint _began_by(Keyspace keys, list entries, uint64_t timestamp) except -1:
+cdef bint _began_by(Keyspace keys, entries, uint64_t timestamp) except -1:
     """Whether one of the elements in `entries` was written by `timestamp`."""
     cdef const Element* element = &keys.their_element
     cdef const Row* row
     cdef size_t i
-    for _, stored in entries:
+    for _, stored in entries.items():
         checked(keys, element_decode(&keys.their_element, bytes_slice(stored)))
         if element.size and element.dots[0].dot.timestamp <= timestamp:
             return True

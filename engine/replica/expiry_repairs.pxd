@@ -12,13 +12,16 @@ from everwrite.util.coding cimport Slice
 
 cdef class Repair:
     cdef bytes key
+    cdef bint is_unfinished      # the last `run` has made only a step of a large repair
 
     # Update the key, which `begin` has loaded; the number of changes made.
     cdef int run(self, Keyspace keys) except -1
 
 
 cdef class Leftovers(Repair):
-    cdef list parts              # the encoded parts of each change
+    cdef object parts            # a `ScratchMap`: by its number, the encoded parts of each change
+
+    cdef int plan(self, Keyspace keys, changes) except -1     # the number of `changes`
 
 
 cdef class LostTtl(Repair):
@@ -31,8 +34,9 @@ cdef class LostTtl(Repair):
 cdef class Extension(Repair):
     cdef int kind
     cdef Dot ttl                 # the extension
-    cdef dict content            # by element name, the removed values; a string has the name b""
-    cdef dict field_deadlines    # of a map, by field, the expiry times that they had
+    # Two `ScratchMap`s, by element name: the removed values, and of a map the expiry times that the fields had.
+    cdef object content          # a string has the name b""
+    cdef object field_deadlines
     cdef int64_t deadline        # to set again if `expiry` is still the newest; 0: none
     cdef Dot expiry
     cdef Dot register            # a newer register write is a SET or DEL, which wins
@@ -41,16 +45,17 @@ cdef class Extension(Repair):
     cdef dict writers            # by origin that has ended the lifetime, when that arrived (Unix ms)
 
     cdef bint is_replaced(self, Keyspace keys) noexcept
+    # A `ScratchMap` with the entries of the loaded key, before a merge.
+    cdef object copy_entries(self, Keyspace keys)
+    # After the merge: add what the loaded key has lost of those to `content`.
+    cdef int keep_removed(self, Keyspace keys, before) except -1
     cdef int _restore_string(self, Keyspace keys, int64_t deadline) except -1
     cdef int _restore_elements(self, Keyspace keys) except -1
+    cdef int _restore_page(self, Keyspace keys, list page) except -1
 
 
-cdef list entries_of(Keyspace keys, int kind)
-cdef list removed_values(Keyspace keys, int kind, bytes name, bytes stored)
-cdef list own_removals(Keyspace keys, Dot ended)
 # Whether the loaded key's value has updates of this store that survived a DEL or SET. Load the key again afterwards.
 cdef bint shows_survivors(Keyspace keys, Dot deleted) except -1
-cdef dict field_deadlines_of(Keyspace keys, list fields)  # `fields`: from `entries_of`
 cdef list own_increment_removals(Keyspace keys, list names)
 
 

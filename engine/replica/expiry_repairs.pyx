@@ -20,6 +20,7 @@ from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.field_ttls cimport put_field_ttl
+from everwrite.keys.json_view cimport json_shown_entries
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -29,7 +30,12 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.fixed_point cimport fixed_saturate, fixed_t, parse_fixed, write_fixed
 
+import msgpack
+
+from everwrite.storage.scratch_map import ScratchMap
+
 cdef enum:
+    ENTRY_PAGE_BYTES = 256 << 10
     CHANGE_BYTES = 1 << 20       # a larger repair is split into several changes
 
 
@@ -43,13 +49,22 @@ cdef class Repair:
 cdef class Leftovers(Repair):
     """Removes this store's updates that belong to an ended lifetime."""
 
+    cdef int plan(self, Keyspace keys, changes) except -1:
+        self.parts = ScratchMap(keys.lsm)
+        for parts in changes:
+            self.parts.put(b"%012d" % len(self.parts), parts)
+        return len(self.parts)
+
     cdef int run(self, Keyspace keys) except -1:
-        for parts in self.parts:
+        page = self.parts.page()
+        for number, parts in page:
             checked(keys, keys.begin(bytes_slice(self.key)))
             checked(keys, delta_begin(keys))
             checked(keys, put_bytes(&keys.delta, <const uint8_t*><bytes>parts, len(parts)))
             checked(keys, delta_end(keys))
-        return len(self.parts)
+            self.parts.discard(number)
+        self.is_unfinished = len(self.parts) != 0
+        return len(page)
 
 
 cdef class LostTtl(Repair):
@@ -77,24 +92,49 @@ cdef class Extension(Repair):
     cdef bint is_replaced(self, Keyspace keys) noexcept:
         return keys.head.has_register and dot_compare(head_write_dot(&keys.head), self.register) > 0
 
+    cdef object copy_entries(self, Keyspace keys):
+        cdef int64_t deadline
+        copy = ScratchMap(keys.lsm)
+        for name, stored in json_shown_entries(keys) if self.kind == KIND_JSON else entries_of(keys, self.kind):
+            copy.put(name, stored)
+            if self.kind != KIND_MAP or not keys.head.field_deadline:
+                continue
+            checked(keys, element_decode(&keys.their_element, bytes_slice(stored)))
+            deadline = field_deadline(keys.lsm, keys.loaded_key(), bytes_slice(name), &keys.their_element)
+            checked(keys, <int>min(deadline, 0))
+            if deadline:
+                self.field_deadlines.put(name, b"%d" % deadline)
+        return copy
+
+    cdef int keep_removed(self, Keyspace keys, before) except -1:
+        pack = msgpack.Packer().pack
+        for name, stored in before.items():
+            if values := _removed_values(keys, self.kind, name, stored):
+                earlier = self.content.get(name)
+                self.content.put(name, pack(msgpack.unpackb(earlier) + values if earlier else values))
+        return 0
+
     cdef int run(self, Keyspace keys) except -1:
         cdef int64_t deadline = head_deadline(&keys.head)
         cdef int shown = head_kind(&keys.head)
         cdef int made = 0
         cdef bint over = keys.expired or 0 < self.deadline <= keys.clock.now_ms()
+        self.is_unfinished = False
         if not over and not self.is_replaced(keys) and shown in (0, self.kind):
             # Garbage collection may have dropped the writer's TTL reset meanwhile.
             if deadline == 0 and dot_compare(keys.head.expiry_dot, self.expiry) <= 0:
                 deadline = self.deadline
             if self.kind == KIND_STRING:
                 made = self._restore_string(keys, deadline)
-            elif self.kind == KIND_JSON and b"\0" in self.content and _has_written_root(keys):
+            elif self.kind == KIND_JSON and self.content.get(b"\0") and _has_written_root(keys):
                 pass    # like SET, a new document replaces the old one
             elif self.kind != KIND_MULTI or not shown:
                 made = self._restore_elements(keys)
             if checked(keys, keys.begin(bytes_slice(self.key))):
                 made += _set_deadline(keys, deadline)
-        self.content, self.writers, self.queued = {}, {}, False
+        if not self.is_unfinished:
+            self.content.clear()
+            self.writers, self.queued = {}, False
         return made
 
     cdef int _restore_string(self, Keyspace keys, int64_t deadline) except -1:
@@ -104,7 +144,7 @@ cdef class Extension(Repair):
         cdef bint written = keys.head.has_register and not keys.head.tombstone
         if not self.content or (written and not self.restored):
             return 0
-        values = self.content[b""] + ([copied(keys.head.value)] if written else [])
+        values = msgpack.unpackb(self.content.get(b"")) + ([copied(keys.head.value)] if written else [])
         value = values[0]
         if len(values) > 1 or not (keys.absent or head_count(&keys.head, KIND_BITS)):
             for each in values:
@@ -122,11 +162,25 @@ cdef class Extension(Repair):
         return 1
 
     cdef int _restore_elements(self, Keyspace keys) except -1:
+        cdef int made = 0
+        while True:
+            page = self.content.page()
+            made += self._restore_page(keys, page)
+            for name, _ in page:
+                self.content.discard(name)
+            self.is_unfinished = len(self.content) != 0
+            # Between steps, a client could replace a container whose children are still to come.
+            if not self.is_unfinished or self.kind != KIND_JSON:
+                return made
+            checked(keys, keys.write_log(False))    # or the log would buffer all pages
+            checked(keys, keys.begin(bytes_slice(self.key)))
+
+    cdef int _restore_page(self, Keyspace keys, list page) except -1:
         cdef bint joined = (1 << self.kind & JOINED_KINDS) != 0
         cdef bint begun = False
         cdef int made = 0
         previous = None
-        for name, value in [(name, value) for name, values in self.content.items() for value in values]:
+        for name, value in [(name, value) for name, values in page for value in msgpack.unpackb(values)]:
             # A change adds one write to an element.
             if begun and (name == previous or keys.delta.size > CHANGE_BYTES):
                 made += 1 + checked(keys, delta_end(keys))
@@ -139,8 +193,8 @@ cdef class Extension(Repair):
                 checked(keys, delta_begin(keys))
                 begun = True
             checked(keys, put_element(keys, self.kind, bytes_slice(name), ELEMENT_WRITE, bytes_slice(value), 0, False))
-            if name in self.field_deadlines:
-                checked(keys, put_field_ttl(keys, bytes_slice(name), self.field_deadlines[name]))
+            if deadline := self.field_deadlines.get(name):
+                checked(keys, put_field_ttl(keys, bytes_slice(name), int(deadline)))
             previous = name
         return made + 1 + checked(keys, delta_end(keys)) if begun else made
 
@@ -166,42 +220,43 @@ cdef int _set_deadline(Keyspace keys, int64_t deadline) except -1:
 # ---- what a merge has removed ----
 
 
-cdef list entries_of(Keyspace keys, int kind):
-    """(name, stored bytes) of the loaded key's elements of one kind; for a string, of its head."""
-    cdef Walk walk
-    cdef Slice name
+def entries_of(Keyspace keys, int kind):
+    """Yield (name, stored bytes) of the loaded key's elements of one kind; for a string, of its head."""
     cdef Slice stored
     if kind == KIND_STRING and head_count(&keys.head, KIND_BITS):
         checked(keys, show_with_bits(keys, &stored))
-        return [(b"", bytes([PLAIN_REGISTER]).ljust(PLAIN_BYTES, b"\0") + copied(stored))]
-    if kind == KIND_STRING:
+        yield b"", bytes([PLAIN_REGISTER]).ljust(PLAIN_BYTES, b"\0") + copied(stored)
+    elif kind == KIND_STRING:
         pin_release(&keys.element_pin)
         checked(keys, keys.lsm.get(buffer_slice(&keys.key), &keys.element_pin, &stored))
-        return [(b"", copied(stored))]
+        yield b"", copied(stored)
+    else:
+        start = b""
+        while start is not None:
+            entries, start = _page_of_entries(keys, kind, start)
+            yield from entries
+
+
+cdef tuple _page_of_entries(Keyspace keys, int kind, bytes start):
+    """Some entries from the name `start` on, and the name of the next one or None."""
+    cdef Walk walk
+    cdef Slice name
+    cdef size_t size = 0
     entries = []
     try:
         checked(keys, keys.walk_elements(kind, &walk))
+        checked(keys, put_bytes(&walk.edge, <const uint8_t*>start, len(start)))
         while checked(keys, walk_next(&walk, keys.lsm, &name)):
+            if size > ENTRY_PAGE_BYTES:
+                return entries, copied(name)
             keys.encoded.size = 0
             checked(keys, walk_element(&walk, keys.lsm, &keys.their_element))
             checked(keys, element_encode(&keys.their_element, &keys.encoded))
             entries.append((copied(name), copied(buffer_slice(&keys.encoded))))
+            size += name.size + keys.encoded.size
     finally:
         walk_free(&walk, keys.lsm)
-    return entries
-
-
-cdef dict field_deadlines_of(Keyspace keys, list fields):
-    cdef int64_t deadline
-    deadlines = {}
-    for name, stored in fields:
-        checked(keys, element_decode(&keys.their_element, bytes_slice(stored)))
-        deadline = field_deadline(keys.lsm, keys.loaded_key(), bytes_slice(name), &keys.their_element)
-        if deadline < 0:
-            checked(keys, <int>deadline)
-        if deadline:
-            deadlines[name] = deadline
-    return deadlines
+    return entries, None
 
 
 cdef bint _has_dot(const Element* element, Dot dot) noexcept nogil:
@@ -228,7 +283,7 @@ cdef void _keep_removed_amounts(Row* before, size_t size, const Row* after, size
             before[i].counter = 0
 
 
-cdef list removed_values(Keyspace keys, int kind, bytes name, bytes stored):
+cdef list _removed_values(Keyspace keys, int kind, bytes name, bytes stored):
     """The values that the loaded key has lost of an entry of `entries_of`."""
     cdef Head* head = &keys.theirs
     cdef Element* element = &keys.their_element
@@ -285,11 +340,11 @@ cdef bint shows_survivors(Keyspace keys, Dot deleted) except -1:
             adds |= is_own(keys, head.rows[i].origin) and row_live(&head.rows[i])
         if not adds:
             return False
-    return bool(own_removals(keys, deleted))
+    return any(own_removals(keys, deleted))
 
 
-cdef list own_removals(Keyspace keys, Dot ended):
-    """The parts of changes that remove this store's live updates from the loaded key; empty when there are none."""
+def own_removals(Keyspace keys, Dot ended):
+    """Yield the parts of changes that remove this store's live updates from the loaded key."""
     cdef Head* head = &keys.head
     cdef Element* element = &keys.element
     cdef size_t start
@@ -297,7 +352,6 @@ cdef list own_removals(Keyspace keys, Dot ended):
     cdef size_t i
     cdef int kind
     cdef int number
-    changes = []
     keys.delta.size = 0
     # Tells a replica that has extended the TTL why this is removed.
     checked(keys, put_deadline_over(&keys.delta, ended))
@@ -319,7 +373,7 @@ cdef list own_removals(Keyspace keys, Dot ended):
             if element_live(element):
                 checked(keys, put_element(keys, kind, bytes_slice(name), 0, empty_slice(), 0, True))
             if keys.delta.size > CHANGE_BYTES:
-                changes.append(copied(buffer_slice(&keys.delta)))
+                yield copied(buffer_slice(&keys.delta))
                 keys.delta.size = start
     if head.has_register and not head.tombstone and is_own(keys, head.dot.origin):
         checked(keys, put_register(&keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, head.dot, empty_slice()))
@@ -327,8 +381,7 @@ cdef list own_removals(Keyspace keys, Dot ended):
     head.size = _keep_own_rows(keys, head.rows, head.size)
     checked(keys, put_floors(&keys.delta, head.rows, head.size))
     if keys.delta.size > start:
-        changes.append(copied(buffer_slice(&keys.delta)))
-    return changes
+        yield copied(buffer_slice(&keys.delta))
 
 
 cdef list own_increment_removals(Keyspace keys, list names):

@@ -17,12 +17,13 @@ from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.json_view cimport json_sliced, json_steps_of
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.expiry_repairs cimport Repair, checked, copied, entries_of, is_own
+from everwrite.replica.expiry_repairs cimport Repair, checked, copied, is_own
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Reader, buffer_slice, empty_slice, get_slice, reader_left, reader_of
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.positions import RENUMBERED_MARK, identity_of, inserted_by, late_moves
+from everwrite.replica.expiry_repairs import entries_of
 from everwrite.replica.renumbered_states import LiveElement, Side, StatePlan
 
 cdef enum:
@@ -94,7 +95,7 @@ cdef tuple _path_identity(tuple path):
     return tuple([identity_of(step[1:]) if step.startswith(b"[") else step for step in path])
 
 
-cdef dict _live_elements(Keyspace keys, int kind, list entries):
+cdef dict _live_elements(Keyspace keys, int kind, entries):
     """By path, the live ones with long names among pairs of name and encoded element."""
     cdef Reader r
     cdef size_t i

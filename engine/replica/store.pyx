@@ -481,7 +481,7 @@ cdef class Store:
         """Repair keys whose lifetime another replica ended concurrently with this store's updates.
 
         Returns the number of updates made, less than `limit` when done. With `wait`, a repair is put off while the
-        other replica's backlog is still arriving.
+        other replica's backlog is still arriving. A large repair takes several calls, which count as `limit` updates.
         """
         made = 0 if self.errors.closed else self.receiver.settler.expiry_conflicts.repair(wait, limit)
         return self.committer.checked_commit(made) if made else 0

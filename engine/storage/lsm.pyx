@@ -14,6 +14,7 @@ from everwrite.storage.merge_iterator cimport (
     Merge, merge_add_memtable, merge_add_run, merge_free, merge_init, merge_key, merge_next, merge_previous,
     merge_refresh_newest, merge_removed, merge_seek, merge_seek_back, merge_seek_last, merge_value,
 )
+from everwrite.storage.overflow cimport begin_overflow
 from everwrite.storage.table_format cimport KEY_HASH_SEED, Table
 from everwrite.storage.table_reader cimport (
     TABLE_ABSENT, TABLE_FOUND, TABLE_REMOVED, table_get, table_prefetch, table_prefetch_entry,
@@ -34,6 +35,12 @@ from everwrite.util.status cimport Status, check
 cdef enum:
     DETACHED_RUN_MIN = 2               # after a jump, stepping over a run also costs a seek, so shorter runs count
     HIDDEN_MAX = 2500                  # a filtered iterator stops at one of so many hidden entries
+    HEAP_EXCESS_BYTES = 16 << 20       # by which one update may take a memtable over its limit before it uses files
+
+
+cdef inline void _bound_heap(Lsm lsm) noexcept nogil:
+    if lsm.active.memory > lsm.memtable_bytes + HEAP_EXCESS_BYTES:
+        begin_overflow(lsm.active, lsm)
 
 
 cdef struct LsmIterator:
@@ -309,18 +316,21 @@ cdef class Lsm(LsmFiles):
         self._return_version(version)
 
     cdef int put(self, Slice key, Slice value) noexcept nogil:
+        _bound_heap(self)
         cdef int status = memtable_put(self.active, hash64(key, self.seed), key, value)
         if status == Status.OK:
             self.bytes_put += key.size + value.size
         return status
 
     cdef int put_parts(self, Slice key, Slice head, Slice tail) noexcept nogil:
+        _bound_heap(self)
         cdef int status = memtable_put_parts(self.active, hash64(key, self.seed), key, head, tail)
         if status == Status.OK:
             self.bytes_put += key.size + head.size + tail.size
         return status
 
     cdef int remove(self, Slice key) noexcept nogil:
+        _bound_heap(self)
         cdef int status = memtable_remove(self.active, hash64(key, self.seed), key)
         if status == Status.OK:
             self.bytes_put += key.size

@@ -22,6 +22,7 @@ from everwrite.storage.compaction cimport Cut, merge_to_table
 from everwrite.storage.dead_ranges cimport DeadRanges
 from everwrite.storage.memtable cimport Memtable, memtable_new
 from everwrite.storage.merge_iterator cimport Merge, merge_add_memtable, merge_free, merge_init
+from everwrite.storage.overflow cimport end_overflow
 from everwrite.storage.pacing cimport Pace, flush_pace
 from everwrite.storage.resident cimport load_resident
 from everwrite.storage.table_format cimport Table
@@ -228,6 +229,7 @@ cdef class LsmFiles:
         cdef Memtable* fresh = memtable_new(self.seed)
         if fresh == NULL:
             raise MemoryError
+        end_overflow(self.active)
         self.frozen_checkpoints.append(checkpoint)
         if self.versions.exchange(&change) < 0:
             self.frozen_checkpoints.pop()

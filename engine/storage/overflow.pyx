@@ -7,7 +7,7 @@ from libc.stdlib cimport calloc, free
 from everwrite.fs.files cimport PosixFiles
 from everwrite.storage.lsm_files cimport LsmFiles
 from everwrite.storage.memtable cimport Memtable
-from everwrite.storage.spool cimport open_nameless, scratch_path
+from everwrite.storage.spool cimport map_nameless, scratch_path
 from everwrite.util.coding cimport Slice, buffer_free, buffer_reserve, put_bytes, slice_of
 
 cimport cython
@@ -23,7 +23,10 @@ cdef struct OverflowingMemtable:
 
 def overflow_of(LsmFiles lsm not None):
     """The context manager within which the active memtable of `lsm` grows into files. Needs the store's lock."""
-    cdef OverflowingMemtable* t = <OverflowingMemtable*>lsm.active
+    return _overflow_for(<OverflowingMemtable*>lsm.active, lsm)
+
+
+cdef Overflow _overflow_for(OverflowingMemtable* t, LsmFiles lsm):
     cdef Overflow made
     if t.overflow == NULL:
         made = Overflow()
@@ -50,21 +53,37 @@ cdef class Overflow:
 
     def __enter__(self):
         # Files in memory would save nothing.
-        self.is_open = isinstance(self.files, PosixFiles)
+        self.is_open = self.is_admitted = isinstance(self.files, PosixFiles)
 
     def __exit__(self, *_):
-        self.is_open = False
+        self.is_open = self.is_admitted = self.has_begun = False
+
+
+cdef void begin_overflow(Memtable* t, LsmFiles lsm) noexcept nogil:
+    cdef void* overflow = (<OverflowingMemtable*>t).overflow
+    if overflow == NULL or not ((<Overflow>overflow).has_begun or (<Overflow>overflow).is_admitted):
+        _open_overflow(<OverflowingMemtable*>t, lsm)
+
+
+cdef void _open_overflow(OverflowingMemtable* t, LsmFiles lsm) noexcept with gil:
+    cdef Overflow overflow
+    try:
+        overflow = _overflow_for(t, lsm)
+    except MemoryError:
+        return
+    overflow.has_begun, overflow.is_open = True, isinstance(lsm.files, PosixFiles)
+
+
+cdef void end_overflow(Memtable* t) noexcept nogil:
+    if is_overflowing(t):
+        (<Overflow>(<OverflowingMemtable*>t).overflow).is_open = False
 
 
 cdef bint _add_region(Overflow overflow, size_t size) noexcept with gil:
     cdef const char* path = overflow.path
     cdef Slice region = slice_of(NULL, max(size, max(<size_t>REGION_BYTES_MIN, overflow.mapped_bytes // 4)))
-    cdef int handle
-    if buffer_reserve(&overflow.regions, sizeof(Slice)) < 0 or (handle := open_nameless(overflow.files, path)) < 0:
-        return False
-    if overflow.files.allocate(handle, region.size) >= 0:
-        region.data = overflow.files.map(handle, region.size)
-    overflow.files.close(handle)
+    if buffer_reserve(&overflow.regions, sizeof(Slice)) >= 0:
+        region.data = map_nameless(overflow.files, path, region.size, not overflow.is_admitted)
     if region.data == NULL:
         return False
     put_bytes(&overflow.regions, &region, sizeof(Slice))

@@ -30,3 +30,5 @@ cdef bytes scratch_path(LsmFiles lsm)
 cdef int open_nameless(Files files, const char* path) noexcept nogil
 # The bytes of a `Spool` or of a `bytes` object.
 cdef Slice spooled_slice(object data) except *
+# A zeroed mapping of a new nameless file, or NULL. With `spares_reserve`, also NULL if little disk space would be left.
+cdef uint8_t* map_nameless(Files files, const char* path, size_t size, bint spares_reserve) noexcept with gil

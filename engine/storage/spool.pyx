@@ -1,6 +1,6 @@
 """Temporary bytes in memory or in a nameless file; see spool.pxd."""
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint8_t
 
 import os
 
@@ -13,6 +13,8 @@ from everwrite.util.status cimport Status, check
 cimport cython
 
 SPOOL_MEMORY_BYTES = 16 << 20
+# More than the reserve of a store's disk budget, which is also at most a quarter of the volume.
+SPARED_DISK_BYTES = 1 << 30
 
 
 cdef bytes scratch_path(LsmFiles lsm):
@@ -26,6 +28,25 @@ cdef int open_nameless(Files files, const char* path) noexcept nogil:
         files.close(handle)
         return status
     return handle
+
+
+cdef uint8_t* map_nameless(Files files, const char* path, size_t size, bint spares_reserve) noexcept with gil:
+    cdef uint8_t* data = NULL
+    cdef int handle = open_nameless(files, path)
+    if handle < 0:
+        return NULL
+    if not (spares_reserve and _touches_reserve(path, size)) and files.allocate(handle, size) >= 0:
+        data = files.map(handle, size)
+    files.close(handle)
+    return data
+
+
+cdef bint _touches_reserve(const char* path, size_t size) noexcept:
+    try:
+        volume = os.statvfs(os.path.dirname(path))
+        return volume.f_bavail * volume.f_frsize < size + min(SPARED_DISK_BYTES, volume.f_blocks * volume.f_frsize // 4)
+    except (OSError, MemoryError):
+        return True
 
 
 # __dealloc__ needs `files`.

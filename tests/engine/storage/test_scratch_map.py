@@ -1,0 +1,30 @@
+"""A scratch map behaves like a sorted dict, in memory and in files."""
+
+from random import Random
+
+import pytest
+
+from everwrite.fs.files import PosixFiles
+from everwrite.storage.lsm import Lsm
+from everwrite.storage.scratch_map import ScratchMap
+
+
+@pytest.mark.parametrize("value_bytes", [10, 20_000])
+def test_it_equals_a_dict(tmp_path, value_bytes):
+    lsm, rng, model = Lsm(PosixFiles(), tmp_path), Random(1), {}
+    scratch = ScratchMap(lsm)
+    for _ in range(3000):
+        key, action = (b"%d" % rng.randrange(500)).strip(b"0"), rng.random()
+        assert (scratch.get(key), len(scratch)) == (model.get(key), len(model))
+        if action < 0.7:
+            model[key] = rng.randbytes(rng.randrange(value_bytes))
+            scratch.put(key, model[key])
+            continue
+        if action > 0.9 and model:
+            key = scratch.page()[0][0]
+            assert key == min(model)
+        scratch.discard(key)
+        model.pop(key, None)
+    assert list(scratch.items()) == sorted(model.items())
+    assert (len(scratch.page()) < len(model)) == (value_bytes > 10)
+    lsm.close()
