@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from everwrite.crdt.json_parts import json_parts
-
 __all__ = ["NO_CONTENT", "KeyContent"]
 
 _STREAM_SUMMARY: Final = b"\0"
@@ -32,12 +30,6 @@ class KeyContent(NamedTuple):
     def split(self, elements_max: int, bytes_max: int) -> Iterator[KeyContent]:
         """Parts within these limits, or of one element, which give this content when they are added in order."""
         elements, expiries = self.elements, self.field_expiries_ms
-        if self.kind == "json":
-            [(_, text)] = elements
-            *parts, last = json_parts(text, elements_max, bytes_max)
-            yield from (KeyContent(self.kind, [each]) for each in parts)
-            yield self._replace(elements=[last])
-            return
         shared = self.shared_elements()
 
         def part(start: int, end: int, expiry_ms: int | None = None) -> KeyContent:

@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from everwrite.bindings import contents, register_access
+from everwrite.bindings import access, contents, register_access
 from everwrite.crdt.content import KeyContent
+from everwrite.crdt.json_parts import json_parts
+from everwrite.replica.document_walks import read_lazily
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, word
 
 if TYPE_CHECKING:
@@ -50,6 +52,9 @@ def commands_for(store: Database, stored: bytes, key: bytes, *, keep: bool = Fal
 
 def content_pages(store: Database, stored: bytes) -> Iterator[KeyContent]:
     """The content of a key that does not change, in parts of about PAYLOAD_BYTES. Only the last one has the TTL."""
+    if store.kind(stored) == "json":
+        yield from _document_pages(store, stored)
+        return
     held, after = contents.read_page(store, stored, None, PAYLOAD_BYTES)
     shared = held.shared_elements()
     while after is not None:
@@ -60,6 +65,15 @@ def content_pages(store: Database, stored: bytes) -> Iterator[KeyContent]:
             held = page._replace(elements=[*shared, *page.elements])
     if held.elements:
         yield held
+
+
+def _document_pages(store: Database, stored: bytes) -> Iterator[KeyContent]:
+    parts = json_parts(read_lazily(store, stored, PAYLOAD_BYTES), PAYLOAD_ELEMENTS, PAYLOAD_BYTES)
+    held = next(parts)
+    for part in parts:
+        yield KeyContent("json", [held])
+        held = part
+    yield KeyContent("json", [held], expiry_ms=access.deadline(store, stored))
 
 
 def payloads_of(content: KeyContent) -> list[bytes]:

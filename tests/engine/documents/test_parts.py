@@ -9,7 +9,7 @@ from everwrite.bindings.contents import add_content, copy_key, read_content
 from everwrite.crdt.content import KeyContent
 from everwrite.crdt.json_text import VALUES_MAX
 from everwrite.errors import ProtocolError, TooLargeError
-from everwrite.server.commands.handlers.loading import PAYLOAD_BYTES, PAYLOAD_ELEMENTS
+from everwrite.server.commands.handlers import loading
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, open_store
 
@@ -27,15 +27,27 @@ def random_value(draw, depth):
             return draw.choice([None, True, -1, 0.5, "text" * draw.randrange(50)])
 
 
-def content_of(value):
-    return KeyContent("json", [(b"[]", json.dumps(value).encode())], expiry_ms=5 * 10**12)
+def parts_of(value, children_max, bytes_max):
+    with open_store(2) as db, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(loading, "PAYLOAD_ELEMENTS", children_max)
+        patch.setattr(loading, "PAYLOAD_BYTES", bytes_max)
+        add_content(db, KEY, KeyContent("json", [(b"[]", json.dumps(value).encode())], expiry_ms=5 * 10**12))
+        return list(loading.content_pages(db, KEY))
+
+
+def test_containers_of_many_pages_keep_their_order():
+    value = {str(-number): number for number in range(2500)} | {"a": [*range(2048)], "b": ["x" * 900_000] * 4}
+    with open_store(1) as db:
+        for part in parts_of(value, 500, 5000):
+            add_content(db, KEY, part)
+        assert [*db.json(KEY).get().items()] == [*value.items()]
 
 
 @pytest.mark.parametrize("seed", seeds(500, 20))
 def test_parts_give_the_document_in_its_order_also_when_repeated(seed):
     draw = random.Random(seed)
     value = random_value(draw, 4)
-    parts = list(content_of(value).split(draw.randint(1, 4), draw.choice((1, 150, 600))))
+    parts = parts_of(value, draw.randint(1, 4), draw.choice((1, 150, 600)))
     with open_store(1) as db:
         for index, part in enumerate(parts):
             add_content(db, KEY, part)
@@ -47,7 +59,7 @@ def test_parts_give_the_document_in_its_order_also_when_repeated(seed):
 
 @pytest.mark.parametrize("value", [list(range(9)), dict.fromkeys("abcdefghi", 0)])
 def test_a_part_without_its_predecessor_is_refused(value):
-    first, second, third, *_ = content_of(value).split(1, 20)
+    first, second, third, *_ = parts_of(value, 1, 20)
     with open_store(1) as db:
         with pytest.raises(ProtocolError):
             add_content(db, KEY, second)
@@ -64,7 +76,7 @@ def test_a_part_with_too_many_values_is_refused():
 
 def rewritten(db):
     other = open_store(3)
-    for part in read_content(db, KEY).split(PAYLOAD_ELEMENTS, PAYLOAD_BYTES):
+    for part in loading.content_pages(db, KEY):
         assert len(part.elements[0][1]) < 33 << 20
         add_content(other, KEY, part)
     return other

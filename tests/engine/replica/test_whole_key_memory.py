@@ -1,0 +1,119 @@
+"""Work on all elements of a key takes heap memory that does not grow with the key."""
+
+import os
+import shutil
+import tracemalloc
+from contextlib import contextmanager
+
+import pytest
+
+import everwrite
+from everwrite.server.commands.handlers.loading import commands_for
+from everwrite.util.resources import private_memory, release_free_memory
+from tests.support.sampling import sized
+from tests.support.stores import stream_changes
+
+KEY = b"k"
+NOW_MS = 1_800_000_000_000
+MIB = 1 << 20
+# Long names make a large key of few elements, and large deletion markers.
+NAME_BYTES = 10_000
+COUNT = sized(6000, 40_000)
+HEAP_BYTES_MAX = 40 * MIB
+
+pytestmark = pytest.mark.skipif(
+    private_memory() is None or "asan" in os.environ.get("LD_PRELOAD", ""), reason="needs /proc and glibc's allocator"
+)
+
+
+def heap_bytes():
+    release_free_memory()
+    return private_memory()
+
+
+@contextmanager
+def bounded_heap():
+    """Checks the peak of Python's objects, and what is still allocated at the end."""
+    before = heap_bytes()
+    tracemalloc.start()
+    try:
+        yield
+        assert max(tracemalloc.get_traced_memory()[1], heap_bytes() - before) < HEAP_BYTES_MAX
+    finally:
+        tracemalloc.stop()
+
+
+def open_at(path):
+    return everwrite.open(path, "os", background=False, now_ms=NOW_MS, memtable_bytes=4 * MIB, block_cache_bytes=MIB)
+
+
+@pytest.fixture
+def pair(tmp_path):
+    with open_at(tmp_path / "a") as a, open_at(tmp_path / "b") as b:
+        yield a, b
+
+
+def fill(db, kind="set"):
+    for first in range(0, COUNT, 100):
+        names = [(b"%08d" % number).ljust(NAME_BYTES) for number in range(first, first + 100)]
+        if kind == "set":
+            db.set(KEY).add(*names)
+        else:
+            db.json(KEY).append("$.items", *[name.decode() for name in names])
+    db.compact(keep_log=True)
+
+
+def apply_uncommitted(source, target):
+    """A commit would flush the memtable that is to be measured."""
+    for batch in source.changes(target.applied):
+        assert target.apply_batch(batch) is None
+
+
+def test_a_winning_delete_and_its_replay(pair, tmp_path):
+    a, b = pair
+    for db in pair:
+        db.set_policies({KEY: "delete-wins"})
+    a.system_set(b"tenures/%012x" % a.store_id, b"ledger")  # as on a node, whose recovery flushes nothing
+    b.set(KEY).add(b"seen")
+    fill(a)
+    b.set_time(NOW_MS + 100)
+    del b[KEY]
+    with bounded_heap():
+        apply_uncommitted(b, a)
+    assert KEY not in a
+    a.durable_vector_now()
+    shutil.copytree(tmp_path / "a", tmp_path / "crashed")
+    with bounded_heap():
+        replayed = open_at(tmp_path / "crashed")
+    with replayed:
+        assert KEY not in replayed
+
+
+@pytest.mark.parametrize("is_extended", [True, False])
+def test_the_repair_of_an_expiry(pair, is_extended):
+    a, b = pair
+    a.set(KEY).add(b"first")
+    a.expire(KEY, 10)
+    stream_changes(a, b)
+    fill(a)
+    if is_extended:
+        stream_changes(a, b)
+        a.expire(KEY, 1000)
+    for db in pair:
+        db.set_time(NOW_MS + 20_000)
+    b.set(KEY).add(b"new")
+    with bounded_heap():
+        apply_uncommitted(b, a)
+    sizes = [len(a.set(KEY))]
+    while a.repair_expiry(wait=False):
+        sizes.append(len(a.set(KEY)))
+    assert (len(sizes) > 20, sizes[-1]) == (True, COUNT + 2 if is_extended else 1)
+    assert a.ttl(KEY) == (980 if is_extended else None)
+
+
+def test_the_restore_of_a_document(pair):
+    db, _ = pair
+    db.json(KEY).set("$", {"items": []})
+    fill(db, "json")
+    with bounded_heap():
+        assert sum(len(command[-1]) for command in commands_for(db, KEY, KEY)) > COUNT * NAME_BYTES
