@@ -107,6 +107,8 @@ cdef class Receiver:
                 self.resyncs += states_came
                 return None
             whole = []
+            if states and self.staging.parts.waiting:
+                self.staging.drop_abandoned(envelope.resync, envelope.index, envelope.body)
             waiting = dict(self.staging.parts.waiting) if states else None
             if decoded.has_parts or (states and envelope.index not in self.staging.resync.get(envelope.resync, ())):
                 whole = self.staging.take_parts(envelope.resync if states else None, data, size, not states)

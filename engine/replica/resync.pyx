@@ -2,13 +2,16 @@
 
 from libc.stdint cimport uint8_t, uint64_t
 
+import hashlib
 import itertools
+
+import msgpack
 
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_load,
 )
 from everwrite.crdt.digest cimport LEAF_BITS, LEAVES
-from everwrite.crdt.partitions cimport PartitionSet
+from everwrite.crdt.partitions cimport PartitionSet, leaf_set_bytes
 from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER
 from everwrite.keys.elements cimport encode_state
 from everwrite.keys.keyspace cimport Keyspace
@@ -41,6 +44,7 @@ cdef class _ResyncPlan:
     cdef object horizon, withheld
     cdef PartitionSet scope             # None: all partitions
     cdef bint settled, by_stores
+    cdef bytes extent                   # a digest of what decides which keys the store has and sends
 
     def __cinit__(self, Keyspace keys not None, since, tuple request not None):
         store_ids, partitions, bits, self.withheld = self.request = request
@@ -57,6 +61,19 @@ cdef class _ResyncPlan:
                 self.claim = {origin: upto for origin, upto in self.claim.items() if origin >> 16 in store_ids}
                 behind = {origin: stamp for origin, stamp in behind.items() if origin >> 16 in store_ids}
         self.settled = covers(since, behind)
+        filters = [each.encode() if each else b"" for each in (self.withheld, keys.unheld)]
+        self.extent = hashlib.sha256(msgpack.packb([
+            keys.own_origin >> 16, None if store_ids is None else sorted(store_ids), partitions, bits, filters,
+            self.horizon.encode(), leaf_set_bytes(&keys.unfilled), keys.placement.encode(),
+        ])).digest()
+
+    def encode(self):
+        return msgpack.packb([self.extent, self.epoch[0], self.since, self.claim, self.settled])
+
+    cdef bint adopt(self, bytes encoded) except -1:
+        """Become the plan of an earlier process, if that had the same keys to send. `can_resume` checks the rest."""
+        extent, rolled_back_end, self.since, self.claim, self.settled = msgpack.unpackb(encoded, strict_map_key=False)
+        return extent == self.extent and self.epoch[0] <= rolled_back_end
 
     cdef bint is_outdated(self, Keyspace keys) except -1:
         """Whether keys were collected or purged since. The receiver would take their absence for what it was before."""
@@ -112,6 +129,9 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
 
 def _resync_from(Keyspace keys, since, tuple request, progress, cursor, bint rewinds):
     cdef _ResyncPlan plan
+    if type(cursor.plan) is bytes:
+        plan = _ResyncPlan(keys, since, request)
+        cursor.plan = plan if plan.adopt(cursor.plan) else None
     if (plan := cursor.plan) is None or not plan.can_resume(keys, since, request):
         plan = _begin_resync(keys, since, request, cursor)
     while True:
@@ -121,8 +141,10 @@ def _resync_from(Keyspace keys, since, tuple request, progress, cursor, bint rew
         if at.parts is not None and not at.parts.prepare():
             count, body, following = 0, b"", at._replace(batch=at.batch + 1)
         elif at.parts is not None and at.part < len(at.parts):
-            count, body = 1, as_body([at.parts[at.part]])
-            following = at._replace(batch=at.batch + 1, part=at.part + 1)
+            # A new snapshot of a key that has not changed has the same name.
+            part = at.part or min(cursor.received.get(cursor.id ^ at.parts.name, 0), len(at.parts) - 1)
+            count, body = 1, as_body([at.parts[part]])
+            following = at._replace(batch=at.batch + 1, part=part + 1)
         elif at.start is not None:
             start, count, body, parts, looked = plan.collect(keys, at.start)
             if plan.is_outdated(keys):
@@ -132,10 +154,14 @@ def _resync_from(Keyspace keys, since, tuple request, progress, cursor, bint rew
                 _make_durable(keys)
             is_sent = count > 0 or (start is not None and parts is None)
             following = ResyncPosition(at.batch + is_sent, start, at.looked_at + looked, parts)
+            if parts is not None and parts.key is not None:
+                cursor.mark(following._replace(start=parts.key))
         else:
             yield plan.encode_claim(cursor.id, at.batch)
             return
         cursor.advance(following)
+        if count:
+            cursor.received = {}    # the receiver drops the parts that this batch does not continue
         if progress is not None:
             progress(following.looked_at)
         if following.batch > at.batch:

@@ -11,7 +11,8 @@ from everwrite.crdt.parts cimport PartStore, expect_part, part_slices
 from everwrite.crdt.state cimport Head, head_context_dict, head_decode, head_free, head_init
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.spool cimport Spool, spooled_slice
-from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport Reader, Slice, get_slice, reader_of, slice_of
 from everwrite.util.status cimport Status, check
 
 from everwrite.crdt.need import Prerequisite
@@ -58,7 +59,24 @@ cdef class Staging:
         for (scope, _, name, count), state in self.parts.waiting.items():
             if is_shared(scope):
                 found[name] = max(found.get(name, 0), min(state.count, count - 1))
+            elif scope in found:
+                found[scope ^ name] = min(state.count, count - 1)
         return found
+
+    def drop_abandoned(self, resync, index, bytes body):
+        """Before a resync's batch of states: drop an incomplete state that it does not continue. Needs the lock.
+
+        Parts come in consecutive batches. A sender that has restarted among them goes back to before their key.
+        """
+        cdef Reader r = reader_of(bytes_slice(body))
+        cdef Change change
+        if not body or resync not in self.joined or index != len(self.resync.get(resync, ())):
+            return
+        change_parse(get_slice(&r), &change)
+        for named, state in list(self.parts.waiting.items()):
+            continues = is_part(&change) and named[1:3] == (slice_bytes(change.key), change.dot.origin)
+            if named[0] == resync and state.count and not continues:
+                self.parts.forget(named)
 
     def note_joined(self, resync, index, refusal):
         """A batch of states is in, apart from those of a `Fences.refusal`. Needs the lock."""

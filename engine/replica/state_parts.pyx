@@ -95,13 +95,15 @@ cdef class StateParts:
     Attributes:
         name: The hash that all parts carry.
         size: The bytes of the state.
+        key: Its entry key, if it is read from a snapshot.
     """
 
     cdef readonly uint64_t name, size
     cdef readonly bint is_prepared
     cdef list split                     # the parts of a small state; None: they are read from `frozen`
     cdef Keyspace owner, frozen
-    cdef bytes key, head
+    cdef readonly bytes key
+    cdef bytes head
     cdef list places                    # of the first element of each part; see `encode_elements`
     cdef size_t part_bytes
     cdef bytes uncommitted              # as in `Keyspace.exported`

@@ -58,7 +58,8 @@ def decode_rings(data: bytes) -> list[Ring]:
 class RingFile:
     """A state file in a data directory, and its mirror. The mirror is read only if the file is damaged or missing."""
 
-    def __init__(self, folder: Path, name: str, files: Files | None = None) -> None:
+    def __init__(self, folder: Path, name: str, files: Files | None = None, *, mirrored: bool = True) -> None:
+        self._mirrored = mirrored
         self.path: Final = folder / name
         self.mirror: Final = folder / mirror_name(name)
         self._files = files if files is not None else PosixFiles()
@@ -79,6 +80,8 @@ class RingFile:
         """See `RingStorage`. Raises ReadOnlyError when the disk is full, StorageError when it fails otherwise."""
         with self._lock:
             self._files.replace_file(self.path, _framed(data, version))
+            if not self._mirrored:
+                return
             try:
                 self._files.replace_file(self.mirror, _framed(data, version))
             except StorageError:
@@ -97,10 +100,11 @@ class RingFile:
         return None
 
     def remove(self) -> None:
-        """Delete both copies. Raises StorageError."""
+        """Delete both copies durably. Raises StorageError."""
         for path in (self.mirror, self.path):
             if self._files.exists(path):
                 self._files.remove(path)
+                self._files.sync_folder(path.parent)
 
     def _intact(self, path: Path) -> bytes | None:
         try:

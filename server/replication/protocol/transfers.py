@@ -1,22 +1,19 @@
 """What this node keeps of its unfinished transfers to one peer, so that they resume on the next connection. Sans-I/O.
 
-The peer's `Hello` says how much of each it has received. A restart of this node forgets them.
+The peer's `Hello` says how much of each it has received. Of these, only a resync outlasts a restart of this node.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Final
 
 from everwrite.replica.resync_cursor import ResyncCursor
 from everwrite.server.replication.protocol.large_answers import LargeAnswer
 from everwrite.server.replication.protocol.messages import Pull
+from everwrite.server.replication.protocol.saved_resyncs import SUSPENDED_SECONDS_MAX, SavedResyncs
 
-__all__ = ["SUSPENDED_SECONDS_MAX", "Transfers"]
-
-# A suspended transfer holds up garbage collection. The receiver keeps its side for twice as long.
-SUSPENDED_SECONDS_MAX: Final = 300.0
+__all__ = ["Transfers"]
 
 
 class Transfers:
@@ -24,14 +21,21 @@ class Transfers:
 
     Attributes:
         resync: The cursor of a running or suspended resync.
+        saved_as: The peer's name in the `SavedResyncs`.
         received: The peer's `Hello.transfers`. A transfer removes the entry at which it resumes.
     """
 
     def __init__(self) -> None:
         self.resync: ResyncCursor | None = None
         self.received: dict[int, int] = {}
+        self.saved_as, self._saved = "", SavedResyncs(None)
         self._expires_at = math.inf
         self._pulled: tuple[float, LargeAnswer] | None = None  # with the time at which it expires
+
+    def keep_in(self, saved: SavedResyncs, name: str) -> None:
+        """Save the resync under the peer's name, and take the one from before a restart."""
+        self._saved, self.saved_as = saved, name
+        self.resync = saved.waiting.pop(name, self.resync)
 
     def connected(self, received: Mapping[int, int] | None) -> None:
         """Take `Hello.transfers` of a new connection."""
@@ -54,9 +58,13 @@ class Transfers:
 
     def begin_resync(self) -> ResyncCursor:
         """The cursor of the suspended resync at the peer's position, or else a new one."""
-        if self.resync is None or not self.resync.rewind(self.received.pop(self.resync.id, -1)):
+        if self.resync is None or not (self.resync.rewind(self.received.pop(self.resync.id, -1)) and self._save()):
             self.resync = ResyncCursor()
+        self.resync.received, self.resync.on_mark = dict(self.received), self._save
         return self.resync
+
+    def _save(self) -> bool:
+        return self.resync is None or self._saved.save(self.saved_as, self.resync)
 
     def resume_pull(self, pull: Pull) -> LargeAnswer | None:
         """The suspended answer to this pull, at the peer's position. The key may have changed since its snapshot."""

@@ -38,6 +38,7 @@ from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import PeerTable
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import durable_vector, origin_names
+from everwrite.server.replication.protocol.saved_resyncs import SavedResyncs
 from everwrite.server.replication.replicator.durable_reports import DurableReports
 
 __all__ = ["Collection"]
@@ -81,7 +82,10 @@ class _Rings(msgspec.Struct):
 class Collection:
     """See the module. It looks every `interval` seconds, and does nothing for a node without a database of its own."""
 
-    def __init__(self, store: ReplicatedStore, membership: Membership, peers: PeerTable, interval: float) -> None:
+    def __init__(
+        self, store: ReplicatedStore, membership: Membership, peers: PeerTable, interval: float, resyncs: SavedResyncs
+    ) -> None:
+        self._resyncs = resyncs
         self._store = store
         self._membership = membership
         self._peers = peers
@@ -199,7 +203,7 @@ class Collection:
                     self.uncommitted = True
 
     def _look(self, now: float, database: Database) -> None:
-        if any(peer.transfers.resync is not None for peer in self._peers):
+        if self._resyncs.waiting or any(peer.transfers.resync is not None for peer in self._peers):
             # Whole states are under way, and would have to be sent anew.
             return
         seen = dict(self._store.applied), self._durable

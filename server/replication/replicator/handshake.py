@@ -114,6 +114,7 @@ class Handshake:
             self._send_hello(link)
             self._introduce(now, link, peer, hello)
             self.on_positions(now, peer, hello)
+            peer.transfers.keep_in(self.links.resyncs, f"{hello.region}/{hello.node}")
             link.greeted(hello, peer.transfers)
             link.set_eager(self.gateways.is_eager(link))
             selection, behind = self.gateways.selection(now, link), peer.behind(self.links.local_changes()) or 0

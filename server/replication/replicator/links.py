@@ -23,6 +23,7 @@ from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.saved_resyncs import SavedResyncs
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.data_path import DataPath
@@ -44,6 +45,7 @@ class Links:
     region: Region
     forwards: Forwards
     on_lost: Callable[[float, Receiver | Sender], None]
+    resyncs: SavedResyncs
 
     def __post_init__(self) -> None:
         self.near_settings = self.settings.within_region()
@@ -62,6 +64,7 @@ class Links:
         self.peers.forget_former()
         for peer in self.peers:
             peer.transfers.expire(now)
+        self.resyncs.retain(now, [peer.transfers.saved_as for peer in self.peers if peer.transfers.resync is not None])
         for peer, close in self.dialler.expire(now):
             self.path.effects.append(close)
             self.unreachable(now, peer, f"no answer within {self.dialler.timeout(peer):g} s")

@@ -79,6 +79,7 @@ from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import Reporter, announce_origin, origin_names
 from everwrite.server.replication.protocol.rollback_guard import OwnLog
+from everwrite.server.replication.protocol.saved_resyncs import SavedResyncs
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.absence import Absence
@@ -165,7 +166,8 @@ class Replicator:
         self.pins = self._placement.pins
         self._own_log = OwnLog(store, setup.database, self._emit)
         self.membership.start()
-        self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
+        resyncs = SavedResyncs(setup.database)
+        self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval, resyncs)
         self._absence = Absence(self.membership, self.peers)
         self._reporter = Reporter(
             store, self.settings.report_interval * (1 + self.peers.many), self._collection.epochs,
@@ -232,7 +234,7 @@ class Replicator:
         self._dialler = Dialler(identity.region, self.peers, self.settings, rng, self._gateways.follows)
         self.links = Links(
             store, identity, self.settings, path, self.peers, peer_of, self._dialler, self.region, self.forwards,
-            self._link_lost,
+            self._link_lost, resyncs,
         )  # fmt: skip
         self.driver = LinkDriver(
             self.settings, path, self.links, self.region, self._gateways, self._backfills, self._relays, self.rests,

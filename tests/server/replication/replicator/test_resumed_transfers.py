@@ -12,8 +12,8 @@ from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.replication.protocol.large_answers import WINDOW_PARTS
 from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.saved_resyncs import SUSPENDED_SECONDS_MAX
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.protocol.transfers import SUSPENDED_SECONDS_MAX
 from everwrite.server.replication.replicator.backfills import Backfills
 from tests.support.bootstrap import FillingNetwork, StoreNode
 from tests.support.compiled import patch_compiled
@@ -122,6 +122,80 @@ def test_a_resync_resumes_at_the_last_flush_of_a_receiver_that_restarts(crash):
     network.run_until(lambda: is_level(us, eu) and len(eu.store) == 249)
     assert eu.keys() == us.keys()
     assert resets.bytes < 1.5 * 250 * VALUE_BYTES
+
+
+@pytest.mark.parametrize("crash", [False, True])
+def test_a_resync_resumes_after_restarts_of_its_sender(crash):
+    network, [us, eu] = regions("us", "eu")
+    fall_behind(network, us, eu)
+    network.bytes_per_second = 1_000_000
+    resets = Resets(eu, 10**9)
+    for count in (105, 200):
+        eu.set(b"from eu", b"%d" % count)
+        network.run_until(lambda count=count: len(eu.store) > count)
+        network.cut("us", "eu")
+        us.restart(crash=crash)
+        us.set(b"0000", b"%d" % count)
+        network.run(3.0)  # long enough to raise the horizon
+        network.heal("us", "eu")
+    network.run_until(lambda: is_level(us, eu) and eu.keys() == us.keys())
+    assert resets.bytes < 1.5 * 250 * VALUE_BYTES
+    network.run_until(lambda: not us.files.exists("/data/resyncs"))
+
+
+@pytest.mark.parametrize("fault", ["damage", "collection"])
+def test_a_saved_resync_that_is_no_longer_valid_starts_again(fault):
+    network, [us, eu] = regions("us", "eu")
+    fall_behind(network, us, eu)
+    network.run_until(lambda: len(eu.store) > 100)
+    if fault == "damage":
+        us.files.replace_file("/data/resyncs", us.files.read_file("/data/resyncs")[:-1])
+    else:
+        us.store.pop(b"0249")
+        us.store.raise_horizon(us.store.applied_dict())
+    [peer] = us.replicator.peers
+    us.restart(crash=False)
+    network.run_until(lambda: eu.store.unfinished_transfers().keys() - {peer.transfers.resync.id})
+    assert len(eu.store) < 200
+    network.run_until(lambda: is_level(us, eu) and eu.keys() == us.keys())
+
+
+@pytest.mark.parametrize("changes", [False, True])
+def test_a_sender_that_restarts_within_a_large_key_repeats_it_only_if_it_has_changed(changes):
+    network, [us, eu] = regions("us", "eu")
+    fall_behind(network, us, eu)
+    members = write_large(us)
+    network.bytes_per_second = 1_000_000
+    network.run_until(lambda: len(counts := eu.store.unfinished_transfers().values()) == 2 and min(counts) > 70)
+    us.restart(crash=True)
+    if changes:
+        remove(us, members[0])
+    resets = Resets(eu, 10**9)
+    network.run_until(lambda: is_level(us, eu) and eu.store.digest() == us.store.digest())
+    assert resets.bytes < (1.3 if changes else 0.5) * LARGE_BYTES
+    assert eu.store.unfinished_transfers() == {}
+
+
+@pytest.mark.parametrize("seed", seeds(200, 2))
+def test_a_resync_skips_no_key_whichever_side_restarts(seed, monkeypatch):
+    monkeypatch.setattr("everwrite.replica.resync_cursor.MARK_BATCHES", 3)
+    (network, [us, eu]), rng = regions("us", "eu"), random.Random(seed)
+    fall_behind(network, us, eu)
+    write_large(us, b"0100 large")
+    network.bytes_per_second = 1_000_000
+    while not eu.store.statistics()["resyncs"]:
+        assert network.now < 300
+        if (action := rng.random()) < 0.3:
+            rng.choice([us, us, eu]).restart(crash=rng.random() < 0.7)
+        elif action < 0.5:
+            eu.store.compact()
+        elif action < 0.55:
+            us.store.set(b"0100 large").add(rng.randbytes(8))
+        else:
+            us.set(b"%04d" % rng.randrange(250), rng.randbytes(rng.choice([1, 30_000])))
+        network.run(rng.random() / 3)
+    assert eu.store.key_count() == 251
+    network.run_until(lambda: eu.store.digest() == us.store.digest())
 
 
 def test_a_suspended_resync_is_given_up_in_the_end():
