@@ -1,6 +1,6 @@
 """How a node divides its memory: the cgroup's limit, or the machine's memory if that is less.
 
-Each consumer keeps within its share by itself. The shares leave a quarter to the process, its peers and background
+Each consumer keeps within its share by itself. The shares leave the rest to the process, its peers and background
 work, all of which go in steps of a fixed size.
 """
 
@@ -17,6 +17,8 @@ PROCESS_BYTES: Final = 96 * MIB
 # The largest value must still fit.
 REDIS_BUFFER_BYTES_MIN: Final = 128 * MIB
 HTTP_BUFFER_BYTES_MIN: Final = 64 * MIB
+# Up to this, the minimums leave nothing for the tables of eviction and tracking.
+SMALL_NODE_BYTES: Final = 512 * MIB
 
 
 class MemoryShares(NamedTuple):
@@ -28,11 +30,14 @@ class MemoryShares(NamedTuple):
     redis_buffers: int
     http_buffers: int
     indexes: int
+    eviction_table: int
+    tracking_table: int
 
     @property
     def total(self) -> int:
-        """The memory that a node needs when all of them are full at once, while it has no search index."""
-        return sum(self) - self.indexes + (MEMTABLES_MAX - 1) * self.memtable + PROCESS_BYTES
+        """The memory that a node needs when all of them are full at once, without indexes, eviction and tracking."""
+        optional = self.indexes + self.eviction_table + self.tracking_table
+        return sum(self) - optional + (MEMTABLES_MAX - 1) * self.memtable + PROCESS_BYTES
 
 
 def memory_shares(capacity: int) -> MemoryShares:
@@ -48,4 +53,6 @@ def memory_shares(capacity: int) -> MemoryShares:
         redis_buffers=share(5, REDIS_BUFFER_BYTES_MIN, 1024 * MIB),
         http_buffers=share(10, HTTP_BUFFER_BYTES_MIN, 1024 * MIB),
         indexes=capacity // 4,
+        eviction_table=max(4 * MIB, (capacity - SMALL_NODE_BYTES) // 8),
+        tracking_table=max(4 * MIB, (capacity - SMALL_NODE_BYTES) // 32),
     )

@@ -97,6 +97,10 @@ cdef class Evictor(MemoryLimits):
         for index in uses:
             self.uses[index] = True
 
+    def limit_table_memory(self, size_t size):
+        """Keep what the tables of keys need beyond `size` bytes in files."""
+        self.usage.memory.heap_bytes_max = size
+
     def configure(self, shared, dict own not None):
         """Set the cluster's limit, and those of the databases that have their own, by number.
 
@@ -115,7 +119,7 @@ cdef class Evictor(MemoryLimits):
                 usage.pools[i] = <Pool*>calloc(1, sizeof(Pool))
                 if usage.pools[i] == NULL:
                     raise MemoryError("out of memory")
-                usage.pools[i].number = i
+                usage.pools[i].number, usage.pools[i].table.memory = i, &usage.memory
         usage.apply_uses()  # they refer to their pools
         self.limited_count = 0
         for i in range(POOLS):

@@ -2,13 +2,14 @@
 
 A hash table with linear probing, in shards so that no resize takes long. A seeded 64-bit hash stands for the key, so
 a lookup reads one cache line; a collision would miscount one key. Names and sizes lie in an arena of each shard.
+Beyond their share of memory, slots and arenas are mappings of nameless files, which the kernel can evict.
 
 Pointers into the table are valid until its next `table_add` or `table_remove`.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 
-from everwrite.util.coding cimport Buffer, Slice, slice_of
+from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.prefetch cimport prefetch_line
 
 cdef enum:
@@ -34,16 +35,24 @@ cdef struct KeyRecord:
     uint64_t key_bytes
 
 
+cdef struct TableMemory:
+    # Of all tables of a store.
+    size_t heap_bytes, heap_bytes_max
+    void* lsm               # borrowed: the `LsmFiles` in whose folder the files are
+
+
 cdef struct TableShard:
     KeySlot* slots
     size_t capacity         # a power of two, or 0
     size_t count
-    Buffer arena
+    uint8_t* arena
+    size_t arena_size, arena_capacity
     size_t garbage          # bytes of the arena that no slot refers to
 
 
 cdef struct KeyTable:
-    # All zero is an empty table.
+    # Empty if all but `memory` is zero.
+    TableMemory* memory
     TableShard shards[TABLE_SHARDS]
     size_t count
 
@@ -72,7 +81,7 @@ cdef inline void table_prefetch(KeyTable* table, uint64_t key_hash) noexcept nog
 
 
 cdef inline KeyRecord* record_of(KeyTable* table, const KeySlot* slot) noexcept nogil:
-    return <KeyRecord*>(shard_of(table, slot.hash).arena.data + <size_t>slot.offset * ARENA_UNIT)
+    return <KeyRecord*>(shard_of(table, slot.hash).arena + <size_t>slot.offset * ARENA_UNIT)
 
 
 cdef inline Slice record_key(const KeyRecord* record) noexcept nogil:
@@ -83,4 +92,4 @@ cdef inline Slice record_key(const KeyRecord* record) noexcept nogil:
 cdef KeySlot* table_add(KeyTable* table, uint64_t key_hash, Slice key) noexcept nogil
 cdef void table_remove(KeyTable* table, KeySlot* slot) noexcept nogil
 cdef void table_clear(KeyTable* table) noexcept nogil
-cdef size_t table_bytes(const KeyTable* table) noexcept nogil
+cdef size_t table_bytes(const KeyTable* table) noexcept nogil   # on the heap

@@ -19,7 +19,7 @@ from everwrite.crdt.state cimport Head
 from everwrite.keys.change_cursor cimport ChangeCursor
 from everwrite.keys.key_changes cimport KeyChange
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.server.requests.eviction.key_table cimport KeySlot, KeyTable, table_prefetch
+from everwrite.server.requests.eviction.key_table cimport KeySlot, KeyTable, TableMemory, table_prefetch
 from everwrite.server.requests.routing.leaders cimport PARTITIONS_MAX
 from everwrite.util.coding cimport Buffer, Slice
 from everwrite.util.hashing cimport hash64
@@ -119,6 +119,7 @@ cdef class Usage:
     cdef int64_t expired_until_ms           # keys that expire by then do not count
     cdef Buffer expiry_cursor               # the entry of the expiry index at which `discount_expired` goes on
     cdef Head head
+    cdef TableMemory memory
 
     cdef inline Pool* pool_of_database(self, int database) noexcept nogil:
         """NULL also for standby copies and sealed generations, which no client can write."""

@@ -1,7 +1,7 @@
 """Counting live data; see usage.pxd."""
 
 cimport cython
-from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
+from libc.stdint cimport SIZE_MAX, int64_t, uint8_t, uint16_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memcpy, memset
 
@@ -54,6 +54,7 @@ cdef class Usage:
         self.key_map = KeyMap()
         self.seed, self.random = secrets.randbits(64), secrets.randbits(64)
         head_init(&self.head)
+        self.memory.heap_bytes_max, self.memory.lsm = SIZE_MAX, <void*>self.keys.lsm
 
     def __dealloc__(self):
         cdef int i

@@ -15,17 +15,21 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, shown, word
 from everwrite.server.commands.resp.dispatch import locate
 from everwrite.server.commands.resp.resp import Raw, RespParser, encode
+from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.requests.pubsub.changes import ALL_KEYS, WITH_COMMANDS, fingerprint, script_name
 from everwrite.server.requests.pubsub.channels import Confirm
 from everwrite.server.requests.pubsub.pushes import Pushes, bulk
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.topics import FLUSH, SCRIPT_READ, SCRIPT_READS, TRACKING, Publication
+from everwrite.util.resources import memory_capacity
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
@@ -35,9 +39,15 @@ __all__ = ["Tracking"]
 
 # Bounds on the unreported writes of NOLOOP clients. Beyond them, clients get invalidations of their own writes.
 OWN_KEYS_MAX: Final = 16384
+OWN_KEY_BYTES: Final = 256  # longer keys are admitted in proportionally smaller numbers
 OWN_WRITES_MAX: Final = 64
 KEY_BYTES_MAX: Final = 65536
 PREFIXES_MAX: Final = 1024
+# What CPython takes for a key of the table, and for each client that tracks it, apart from the key's own bytes.
+TRACKED_KEY_BYTES: Final = 320
+TRACKED_ITEM_BYTES: Final = 160
+# For each search for the largest client.
+TRIMMED_KEYS_MAX: Final = 256
 # A client that has run more scripts follows the reads of all.
 SCRIPTS_MAX: Final = 1024
 ANY_SCRIPT: Final = b""
@@ -57,17 +67,23 @@ class _Tracker:
     redirect_broken: bool = False
     caching: bool = False  # CLIENT CACHING applies to the next command or transaction
     queued: list[list[bytes]] | None = None  # the commands since MULTI
-    keys: set[bytes] = field(default_factory=set)
+    keys: dict[bytes, None] = field(default_factory=dict)  # the oldest first
+    item_bytes: int = 0
     scripts: set[bytes] = field(default_factory=set)  # the names of those that it has run
     blocked: tuple[list[bytes], bool] | None = None  # its unanswered blocking command, and `caching` for that
 
 
 class Tracking:
-    """The tracking table of a node. It holds at most `keys_max` keys (0: any number); the oldest are invalidated."""
+    """The tracking table of a node.
+
+    Beyond `keys_max` keys (0: any number), the oldest are invalidated. Beyond `bytes_max`, the client that tracks the
+    most loses its oldest.
+    """
 
     def __init__(self, frontend: Frontend, router: Router, pushes: Pushes, confirm: Confirm, keys_max: int) -> None:
         self.keys_max = keys_max
-        self.invalidations = 0
+        self.bytes_max = memory_shares(memory_capacity()).tracking_table
+        self.invalidations = self._item_bytes = 0
         self.commands: dict[str, Callable[[Client, list[bytes]], object]] = {
             "client|tracking": self._tracking,
             "client|caching": self._caching,
@@ -87,6 +103,11 @@ class Tracking:
 
     def __len__(self) -> int:
         return len(self._trackers)
+
+    @property
+    def table_bytes(self) -> int:
+        """An estimate of the table's memory."""
+        return TRACKED_KEY_BYTES * len(self._table) + self._item_bytes
 
     def statistics(self) -> dict[str, int]:
         """Gauges and counters, by their names in INFO."""
@@ -114,6 +135,7 @@ class Tracking:
         if (tracker := self._trackers.pop(client, None)) is None:
             return
         self._subscribe(tracker, -1)
+        self._item_bytes -= tracker.item_bytes
         tables = (self._table, tracker.keys), (self._prefixes, tracker.prefixes), (self._scripts, tracker.scripts)
         for table, names in tables:
             for name in names:
@@ -175,7 +197,8 @@ class Tracking:
             if "noloop" in options and sent:
                 self._expect_own_write(tracker, fingerprint(words), keys)
             elif "noloop" not in options and answered:
-                self._invalidate_own_write(tracker, keys)
+                # The leader's report could come after the reply, and the client would read its own stale copy.
+                self._invalidate_for(tracker, keys)
         elif (
             sent and "bcast" not in options and caching == ("optin" in options) and (script or "readonly" in row.flags)
         ):
@@ -188,28 +211,40 @@ class Tracking:
 
     def _enter(self, tracker: _Tracker, keys: Sequence[bytes]) -> None:
         for key in keys:
-            self._table.setdefault(key, set()).add(tracker)
-        tracker.keys.update(keys)
+            if key not in tracker.keys:
+                self._table.setdefault(key, set()).add(tracker)
+                tracker.keys[key] = None
+                tracker.item_bytes += (size := TRACKED_ITEM_BYTES + len(key))
+                self._item_bytes += size
+
+    def _drop(self, tracker: _Tracker, key: bytes) -> None:
+        """Invalidate a key for one client, which `_table` no longer lists for it."""
+        del tracker.keys[key]
+        tracker.item_bytes -= (size := TRACKED_ITEM_BYTES + len(key))
+        self._item_bytes -= size
+        self._send(tracker, [key])
 
     def _trim(self) -> None:
         while 0 < self.keys_max < len(self._table):
             self._invalidate(next(iter(self._table)), b"")
+        while self.table_bytes > self.bytes_max:
+            largest = max(self._trackers.values(), key=attrgetter("item_bytes"))
+            self._invalidate_for(largest, [*islice(largest.keys, min(TRIMMED_KEYS_MAX, len(largest.keys) // 8 + 1))])
 
     def _expect_own_write(self, tracker: _Tracker, command: bytes, keys: Sequence[bytes]) -> None:
         for key in dict.fromkeys(keys):
-            if len(self._own_writes) >= OWN_KEYS_MAX or len(self._own_writes.get(key, ())) >= OWN_WRITES_MAX:
+            keys_max = OWN_KEYS_MAX // (1 + len(key) // OWN_KEY_BYTES)
+            if len(self._own_writes) >= keys_max or len(self._own_writes.get(key, ())) >= OWN_WRITES_MAX:
                 self._own_writes.clear()
             self._own_writes.setdefault(key, []).append((tracker, command))
 
-    def _invalidate_own_write(self, tracker: _Tracker, keys: Sequence[bytes]) -> None:
-        """The leader's report could come after the reply, and the client would read its own stale copy."""
+    def _invalidate_for(self, tracker: _Tracker, keys: Sequence[bytes]) -> None:
         for key in keys:
             if key in tracker.keys:
-                tracker.keys.remove(key)
                 self._table[key].remove(tracker)
                 if not self._table[key]:
                     del self._table[key]
-                self._send(tracker, [key])
+                self._drop(tracker, key)
 
     # -- invalidation
 
@@ -237,8 +272,10 @@ class Tracking:
         """Tell every client to drop its cache."""
         self._table.clear()
         self._own_writes.clear()
+        self._item_bytes = 0
         for tracker in self._trackers.values():
             tracker.keys.clear()
+            tracker.item_bytes = 0
             self._send(tracker, None)
 
     def _invalidate(self, key: bytes, command: bytes) -> _Tracker | None:
@@ -249,8 +286,7 @@ class Tracking:
                 # It keeps its copy, or the value that it wrote, so it has to hear of the next change.
                 self._table[key] = {tracker}
             else:
-                tracker.keys.remove(key)
-                self._send(tracker, [key])
+                self._drop(tracker, key)
         return writer
 
     def _take_own_write(self, key: bytes, command: bytes) -> _Tracker | None:

@@ -72,6 +72,7 @@ def _memory_consumers(
         "search": search.memory_bytes,
         "scripts": lambda: frontend.scripts.memory_bytes,
         "eviction_table": lambda: sum(table for _, _, table in frontend.evictor.pools().values()),
+        "tracking_table": lambda: messaging.pubsub.tracking.table_bytes,
     }
 
 

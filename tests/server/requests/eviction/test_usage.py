@@ -5,7 +5,17 @@ from __future__ import annotations
 import json
 import random
 
-from tests.server.requests.eviction.conftest import KEY_BYTES, OOM, advance, fill, info, limit, names, used
+from tests.server.requests.eviction.conftest import (
+    KEY_BYTES,
+    OOM,
+    advance,
+    fill,
+    info,
+    limit,
+    names,
+    settled_size,
+    used,
+)
 from tests.support import eventually
 from tests.support.differential import random_commands
 from tests.support.regions import Region
@@ -104,3 +114,17 @@ def test_documents_are_counted_and_evicted(node: Region) -> None:
     limit(node, 1, "allkeys-lru")
     eventually(lambda: used(node) == 0)
     assert node("json.get", "doc") is None
+
+
+def test_the_table_of_keys_stays_within_its_share_of_memory(node: Region) -> None:
+    node.host.eviction.evictor.limit_table_memory(1 << 20)
+    limit(node, "1gb", "allkeys-lru")
+    keys = [key.ljust(4008) for key in names("k", 2000)]
+    fill(node, keys)
+    assert used(node) == 2000 * (KEY_BYTES + 4000)
+    figures: dict[str, int] = {}
+    node.host.call(lambda: figures.update(node.host.eviction.statistics()))
+    assert 0 < figures["eviction_table_bytes"] < 3 << 19
+    limit(node, 500 * (KEY_BYTES + 4000), "allkeys-lru")
+    eventually(lambda: settled_size(node) <= 500)
+    assert used(node) == measured(node) > 0

@@ -244,3 +244,20 @@ def test_a_purged_key_is_invalidated(tmp_path: Path) -> None:
             peer.ask(*command.split())
         drop_keys(host.store, [b"k"])
         assert decode(peer.reply()) == [b"invalidate", [b"k"]]
+
+
+def test_the_client_that_fills_the_table_loses_its_oldest_keys(tmp_path: Path) -> None:
+    keys = [b"%01000d" % number for number in range(200)]
+    with served(tmp_path) as host:
+        tracking = host.pubsub.tracking
+        tracking.bytes_max = 100_000
+        with Peer(host.port) as modest, Peer(host.port) as greedy:
+            for peer in (modest, greedy):
+                peer.ask("hello", 3)
+                peer.ask("client", "tracking", "on")
+                peer.ask("get", keys[0])
+            greedy.ask("mget", *keys)
+            assert invalidated(greedy, keys[100]) == keys[:100]
+            assert modest.ask("ping") == b"+PONG\r\n"
+            assert 80_000 < tracking.table_bytes <= 100_000
+        eventually(lambda: tracking.table_bytes == 0)

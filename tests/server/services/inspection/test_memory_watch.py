@@ -16,7 +16,8 @@ CACHE = 4 * MIB
 
 @pytest.mark.parametrize("mebibytes", [640, 1024, 4096, 8192, 1 << 20])
 def test_the_default_shares_fit(mebibytes):
-    assert memory_shares(mebibytes * MIB).total <= 0.95 * mebibytes * MIB
+    shares = memory_shares(mebibytes * MIB)
+    assert shares.total + shares.eviction_table + shares.tracking_table <= 0.95 * mebibytes * MIB
 
 
 @pytest.fixture
