@@ -108,13 +108,13 @@ def test_a_disk_that_fills(site):
 
 @pytest.mark.soak
 @clears("cpu", "overload")
-def test_too_much_work(site, monkeypatch):
+def test_too_much_work(site, monkeypatch, caplog):
     monkeypatch.setattr(node_checks, "CPU_SECONDS_MIN", 1)
     site.build(NODE, client_timeout_ms=50)
     with site[NODE].connect() as busy, site[NODE].connect() as late:
         late.ask("PING")
-        busy.send(request("EVAL", BUSY, 0, "1"))
-        time.sleep(0.2)
+        busy.send(request("EVAL", f"redis.log(redis.LOG_WARNING, 'script is running') {BUSY}", 0, "1"))
+        eventually(lambda: "script is running" in caplog.text)
         late.send(request("GET", "k") * 400)
         assert late.reply().startswith(b"-")
         busy.reply()

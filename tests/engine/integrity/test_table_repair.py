@@ -14,7 +14,7 @@ import everwrite
 from everwrite.bindings import access
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.horizons import Horizon
-from everwrite.errors import CorruptionError, StorageError
+from everwrite.errors import CorruptionError, GapError, StorageError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
 from everwrite.integrity.scrub import Finding, scrub_store
@@ -464,3 +464,23 @@ def test_a_delete_that_the_source_has_collected_defeats_no_later_write(files, pe
         db[b"key"] = b"new"
         follow(twin, db)
         assert twin.get(b"key") == b"new"
+
+
+def test_a_resync_starts_again_after_a_live_repair(files, peer):
+    peer[b"shared"] = damaged = Random(1).randbytes(200)
+    with open_store(files, 1) as db, open_store(MemoryFiles(), 3) as sender:
+        follow(db, peer)
+        sender[b"resynced"] = b"value"
+        *states, claim = sender.resync_batches({})
+        for batch in states:
+            db.apply(batch)
+        db._checkpoint()
+        assert db.unfinished_transfers()
+        flip_at(files, min(table_paths(files)), damaged)
+        heal(files, db, peer)
+        assert db.unfinished_transfers() == {}
+        with pytest.raises(GapError):
+            db.apply(claim)
+        for batch in sender.resync_batches(db.applied):
+            db.apply(batch)
+        assert db[b"resynced"] == b"value"

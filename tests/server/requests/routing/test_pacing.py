@@ -2,15 +2,18 @@
 
 import socket
 from contextlib import ExitStack, suppress
+from unittest.mock import Mock
 
 import pytest
 
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.messages import Forward
 from everwrite.server.replication.protocol.request_flags import (
+    BLOCKING,
     BOUNDED,
     CONGESTED,
     PACED,
+    RELAY,
     REPLIES_FULL,
     REPLY_WITHHELD,
 )
@@ -134,6 +137,31 @@ def test_the_other_clients_of_a_batch_go_on_while_one_does_not_read(node, connec
     node.frontend.forwarded(node.sent[-1].number, b":0\r\n" * 14)
     assert read(node, frozen, 14 * 4) == b":0\r\n" * 14
     assert (node.count("forwards_waiting"), node.count("forwards_paced"), node.count("forwards_refused")) == (0, 1, 0)
+
+
+@pytest.mark.parametrize(("flags", "sent"), [(0, BOUNDED), (RELAY, RELAY), (BLOCKING, BLOCKING)])
+def test_a_relay_is_not_asked_for_bounded_replies(flags, sent):
+    carrier = Mock()
+    BatchSender(carrier, str).send_batch(1, 1, Level.ONE, 2, 10**9, 1, GET, flags)
+    assert carrier.forward.call_args.args[1].flags == sent
+
+
+def test_a_rerouted_batch_does_not_wait_for_a_reply_that_is_its_own(node, connect):
+    node.route(set(), [[1]] * 8 + [[2]] * 8)
+    first, second = (request("GET", *node.keys_of({partition})) for partition in (0, 8))
+    peer = connect(first + second * 7)
+    node.tick(lambda: len(node.sent) == 2)
+    # Both targets refuse, that of the later commands first, and one node takes over.
+    for batch in sorted(node.sent, key=lambda batch: -batch.count):
+        node.frontend.forwarded(batch.number, b"", refused="moved")
+    node.route(set(), [[1]] * PARTITIONS)
+    node.tick(lambda: len(node.sent) == 3)
+    assert node.sent[-1].text == second * 7 + first
+    node.frontend.forwarded(node.sent[-1].number, LARGE * 6, refused=REPLIES_FULL)
+    node.tick()
+    assert node.sent[-1].text == second + first
+    node.frontend.forwarded(node.sent[-1].number, b":2\r\n:1\r\n")
+    assert read(node, peer, 8 + 6 * len(LARGE)) == b":1\r\n" + LARGE * 6 + b":2\r\n"
 
 
 def withhold_all(node):
