@@ -6,6 +6,7 @@ from libc.stdint cimport int64_t
 from everwrite.crdt.state cimport KIND_JSON, head_count
 from everwrite.keys.atomic cimport Savepoint, atomic_begin, atomic_end, atomic_mark, atomic_rewind, atomic_rollback
 from everwrite.keys.json_edits cimport JsonDocument
+from everwrite.keys.json_view cimport JSON_STEPS_PER_VALUE
 from everwrite.replica.store cimport Store
 from everwrite.util.status cimport Status
 
@@ -17,7 +18,6 @@ __all__ = ["Documents", "read_text", "write_text"]
 # Budgets, so that no path can stall the store for long. The last two are shared by the documents of one context.
 cdef enum:
     VISITS_MIN = 200000
-    VISITS_PER_VALUE = 32
     VISITS_MAX = 10000000
     READ_BYTES_MAX = 512 << 20
 
@@ -34,7 +34,6 @@ cdef class Documents:
     cdef bint writable, entered, nested
     cdef Savepoint savepoint
     cdef list opened
-    cdef int64_t visits_spare       # what the document that was opened last has not got
 
     def __init__(self, Store store not None, *, bint writable=False):
         self.store, self.writable, self.opened = store, writable, []
@@ -87,12 +86,12 @@ cdef class Documents:
         document.writable = self.writable
         if self.opened:
             previous = self.opened[len(self.opened) - 1]
-            visits, document.bytes_left = self.visits_spare + previous.steps_left, previous.bytes_left
+            visits, document.bytes_left = previous.steps_spare + previous.steps_left, previous.bytes_left
         else:
             visits, document.bytes_left = VISITS_MAX, READ_BYTES_MAX
         values = <int64_t>head_count(&self.store.keyspace.head, KIND_JSON)
-        document.steps_left = min(VISITS_MIN + VISITS_PER_VALUE * values, visits)
-        self.visits_spare = visits - document.steps_left
+        document.steps_left = min(VISITS_MIN + JSON_STEPS_PER_VALUE * values, visits)
+        document.steps_spare = visits - document.steps_left
         self.opened.append(document)
         return document
 

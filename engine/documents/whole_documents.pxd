@@ -1,4 +1,4 @@
-"""Writing and reading a small JSON document whole, in one pass and without Python objects.
+"""Writing and reading a JSON document whole, in one pass and without the interpreter.
 
 Both functions give what `operations.put` and `JsonView.value` give. For any input or state that is unusual or invalid
 they change nothing and return WOULD_BLOCK, and the caller uses those.

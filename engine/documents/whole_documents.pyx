@@ -1,20 +1,25 @@
 """Whole documents; see whole_documents.pxd."""
 
 from libc.stdint cimport uint8_t, uint64_t
-from libc.string cimport memcmp, memmove
+from libc.string cimport memchr, memcmp, memmove
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.json_format cimport JSON_ARRAY, JSON_OBJECT, json_is_trace
+from everwrite.crdt.json_format cimport (
+    JSON_ARRAY, JSON_OBJECT, JSON_RUN, JSON_RUN_ARRAY_MIN, JSON_RUN_PATH_MAX, json_is_trace,
+)
 from everwrite.crdt.positions cimport Place, place_between, place_name
 from everwrite.crdt.state cimport KIND_JSON, KIND_NONE, Element, element_has_increments, element_live, head_count
+from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.keys.json_edits cimport put_json_runs
+from everwrite.keys.json_runs cimport json_runs_for, put_run_numbers
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_bytes, get_slice, get_u8,
-    get_varint, put_bytes, put_u8, put_varint, reader_left, reader_of, slice_equal, slice_of,
+    get_varint, put_bytes, put_slice, put_u8, put_varint, reader_left, reader_of, slice_equal, slice_of,
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
@@ -24,10 +29,11 @@ from everwrite.errors import JsonError
 
 cdef enum:
     # With these limits no name and no change can be too large.
-    TEXT_BYTES_MAX = 16 << 10
+    TEXT_BYTES_MAX = 1 << 20
+    STORED_BYTES_MAX = 16 << 20
     NAME_BYTES_MAX = 127
     NESTING_MAX = 16
-    VALUES_MAX = 128            # of an object that is written, and of a document that is read
+    VALUES_MAX = 256            # of an object that is written; the elements of a document that is read
     EXACT_DIGITS = 15           # that a double keeps
     INTEGER_DIGITS = 18
 
@@ -141,6 +147,8 @@ cdef int _parse_value(Keyspace keys, Parser* p, int depth, size_t step_at, uint6
     else:
         status = status or _parse_scalar(p, write)
     status = status or put_element(keys, KIND_JSON, buffer_slice(&p.name), ELEMENT_WRITE, buffer_slice(write), 0, False)
+    if keys.delta.size > STORED_BYTES_MAX:
+        return Status.WOULD_BLOCK
     if status or not container:
         return status
     if depth == NESTING_MAX or step_size > NAME_BYTES_MAX:
@@ -151,8 +159,39 @@ cdef int _parse_value(Keyspace keys, Parser* p, int depth, size_t step_at, uint6
             return Status.ERR_MEMORY
         memmove(p.name.data + step_at + 1, p.name.data + step_at, step_size)
         p.name.data[step_at] = <uint8_t>step_size
+    if first == JSON_ARRAY and (status := _parse_numbers(keys, p, depth + 1)):
+        return min(status, 0)
     p.at += 1
     return Status.OK if _take(p, _closing(first)) else _parse_children(keys, p, depth + 1, first)
+
+
+cdef int _parse_numbers(Keyspace keys, Parser* p, int depth) noexcept nogil:
+    """Add the array that begins here as runs: 1, 0 if it is no long array of numbers, or an error."""
+    cdef Parser inside = p[0]
+    inside.at += 1
+    if not keys.writes_json_runs or p.name.size - 1 > JSON_RUN_PATH_MAX or _peek(&inside) not in b"-0123456789":
+        return 0
+    cdef const uint8_t* end = <const uint8_t*>memchr(p.at, c']', p.end - p.at)
+    if end == NULL or end - p.at < 2 * JSON_RUN_ARRAY_MIN:
+        return 0
+    # Nesting must not reach the decoder unchecked.
+    if memchr(inside.at, JSON_ARRAY, end - inside.at) or memchr(inside.at, JSON_OBJECT, end - inside.at):
+        return 0
+    p.name.data[0] = <uint8_t>depth
+    cdef int status = _put_numbers(keys, p, slice_of(p.at, end + 1 - p.at))
+    if status == 1:
+        p.at = end + 1
+    return status
+
+
+cdef int _put_numbers(Keyspace keys, Parser* p, Slice array) noexcept with gil:
+    try:
+        runs = json_runs_for(decode_json(slice_bytes(array)))
+        return put_json_runs(keys, slice_bytes(buffer_slice(&p.name)), &p.place, runs) or len(runs) != 0
+    except JsonError:
+        return 0
+    except MemoryError:
+        return Status.ERR_MEMORY
 
 
 cdef inline uint8_t _closing(uint8_t container) noexcept nogil:
@@ -211,30 +250,41 @@ cdef int op_document_set(Keyspace keys, Slice key, Slice text) noexcept nogil:
 # ---- reading ----
 
 
-cdef bint _resolve(const Element* element, Slice name, Value* value) noexcept nogil:
-    """Fill in a value, if its element has one write beside its traces, and no increments."""
-    cdef Reader r
+cdef int _copy_element(const Element* element, Slice name, Buffer* into) noexcept nogil:
+    """Append an element's name and write as slices, if it has one write beside its traces, and no increments."""
+    cdef Slice write = empty_slice()
     cdef size_t i, writes = 0
     for i in range(element.size):
         if not json_is_trace(element.dots[i].value):
-            r = reader_of(element.dots[i].value)
-            value.order = get_varint(&r)
-            value.text = get_bytes(&r, reader_left(&r))
+            write = element.dots[i].value
             writes += 1
+    if writes != 1 or (element.row_count and element_has_increments(element)):
+        return Status.WOULD_BLOCK
+    if into.size + name.size + write.size > STORED_BYTES_MAX:
+        return Status.WOULD_BLOCK
+    return put_slice(into, name) or put_slice(into, write)
+
+
+cdef bint _resolve(Reader* copies, Value* value) noexcept nogil:
+    """Fill in a value from the next copy of an element."""
+    cdef Slice name = get_slice(copies)
+    cdef Reader r = reader_of(get_slice(copies))
+    value.order = get_varint(&r)
+    value.text = get_bytes(&r, reader_left(&r))
     r = reader_of(name)
     value.depth = get_u8(&r)
     for _ in range(1, value.depth):
         get_slice(&r)
     value.parent, value.step = slice_of(name.data + 1, r.at - name.data - 1), slice_of(r.at, reader_left(&r))
     return (
-        writes == 1 and value.text.size != 0 and not r.failed and (value.depth == 0) == (value.step.size == 0)
-        and value.step.size <= NAME_BYTES_MAX and not (element.row_count and element_has_increments(element))
+        value.text.size != 0 and not r.failed and (value.depth == 0) == (value.step.size == 0)
+        and value.step.size <= NAME_BYTES_MAX
     )
 
 
 cdef inline bint _is_child(const Value* child, const Value* parent) noexcept nogil:
     cdef size_t above = parent.parent.size
-    if child.depth != parent.depth + 1 or child.step.data[0] != parent.text.data[0]:
+    if child.depth != parent.depth + 1 or (child.step.data[0] == JSON_OBJECT) != (parent.text.data[0] == JSON_OBJECT):
         return False
     return parent.depth == 0 or (
         child.parent.size == above + 1 + parent.step.size
@@ -256,6 +306,8 @@ cdef int _put_text(const Value* values, size_t count, size_t index, Buffer* text
     cdef uint8_t children[VALUES_MAX]
     cdef uint8_t container = value.text.data[0]
     cdef size_t i, at, found = 0
+    if container == JSON_RUN:
+        return put_run_numbers(value.text, text)
     if container != JSON_OBJECT and container != JSON_ARRAY:
         return put_bytes(text, value.text.data, value.text.size)
     for i in range(index + 1, count):
@@ -267,6 +319,8 @@ cdef int _put_text(const Value* values, size_t count, size_t index, Buffer* text
             children[at] = <uint8_t>i
         elif found:
             break
+    if found and values[children[0]].step.data[0] != values[children[found - 1]].step.data[0]:
+        return Status.WOULD_BLOCK       # items may lie between those of the runs
     cdef int status = put_u8(text, container)
     for i in range(found):
         if i:
@@ -277,22 +331,32 @@ cdef int _put_text(const Value* values, size_t count, size_t index, Buffer* text
     return status or put_u8(text, _closing(container))
 
 
-cdef int op_document_get(Keyspace keys, Slice key, Buffer* text) noexcept nogil:
-    cdef Value values[VALUES_MAX]
+cdef int _copy_elements(Keyspace keys, Buffer* into) noexcept nogil:
+    """Names and values do not outlast the cursor's next step."""
     cdef Walk walk
     cdef Slice name
-    cdef size_t count = 0
-    cdef int status = keys.begin_as(key, KIND_JSON)
-    # Only in a pack do the names and values outlast the cursor's next step.
-    if status <= 0 or keys.head.pack.kind != KIND_JSON:
-        return Status.WOULD_BLOCK if status else 0
-    status = keys.walk_elements(KIND_JSON, &walk)
+    cdef int status = keys.walk_elements(KIND_JSON, &walk)
+    walk.now_ms = live_elements_view(KIND_JSON)
     while status == Status.OK and (status := walk_next(&walk, keys.lsm, &name)) > 0:
         status = walk_element(&walk, keys.lsm, &keys.element)
         if status == Status.OK and element_live(&keys.element):
-            if count == VALUES_MAX or not _resolve(&keys.element, name, &values[count]):
-                status = Status.WOULD_BLOCK
-            count += 1
-    status = status or (_put_text(values, count, 0, text) if count and values[0].depth == 0 else Status.WOULD_BLOCK)
+            status = _copy_element(&keys.element, name, into)
     walk_free(&walk, keys.lsm)
+    return status
+
+
+cdef int op_document_get(Keyspace keys, Slice key, Buffer* text) noexcept nogil:
+    cdef Value values[VALUES_MAX]
+    cdef size_t count = 0
+    cdef int status = keys.begin_as(key, KIND_JSON)
+    if status <= 0 or head_count(&keys.head, KIND_JSON) > VALUES_MAX:
+        return Status.WOULD_BLOCK if status else 0
+    keys.encoded.size = 0
+    status = _copy_elements(keys, &keys.encoded)
+    cdef Reader copies = reader_of(buffer_slice(&keys.encoded))
+    while status == Status.OK and reader_left(&copies):
+        if count == VALUES_MAX or not _resolve(&copies, &values[count]):
+            status = Status.WOULD_BLOCK
+        count += 1
+    status = status or (_put_text(values, count, 0, text) if count and values[0].depth == 0 else Status.WOULD_BLOCK)
     return status or 1

@@ -5,6 +5,7 @@ Thread safety: needs the lock.
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
+from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport Row
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
@@ -37,7 +38,8 @@ cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil  # the same,
 cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil
 cdef int put_floor_anew(Keyspace keys, int64_t zero) noexcept nogil
 cdef int put_element_total(
-    Keyspace keys, int kind, Slice name, int64_t total, bint anew, int64_t zero, uint64_t fraction=*
+    Keyspace keys, int kind, Slice name, int64_t total, bint anew, int64_t zero, uint64_t fraction=*,
+    const Dot* guard=*,     # an update that replicas must merge first
 ) noexcept nogil
 cdef int sum_checked(int64_t a, int64_t b, int64_t* result) noexcept nogil
 cdef int next_total(const Row* row, bint anew, int64_t amount, int64_t* total) noexcept nogil

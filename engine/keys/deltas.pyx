@@ -401,12 +401,15 @@ cdef int put_floor_anew(Keyspace keys, int64_t zero) noexcept nogil:
 
 
 cdef int put_element_total(
-    Keyspace keys, int kind, Slice name, int64_t total, bint anew, int64_t zero, uint64_t fraction=0
+    Keyspace keys, int kind, Slice name, int64_t total, bint anew, int64_t zero, uint64_t fraction=0,
+    const Dot* guard=NULL,
 ) noexcept nogil:
     cdef uint8_t flags = ELEMENT_TOTAL | (ELEMENT_FRACTION if fraction else 0)
     cdef int failed = put_u8(&keys.delta, PART_ELEMENT) | put_u8(&keys.delta, <uint8_t>kind)
     failed |= put_slice(&keys.delta, name) | put_u8(&keys.delta, flags) | put_u64(&keys.delta, <uint64_t>total)
     if fraction:
         failed |= put_u64(&keys.delta, fraction & ~DECIMAL_ROW)
-    failed |= put_varint(&keys.delta, 0)
+    failed |= put_varint(&keys.delta, guard != NULL)
+    if guard != NULL:
+        failed |= put_dot(&keys.delta, guard[0])
     return failed | (put_floor_anew(keys, zero) if anew else put_varint(&keys.delta, 0))

@@ -20,6 +20,7 @@ from everwrite.keys.delete_wins cimport forget_stable_delete
 from everwrite.keys.footprint cimport element_footprint
 from everwrite.keys.freeing cimport defer_clear, finish_clear, reset_element
 from everwrite.keys.json_conflicts cimport mark_json_losers
+from everwrite.keys.json_runs cimport json_run_is_gone
 from everwrite.keys.json_view cimport json_content, put_json_written
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport before_clear, element_after, element_before
@@ -266,6 +267,8 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     if kind == KIND_JSON and keys.element.size > 1 and mark_json_losers(keys) < 0:
         return Status.ERR_MEMORY
     live = element_live(&keys.element)
+    # Storing the element may move its values.
+    cdef int64_t growth = (element_footprint(kind, &keys.element, name) if keys.sizes.wanted and live else 0) - size
     cdef FieldUpdate update = FieldUpdate(NULL, 0)
     if keys.head.field_deadline and (kind == Kind.KIND_MAP or kind == Kind.KIND_FIELD_TTL):
         # Recovery merges without the lock, so this must not freeze `field_time`.
@@ -280,7 +283,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     if status < 0:
         return status
     if keys.sizes.wanted and element_counts(kind, name) and not awaits_measuring(keys, kind):
-        keys.sizes.growth += (element_footprint(kind, &keys.element, name) if live else 0) - size
+        keys.sizes.growth += growth
     sum_subtract(&keys.head.sum, item)
     sum_add(&keys.head.sum, element_item(&keys.element, kind, name))
     if update.tally != NULL:
@@ -307,10 +310,13 @@ cdef void _drop_coalesced_write(Element* element, const Seen* seen) noexcept nog
         element.size = kept
 
 
-# Whether the loaded element is an amount of a bounded counter whose creation is gone: 1, 0, or an error.
+# Whether the loaded element is an amount of a bounded counter whose creation is gone, or the masks of a JSON run that
+# is gone: 1, 0, or an error.
 cdef int _is_ended(Keyspace keys, int kind) noexcept nogil:
     cdef Element creation
     cdef Pin pin
+    if kind == KIND_JSON:
+        return json_run_is_gone(&keys.element)
     if kind != Kind.KIND_BOUNDED or keys.name.size <= CREATION_NAME:
         return 0
     pin_init(&pin)

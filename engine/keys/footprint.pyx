@@ -2,10 +2,11 @@
 
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.json_format cimport json_text_of
+from everwrite.crdt.json_format cimport JSON_RUN_ITEMS, json_has_bit, json_order_of, json_text_of
 from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport Element, Kind
 from everwrite.crdt.stream_format cimport STREAM_ENTRY
+from everwrite.keys.json_runs cimport RunMask, json_masks_of, json_run_write
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_varint, reader_left, reader_of
 from everwrite.util.decimals cimport parse_integer
 
@@ -43,6 +44,17 @@ cdef int64_t _value_footprint(int kind, Slice value) noexcept nogil:
     return min(2 * used, value.size)
 
 
+cdef int64_t _run_footprint(const Element* element) noexcept nogil:
+    """What the items that are left would count as elements of their own."""
+    cdef Slice run = json_run_write(element).value
+    cdef RunMask mask = json_masks_of(element)
+    cdef int offset, left = 0, count = <int>min(json_order_of(run), <uint64_t>JSON_RUN_ITEMS)
+    for offset in range(count):
+        left += not json_has_bit(mask.removed, offset)
+    # The text has two characters to a byte, and a comma for each item.
+    return 15 * left + 2 * <int64_t>json_text_of(run).size * left // max(count, 1)
+
+
 cdef int64_t element_footprint(int kind, const Element* element, Slice name) noexcept nogil:
     cdef int64_t size, total = 2
     cdef double score
@@ -55,6 +67,8 @@ cdef int64_t element_footprint(int kind, const Element* element, Slice name) noe
         return _text_footprint(name) + size
     if kind == Kind.KIND_STREAM and name.data[0] != STREAM_ENTRY:
         return 256
+    if kind == Kind.KIND_JSON and json_run_write(element) != NULL:
+        return _run_footprint(element)
     # Of concurrent writes only one shows, except in a multi-value register and among unfolded bit writes.
     for i in range(element.size):
         size = _value_footprint(kind, element.dots[i].value)

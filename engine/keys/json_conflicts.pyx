@@ -4,7 +4,7 @@ from libc.stdint cimport uint8_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Change, Part, part_next
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.json_format cimport json_container_of, json_is_trace
+from everwrite.crdt.json_format cimport json_container_of, json_is_run, json_is_trace
 from everwrite.crdt.state cimport KIND_JSON, Element, ElementDot, Replacement
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, Written, note_path
 from everwrite.keys.json_view cimport JsonNode, JsonView, json_has_dot, json_root_node, json_sliced, json_steps_of
@@ -41,6 +41,8 @@ cdef int mark_json_losers(Keyspace keys) noexcept nogil:
     cdef const ElementDot* write
     cdef size_t i
     cdef int failed = 0
+    if json_is_run(keys.name):
+        return Status.OK
     for i in range(1, keys.element.size):
         if json_is_trace(winner.value) or not json_is_trace(keys.element.dots[i].value):
             winner = &keys.element.dots[i]
@@ -135,7 +137,7 @@ cdef bytes _edits_in(JsonView view, const Change* change):
     cdef JsonNode node = None
     cdef bytearray content = bytearray()
     while part_next(&r, &part) == 1:
-        if part.tag != PART_ELEMENT or part.kind != KIND_JSON or not part.flags:
+        if part.tag != PART_ELEMENT or part.kind != KIND_JSON or not part.flags or json_is_run(part.name):
             continue
         if part.flags & ELEMENT_WRITE and json_is_trace(part.value) or node is not None and node.encloses(part.name):
             continue

@@ -5,9 +5,10 @@ from libc.math cimport isfinite
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.clock cimport vector_covers
+from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.json_format cimport (
-    JSON_ARRAY, JSON_DEPTH_MAX, JSON_OBJECT, JSON_TEXT_MAX, JSON_VALUES_MAX, json_is_trace, json_step_valid,
+    JSON_ARRAY, JSON_BITMAP_BYTES, JSON_DEPTH_MAX, JSON_MASK, JSON_OBJECT, JSON_RUN_ITEMS, JSON_RUN_PATH_MAX,
+    JSON_TEXT_MAX, JSON_VALUES_MAX, json_has_bit, json_is_trace, json_order_of, json_step_valid, json_tag_of,
     json_text_of,
 )
 from everwrite.crdt.positions cimport Place, place_at_end, place_between, place_name
@@ -18,6 +19,9 @@ from everwrite.crdt.state cimport (
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals, put_tombstone,
+)
+from everwrite.keys.json_runs cimport (
+    RunMask, json_add_mask, json_masks_of, json_run_name, json_run_write, json_runs_for,
 )
 from everwrite.keys.json_view cimport (
     JsonNode, JsonView, json_counted, json_has_dot, json_root_node, json_sliced,
@@ -75,6 +79,11 @@ cdef inline Slice _position_in(JsonNode item) noexcept:
     return empty_slice() if item is None else slice_of(<char*>item.step + 1, len(item.step) - 1)
 
 
+cdef inline bint _is_replaceable(Keyspace keys, Dot dot) noexcept:
+    """Removing a trace or mask that a replica may lack would fail the guard there, and make it pull the document."""
+    return dot.origin == keys.own_origin or vector_covers(keys.background(), dot.origin, dot.timestamp)
+
+
 @cython.final
 cdef class JsonDocument(JsonView):
     """Reads and edits one document.
@@ -103,6 +112,7 @@ cdef class JsonDocument(JsonView):
             node = node.parent
         self.reload()
         self.added = self.removed = 0
+        self.masks = {}
         self.check(delta_begin_total(self.keys, anew))
         self.check(put_removals(self.keys, KIND_JSON))
         while parent is not None:
@@ -114,9 +124,15 @@ cdef class JsonDocument(JsonView):
         cdef int64_t held = 0 if self.absent else head_count(&self.keys.head, KIND_JSON)
         if not self.restoring and self.added > self.removed and held + self.added - self.removed > JSON_VALUES_MAX:
             raise TooLargeError(f"a JSON document may have {JSON_VALUES_MAX} values")
+        for name, bits in self.masks.items():
+            _put_mask(self, name, bits)
         self.check(delta_end(self.keys))
         self.expired = self.absent = False
         return 0
+
+    cdef int load_removed(self, JsonNode node) except -1:
+        """Load an element whose writes the change removes. That puts an implied write into the change's guard."""
+        return _mask_item(self, node, False) if self.load_writes(node.name) else 0
 
     cdef int put_trace(self, JsonNode node) except -1:
         cdef Element* element = &self.keys.element
@@ -124,13 +140,9 @@ cdef class JsonDocument(JsonView):
         cdef bytes trace = _json_write(node.order, b"{" if node.container == JSON_OBJECT else b"[")
         cdef size_t i, kept = 0
         self.check(self.keys.load_element(KIND_JSON, bytes_slice(node.name)))
-        # Removing a trace that a replica may lack would fail the guard there, and make it pull the whole document.
         for i in range(element.size):
             write = element.dots[i]
-            if json_is_trace(write.value) and (
-                write.dot.origin == self.keys.own_origin
-                or vector_covers(self.keys.background(), write.dot.origin, write.dot.timestamp)
-            ):
+            if json_is_trace(write.value) and _is_replaceable(self.keys, write.dot):
                 element.dots[kept] = write
                 kept += 1
         element.size, element.row_count = kept, 0
@@ -201,6 +213,11 @@ cdef class JsonDocument(JsonView):
         elif is_array:
             # New positions, or a concurrent edit of an old item would land on another one.
             self.check(place_between(empty_slice(), empty_slice(), self.keys.own_origin, self.keys.clock.last, &place))
+            if self.keys.writes_json_runs and len(path) <= JSON_RUN_PATH_MAX and (runs := json_runs_for(value)):
+                self.added += len(value)
+                if self.added > JSON_VALUES_MAX:
+                    raise TooLargeError(f"a JSON document may have {JSON_VALUES_MAX} values")
+                return self.check(put_json_runs(self.keys, bytes([depth + 1]) + path, &place, runs))
             for item in value:
                 self.put_value(depth + 1, path, _item_step(self, &place, index, len(value)), 0, item)
                 index += 1
@@ -211,7 +228,7 @@ cdef class JsonDocument(JsonView):
         self.begin_edit(node.parent)
         if node.parent is not None and not self.expired:
             self.remove_below(node, None)
-            self.check(self.keys.load_element(KIND_JSON, bytes_slice(node.name)))
+            self.load_removed(node)
             self.removed += element_live(&self.keys.element)
         else:
             if not self.expired and head_count(&self.keys.head, KIND_JSON):
@@ -272,7 +289,7 @@ cdef class JsonDocument(JsonView):
                 self.check(put_tombstone(self.keys))
                 self.absent = True
                 return
-            self.check(self.keys.load_element(KIND_JSON, bytes_slice(node.name)))
+            self.load_removed(node)
             self.put_removal(bytes_slice(node.name), None)
             self.remove_below(node, None)
         self.end_edit()
@@ -286,7 +303,8 @@ cdef class JsonDocument(JsonView):
         cdef const Row* row
         cdef Row own = Row(0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
         self.reload()
-        self.check(self.keys.load_element(KIND_JSON, bytes_slice(node.name)))
+        cdef bint masks = self.load_writes(node.name)
+        cdef Dot run = self.implied_dot
         write = self.winner(b"" if node.parent is None else node.parent.hidden)
         base = None if write == NULL else slice_bytes(json_text_of(write.value))
         exact, shown = json_counted(&self.keys.element, base)
@@ -294,7 +312,7 @@ cdef class JsonDocument(JsonView):
         row = rows_find(self.keys.element.rows, self.keys.element.row_count, self.keys.own_origin)
         cdef bint anew = begins_anew(self.keys, row), decimal = type(result) is float
         if row != NULL and not anew:
-            own = row[0]
+            own, masks = row[0], False      # this origin's first increment has marked the item
         # As for INCRBYFLOAT, the change records the decimal difference, so one region gets the results of doubles.
         difference = (Fraction(repr(result)) - exact) * JSON_UNIT if decimal else amount * JSON_UNIT
         units = round(difference)
@@ -306,7 +324,11 @@ cdef class JsonDocument(JsonView):
         self.begin_edit(node.parent, anew)
         own.total = <int64_t>(<uint64_t>own.floor_total + <uint64_t><int64_t>whole)
         own.fraction = <uint64_t>fraction | DECIMAL_ROW if decimal or own.fraction else 0
-        self.check(put_element_total(self.keys, KIND_JSON, bytes_slice(node.name), own.total, anew, 0, own.fraction))
+        self.check(put_element_total(
+            self.keys, KIND_JSON, bytes_slice(node.name), own.total, anew, 0, own.fraction, &run if masks else NULL
+        ))
+        if masks:
+            _mask_item(self, node, True)
         self.end_edit()
         return float(exact + Fraction(units, JSON_UNIT)) if decimal and units != difference else result
 
@@ -321,6 +343,53 @@ def checked_number(result):
 cdef bytes _item_step(JsonDocument document, const Place* place, uint64_t index, uint64_t count):
     document.check(place_name(place, index, count, &document.keys.encoded))
     return b"[" + slice_bytes(buffer_slice(&document.keys.encoded))
+
+
+cdef int put_json_runs(Keyspace keys, bytes prefix, const Place* place, list runs) except? -1:
+    cdef uint64_t index = 0
+    cdef bytes name, run
+    cdef int status = 0
+    for run in runs:
+        status = status or place_name(place, index, index + 1, &keys.encoded)
+        name = prefix + b"#" + slice_bytes(buffer_slice(&keys.encoded))
+        status = status or put_element(keys, KIND_JSON, bytes_slice(name), ELEMENT_WRITE, bytes_slice(run), 0, False)
+        index += JSON_RUN_ITEMS
+    return status
+
+
+cdef int _mask_item(JsonDocument document, JsonNode item, bint counted) except -1:
+    """Have the change mark an item of a run as removed, or as `counted`."""
+    cdef int offset = document.check(json_run_name(bytes_slice(item.name), &document.keys.encoded)) - 1
+    bits = document.masks.setdefault(slice_bytes(buffer_slice(&document.keys.encoded)), bytearray(sizeof(RunMask)))
+    bits[counted * JSON_BITMAP_BYTES + offset // 8] |= 1 << offset % 8
+    return 0
+
+
+cdef int _put_mask(JsonDocument document, bytes name, bytearray bits) except -1:
+    """Add bits to this origin's mask of a run, or remove the run with its last item."""
+    cdef Keyspace keys = document.keys
+    cdef RunMask* own = <RunMask*><char*>bits
+    cdef ElementDot write
+    cdef size_t i, kept = 0
+    document.check(keys.load_element(KIND_JSON, bytes_slice(name)))
+    cdef const ElementDot* run = json_run_write(&keys.element)
+    if run == NULL:
+        return 0    # it was a loser, which `begin_edit` has removed
+    cdef RunMask seen = json_masks_of(&keys.element)
+    for i in range(min(json_order_of(run.value), <size_t>JSON_RUN_ITEMS)):
+        if not (json_has_bit(seen.removed, i) or json_has_bit(own.removed, i)):
+            break
+    else:
+        return document.put_removal(bytes_slice(name), None)
+    for i in range(keys.element.size):
+        write = keys.element.dots[i]
+        if json_tag_of(write.value) == JSON_MASK and _is_replaceable(keys, write.dot):
+            json_add_mask(own, write.value)
+            keys.element.dots[kept] = write
+            kept += 1
+    keys.element.size = kept
+    cdef bytes mask = _json_write(0, b"!" + bytes(bits))
+    return document.check(put_element(keys, KIND_JSON, bytes_slice(name), ELEMENT_WRITE, bytes_slice(mask), 0, True))
 
 
 cdef dict _renumber_array(JsonDocument document, JsonNode array, bytes path, bytes left):

@@ -7,24 +7,27 @@ from libc.string cimport memcmp
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.json_format cimport (
-    JSON_ARRAY, JSON_DEPTH_MAX, JSON_OBJECT, json_container_of, json_is_trace, json_text_of,
+    JSON_ARRAY, JSON_DEPTH_MAX, JSON_OBJECT, JSON_RUN, json_container_of, json_is_trace, json_last_step, json_order_of,
+    json_text_of,
 )
 from everwrite.crdt.state cimport (
-    KIND_JSON, SPACE_USER, Element, ElementDot, Replacement, Row, element_encode, element_has_increments, element_live,
-    head_count, head_kind, row_fraction, row_live,
+    KIND_JSON, SPACE_USER, Element, ElementDot, Replacement, Row, element_add_dot, element_encode,
+    element_has_increments, element_live, head_count, head_kind, row_fraction, row_live,
 )
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.json_runs cimport JsonRun, json_implied_write, json_run_of, json_run_write
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_find, rank_of
 from everwrite.keys.sizes cimport element_bytes
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_slice, get_slice, get_u8, get_varint, put_bytes, put_slice, reader_left, reader_of,
-    slice_of, store_varint,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, put_bytes, put_slice, put_u8,
+    reader_left, reader_of, slice_of, store_varint,
 )
 from everwrite.util.status cimport Status
 
+from bisect import bisect_left
 from fractions import Fraction
 
 from everwrite.crdt.json_text import decode_json, dump_json
@@ -120,6 +123,11 @@ cdef bint json_has_dot(bytes dots, const ElementDot* write) noexcept:
     return False
 
 
+cdef inline Slice _with_prefix(Slice rest, bytes prefix) noexcept:
+    """The whole name of the element at which a walk stands."""
+    return slice_of(rest.data - len(prefix), rest.size + len(prefix))
+
+
 cdef inline bint _is_json_number(Slice text) noexcept:
     return text.size and (text.data[0] == c'-' or c'0' <= text.data[0] <= c'9')
 
@@ -148,11 +156,7 @@ cdef bytes _json_scalar(const Element* element, const ElementDot* write):
 
 
 cdef inline uint64_t _json_order(const ElementDot* write) noexcept:
-    cdef Reader r
-    if write == NULL:
-        return INT64_MAX
-    r = reader_of(write.value)
-    return get_varint(&r)
+    return <uint64_t>INT64_MAX if write == NULL else json_order_of(write.value)
 
 
 cdef class JsonView:
@@ -160,6 +164,10 @@ cdef class JsonView:
 
     def __cinit__(self):
         self.steps_left = self.bytes_left = INT64_MAX
+        buffer_init(&self.implied_value)
+
+    def __dealloc__(self):
+        buffer_free(&self.implied_value)
 
     cdef int check(self, int status) except? -1:
         if status < 0:
@@ -214,6 +222,60 @@ cdef class JsonView:
                 return True
         return False
 
+    cdef bint imply(self, Slice name) except -1:
+        """Add to the loaded element the write that a run implies for it. Returns whether there is one."""
+        self.implied_value.size = 0
+        self.check(put_u8(&self.implied_value, 0))
+        if not self.check(json_implied_write(self.keys, name, &self.implied_dot, &self.implied_value)):
+            return False
+        self.check(element_add_dot(&self.keys.element, self.implied_dot, buffer_slice(&self.implied_value)))
+        return True
+
+    cdef bint load_writes(self, bytes name) except -1:
+        """Load an element with its implied write. Returns whether it has one."""
+        self.check(self.keys.load_element(KIND_JSON, bytes_slice(name)))
+        return self.imply(bytes_slice(name))
+
+    cdef JsonRun shown_run(self, Slice name, bytes hidden, bint counted):
+        """As `json_run_of` the loaded element; None if that does not show."""
+        cdef const ElementDot* write = json_run_write(&self.keys.element)
+        if write == NULL or self.is_hidden(write, hidden):
+            return None
+        cdef JsonRun run = json_run_of(&self.keys.element, slice_bytes(json_last_step(name)), counted)
+        cdef int64_t steps = min(<int64_t>JSON_STEPS_PER_VALUE * run.count, self.steps_spare)
+        if self.runs_met is None:
+            self.runs_met = set()
+        if steps > 0 and slice_bytes(name) not in self.runs_met:
+            self.runs_met.add(slice_bytes(name))
+            self.steps_left += steps
+            self.steps_spare -= steps
+        return run
+
+    cdef list load_runs(self, JsonNode array, bint counted):
+        """The runs that a node shows, in order; `counted` as for `json_run_of`."""
+        if array.container != JSON_ARRAY:
+            return []
+        cdef bytes prefix = _depth_byte(array.depth + 1) + array.path + b"#"
+        cdef int64_t bytes_left = self.bytes_left
+        cdef Walk walk
+        cdef Slice rest
+        runs = []
+        try:
+            self.open_walk(&walk, prefix)
+            while self.next_live(&walk, &rest):
+                if (run := self.shown_run(_with_prefix(rest, prefix), array.hidden, counted)) is not None:
+                    runs.append(run)
+        finally:
+            walk_free(&walk, self.keys.lsm)
+        self.bytes_left = bytes_left    # only the items that the caller takes are charged
+        return runs
+
+    cdef bint is_hidden(self, const ElementDot* write, bytes hidden) noexcept:
+        return json_has_dot(hidden, write) or self.only.dot.timestamp and not (
+            write.dot.origin == self.only.dot.origin
+            and self.only.after < write.dot.timestamp <= self.only.dot.timestamp
+        )
+
     cdef const ElementDot* winner(self, bytes hidden) noexcept:
         """The loaded element's newest write, else its newest trace, else NULL."""
         cdef const ElementDot* trace = NULL
@@ -221,16 +283,18 @@ cdef class JsonView:
         cdef size_t i
         for i in range(self.keys.element.size, 0, -1):
             write = &self.keys.element.dots[i - 1]
-            if json_has_dot(hidden, write) or self.only.dot.timestamp and not (
-                write.dot.origin == self.only.dot.origin
-                and self.only.after < write.dot.timestamp <= self.only.dot.timestamp
-            ):
+            if self.is_hidden(write, hidden):
                 continue
             if not json_is_trace(write.value):
                 return write
             if trace == NULL:
                 trace = write
         return trace
+
+    cdef const ElementDot* shown_write(self, Slice name, bytes hidden) except? NULL:
+        """As `winner`, with the implied write, which is older than any stored one."""
+        cdef const ElementDot* write = self.winner(hidden)
+        return self.winner(hidden) if (write == NULL or json_is_trace(write.value)) and self.imply(name) else write
 
     cdef bytes losers(self, const ElementDot* winner, bytes hidden):
         cdef const ElementDot* write
@@ -249,7 +313,7 @@ cdef class JsonView:
 
     cdef JsonNode resolve(self, JsonNode node):
         """Fill a new node from the loaded element; None if that does not show."""
-        cdef const ElementDot* write = self.winner(node.hidden)
+        cdef const ElementDot* write = self.shown_write(bytes_slice(node.name), node.hidden)
         if not self.shows(write):
             return None
         node.order = _json_order(write)
@@ -276,6 +340,23 @@ cdef class JsonView:
 
     cdef list load_children(self, JsonNode node, Py_ssize_t limit, bint reverse, JsonNode first=None):
         """Up to `limit` children of a container in the order of their names; if not in `reverse`, from `first`."""
+        cdef list children = self.load_stored(node, limit, reverse, first), runs = self.load_runs(node, True)
+        cdef JsonNode child
+        if not runs:
+            return children
+        cdef RunItems implied = RunItems(runs)
+        cdef Py_ssize_t at, start = 0 if first is None else bisect_left(implied, first.step)
+        if reverse:
+            start = max(implied.size - limit, 0)
+        by_step = {(<JsonNode>each).step: each for each in children}
+        for at in range(start, start + min(limit, implied.size - start)):
+            child = implied.node(node, at)
+            self.charge(1, 2 * len(child.name) + len(child.text))
+            by_step.setdefault(child.step, child)
+        return [by_step[step] for step in sorted(by_step, reverse=reverse)[:limit]]
+
+    cdef list load_stored(self, JsonNode node, Py_ssize_t limit, bint reverse, JsonNode first=None):
+        """As `load_children`, but only those that have an element."""
         cdef bytes tag = _depth_byte(node.container), prefix = node.children_prefix()
         cdef Walk walk
         cdef Slice rest
@@ -296,6 +377,23 @@ cdef class JsonView:
         cdef uint64_t rank = 0
         self.check(rank_of(self.keys, KIND_JSON, bytes_slice(name), &rank))
         return rank
+
+    cdef JsonNode stored_item(self, JsonNode node, int64_t index):
+        """As `item`, among the items that have an element."""
+        cdef int64_t passed = ~index if index < 0 else index
+        cdef list items
+        if <uint64_t>passed >= head_count(&self.keys.head, KIND_JSON):
+            return None
+        if node.hidden or passed < JSON_WALKED_MAX:
+            items = self.load_stored(node, passed + 1, index < 0)
+            return items[passed] if passed < len(items) else None
+        cdef bytes prefix = node.children_prefix()
+        index += <int64_t>self.rank(prefix + b"\xff" if index < 0 else prefix)
+        self.charge(JSON_WALKED_MAX, 0)
+        if index < 0 or not self.check(rank_find(self.keys, KIND_JSON, index)):
+            return None
+        cdef bytes name = slice_bytes(buffer_slice(&self.keys.order.place_found))
+        return self.load(node.below(name[len(prefix) - 1 :])) if name.startswith(prefix) else None
 
     cdef object read(self, JsonNode node):
         if not node.container:
@@ -344,11 +442,7 @@ cdef class JsonView:
     def length(self, JsonNode node not None):
         """The number of children of a container."""
         self.reload()
-        count = len(self.load_children(node, INT64_MAX if node.hidden else JSON_WALKED_MAX, False))
-        if node.hidden or count < JSON_WALKED_MAX:
-            return count
-        cdef bytes prefix = node.children_prefix()
-        return self.rank(prefix + b"\xff") - self.rank(prefix)
+        return ChildIndex(self, node, self.load_runs(node, False)).length()
 
     def is_longer(self, JsonNode node not None, int64_t count):
         """Whether a container has more than `count` children. Unlike `length`, it never builds the index of ranks."""
@@ -357,26 +451,110 @@ cdef class JsonView:
 
     def item(self, JsonNode node not None, int64_t index):
         """An item of an array, from the end if `index` is negative; None if there is none, or `node` is no array."""
-        cdef int64_t passed = ~index if index < 0 else index
-        cdef list items
         self.reload()
-        if node.container != JSON_ARRAY or <uint64_t>passed >= head_count(&self.keys.head, KIND_JSON):
+        if node.container != JSON_ARRAY:
             return None
-        if node.hidden or passed < JSON_WALKED_MAX:
-            items = self.load_children(node, passed + 1, index < 0)
-            return items[passed] if passed < len(items) else None
-        cdef bytes prefix = node.children_prefix()
-        index += <int64_t>self.rank(prefix + b"\xff" if index < 0 else prefix)
-        self.charge(JSON_WALKED_MAX, 0)
-        if index < 0 or not self.check(rank_find(self.keys, KIND_JSON, index)):
-            return None
-        cdef bytes name = slice_bytes(buffer_slice(&self.keys.order.place_found))
-        return self.load(node.below(name[len(prefix) - 1 :])) if name.startswith(prefix) else None
+        if runs := self.load_runs(node, False):
+            return ChildIndex(self, node, runs).item(index)
+        return self.stored_item(node, index)
 
     def items(self, JsonNode node not None, int64_t start, Py_ssize_t count):
         """Up to `count` adjacent items of an array."""
         first = self.item(node, start)
         return [] if first is None else self.load_children(node, count, False, first)
+
+
+@cython.final
+cdef class RunItems:
+    """The selected items of an array's runs, as a sorted sequence of their steps."""
+
+    cdef list runs
+    cdef Py_ssize_t size
+
+    def __init__(self, list runs not None):
+        cdef JsonRun run
+        self.runs = runs
+        for run in runs:
+            self.size += run.size
+
+    def __len__(self):
+        return self.size
+
+    def __getitem__(self, Py_ssize_t at):
+        cdef JsonRun run = self.locate(&at)
+        return run.item_step(at)
+
+    cdef JsonRun locate(self, Py_ssize_t* at):
+        """The run of an item; *at becomes its index there."""
+        cdef JsonRun run
+        for run in self.runs:
+            if 0 <= at[0] < run.size:
+                return run
+            at[0] -= run.size
+        raise IndexError("no run has this item")
+
+    cdef JsonNode node(self, JsonNode array, Py_ssize_t at):
+        cdef JsonRun run = self.locate(&at)
+        cdef JsonNode item = array.below(run.item_step(at))
+        item.text = run.item_text(at)
+        return item
+
+
+@cython.final
+cdef class ChildIndex:
+    """Counts and finds a container's children: those with an element by rank, and the others by their runs' masks."""
+
+    cdef JsonView view
+    cdef JsonNode node
+    cdef RunItems implied       # the items without an element
+    cdef list listed            # the other children; None if they are found by rank
+
+    def __init__(self, JsonView view not None, JsonNode node not None, list runs not None):
+        cdef JsonNode child
+        self.view, self.node, self.implied = view, node, RunItems(runs)
+        self.listed = view.load_stored(node, INT64_MAX if node.hidden else JSON_WALKED_MAX, False)
+        for child in self.listed if runs else ():
+            if _has_unmasked_item(runs, child.step):
+                # An edit has arrived before the mask or the removal of the run that its author had seen.
+                self.implied, self.listed = RunItems([]), view.load_children(node, INT64_MAX, False)
+                return
+        if len(self.listed) == JSON_WALKED_MAX and not node.hidden:
+            self.listed = None
+
+    cdef int64_t length(self) except -1:
+        if self.listed is not None:
+            return self.implied.size + len(self.listed)
+        cdef bytes prefix = self.node.children_prefix()
+        return self.implied.size + self.view.rank(prefix + b"\xff") - self.view.rank(prefix)
+
+    cdef JsonNode item(self, int64_t index):
+        cdef int64_t middle, found, low = 0, high = self.implied.size, length = self.length()
+        if index < 0:
+            index += length
+        if not 0 <= index < length:
+            return None
+        cdef int64_t before = self.view.rank(self.node.children_prefix()) if self.listed is None else 0
+        steps = [(<JsonNode>each).step for each in self.listed or ()]
+        # Search for the number of implied items before the index.
+        low, high = max(low, index - (length - high)), min(high, index + 1)
+        while low < high:
+            middle = (low + high) // 2
+            if self.listed is None:
+                found = middle + self.view.rank(self.node.below(self.implied[middle]).name) - before
+            else:
+                found = middle + bisect_left(steps, self.implied[middle])
+            if found == index:
+                return self.view.load(self.node.below(self.implied[middle]))
+            low, high = (middle + 1, high) if found < index else (low, middle)
+        return self.view.stored_item(self.node, index - low) if self.listed is None else self.listed[index - low]
+
+
+cdef bint _has_unmasked_item(list runs, bytes step) except -1:
+    cdef JsonRun run
+    for run in runs:
+        if run.selects(bytes_slice(step)):
+            return True
+    return False
 
 
 def _node_order(JsonNode node):
@@ -391,18 +569,20 @@ cdef dict _read_level(JsonView view, bytes prefix, int steps, dict parents):
     cdef const ElementDot* write
     cdef Walk walk
     cdef Reader r
-    cdef Slice rest
+    cdef Slice rest, name
+    cdef JsonRun run
     cdef uint8_t tag = 0, container
     cdef bytes path = None, hidden = None
-    cdef list members = []
+    cdef list members = [], runs = []
     cdef dict found = {}
     cdef int _i
     parent = None
     try:
         view.open_walk(&walk, prefix)
         while view.next_live(&walk, &rest):
+            name = _with_prefix(rest, prefix)
             if path is None or rest.size <= <size_t>len(path) or memcmp(rest.data, <char*>path, len(path)):
-                _add_members(parent, members)
+                _add_children(parent, members, runs)
                 r = reader_of(rest)
                 for _i in range(steps):
                     get_slice(&r)
@@ -410,7 +590,12 @@ cdef dict _read_level(JsonView view, bytes prefix, int steps, dict parents):
                 parent, hidden = parents.get(path, (None, b""))
                 tag = JSON_OBJECT if type(parent) is dict else JSON_ARRAY
             rest = slice_of(rest.data + len(path), rest.size - len(path))
-            write = view.winner(hidden)
+            if type(parent) is list and rest.size and rest.data[0] == JSON_RUN:
+                if (run := view.shown_run(name, hidden, True)) is not None:
+                    view.charge(run.size, len(run.text))    # the text has twice the stored size
+                    runs.append(run)
+                continue
+            write = view.shown_write(name, hidden)
             if parent is None or rest.size == 0 or rest.data[0] != tag or not view.shows(write):
                 continue
             container = 0 if write == NULL else json_container_of(write.value)
@@ -422,19 +607,35 @@ cdef dict _read_level(JsonView view, bytes prefix, int steps, dict parents):
             if tag == JSON_OBJECT:
                 key = (<const char*>rest.data)[1 : rest.size].decode("utf-8", "replace")
                 members.append((_json_order(write), len(members), key, value))
+            elif runs:
+                members.append((slice_bytes(rest), value))
             else:
                 (<list>parent).append(value)
     finally:
         walk_free(&walk, view.keys.lsm)
-    _add_members(parent, members)
+    _add_children(parent, members, runs)
     return found
 
 
-cdef int _add_members(parent, list members) except -1:
-    members.sort()
-    for _, _, key, value in members:
-        parent[key] = value
+cdef int _add_children(parent, list members, list runs) except -1:
+    """Complete an object, or an array that has runs. The `members` of that are its other items, with their steps."""
+    cdef JsonRun run
+    cdef int at
+    if not runs:
+        members.sort()
+        for _, _, key, value in members:
+            parent[key] = value
+    elif not members:
+        for run in runs:
+            parent.extend(run.numbers())
+    else:
+        items = dict(members)
+        for run in runs:
+            for at, value in enumerate(run.numbers()):
+                items.setdefault(run.item_step(at), value)
+        parent.extend([items[step] for step in sorted(items)])
     members.clear()
+    runs.clear()
     return 0
 
 
@@ -466,7 +667,7 @@ cdef list json_shown_entries(Keyspace keys):
     view.keys = keys
     cdef list nodes = [view.load_root()], entries = []
     for node in nodes:
-        view.check(keys.load_element(KIND_JSON, bytes_slice(node.name)))
+        view.load_writes(node.name)
         write = view.winner(b"" if node.parent is None else node.parent.hidden)
         keys.element.size = write != NULL
         if write != NULL:

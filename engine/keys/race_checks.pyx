@@ -11,7 +11,7 @@ from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.field_expiry cimport field_deadline
 from everwrite.crdt.join cimport Seen, seen_covers
-from everwrite.crdt.json_format cimport JSON_ARRAY, json_is_trace
+from everwrite.crdt.json_format cimport JSON_ARRAY, JSON_MASK, JSON_RUN, json_is_trace, json_tag_of
 from everwrite.crdt.state cimport (
     IF_GREATER, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET,
     KIND_STREAM, KIND_STRING, Element, Head, Row, element_live, head_context, head_count, head_deadline, head_expired,
@@ -25,6 +25,7 @@ from everwrite.keys.claims cimport (
     CLAIM_TAIL_SEQUENCE, CLAIM_TAKE, CLAIM_TTL, CLAIM_TYPE, CLAIM_UPDATE, element_cell, key_cell,
 )
 from everwrite.keys.delete_wins cimport is_defeated
+from everwrite.keys.json_runs cimport json_implied_write
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, load_u64, reader_of, slice_of
@@ -123,7 +124,8 @@ cdef int _check_new_document(Keyspace keys, uint64_t seen) noexcept nogil:
             value = element.dots[i].value
             written |= not json_is_trace(value)
             # The items of a new array have other positions.
-            orphaned |= element.dots[i].dot.origin == keys.own_origin and value.data[value.size - 1] == JSON_ARRAY
+            if element.dots[i].dot.origin == keys.own_origin:
+                orphaned |= json_is_trace(value) and json_tag_of(value) == JSON_ARRAY
         orphaned |= element_live(element) and not written
         orphaned |= keys.claims.get(CLAIM_UPDATE, element_cell(key, name)) > seen
     walk_free(&walk, keys.lsm)
@@ -138,14 +140,15 @@ cdef bint _cannot_be_recreated(const Part* part) noexcept nogil:
         return part.kind == KIND_SEQUENCE or (part.kind == KIND_STREAM and first == STREAM_GROUP)
     for _parent in range(first - 1):
         get_slice(&r)
-    return get_u8(&r) == JSON_ARRAY
+    return get_u8(&r) in (JSON_ARRAY, JSON_RUN)
 
 
 cdef inline bint _changes_value(const Part* part) noexcept nogil:
     """Clears and floors do not count: they accompany another part, or remove what has expired."""
     if part.tag == PART_ELEMENT:
         if part.kind == KIND_JSON and part.flags & ELEMENT_WRITE and part.value.size:
-            return part.value.data[part.value.size - 1] not in b"{["    # a trace of an edit further down
+            # Both accompany the edit of another element.
+            return not json_is_trace(part.value) and json_tag_of(part.value) != JSON_MASK
         return part.kind != KIND_FIELD_TTL and (part.flags != 0 or part.dot_count != 0 or _is_delivery(part))
     if part.tag == PART_REGISTER:
         return not part.flags & (REGISTER_EXPIRED | REGISTER_FOLD)
@@ -292,11 +295,12 @@ cdef void check_state_races(Keyspace keys) noexcept nogil:
 
 
 cdef bint is_removed_here(Keyspace keys, const Part* part) noexcept nogil:
+    cdef Dot run
     cdef size_t i
     for i in range(keys.element.size if part.dot_count else 0):
         if dot_compare(keys.element.dots[i].dot, dot_at(part.dots, 0)) == 0:
             return False
-    return part.dot_count != 0
+    return part.dot_count != 0 and not (part.kind == KIND_JSON and json_implied_write(keys, part.name, &run, NULL))
 
 
 cdef void check_element_race(Keyspace keys, const Change* change, const Part* part) noexcept nogil:

@@ -8,7 +8,7 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.field_expiry cimport field_deadline, fields_due
-from everwrite.crdt.json_format cimport json_is_trace
+from everwrite.crdt.json_format cimport json_is_run, json_is_trace
 from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.state cimport (
     IF_FIRST, IF_GREATER, IF_LESS, IF_SET, KIND_BOUNDED, KIND_FIELD_TTL, KIND_FLAG, KIND_JSON, KIND_MAP, KIND_MULTI,
@@ -17,6 +17,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl_writes cimport ttl_setter
 from everwrite.keys.delete_wins cimport is_defeated
+from everwrite.keys.json_runs cimport json_run_item_names
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.replica.expiry_repairs cimport (
@@ -214,6 +215,9 @@ cdef class ExpiryConflicts:
                 while part_next(&r, &part) == 1:
                     if part.tag == PART_ELEMENT and part.kind == repair.kind and not part.flags & ELEMENT_TOTAL:
                         repair.content.discard(copied(part.name))
+                        if part.kind == KIND_JSON and not part.flags and json_is_run(part.name):
+                            for name in json_run_item_names(copied(part.name)):
+                                repair.content.discard(name)
                         is_root = part.kind == KIND_JSON and part.name.size == 1
                         if is_root and part.flags and not json_is_trace(part.value):
                             repair.content.clear()      # a new document

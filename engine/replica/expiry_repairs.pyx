@@ -13,13 +13,14 @@ from everwrite.crdt.json_format cimport json_is_trace
 from everwrite.crdt.kind_traits cimport JOINED_KINDS, element_counts
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, PLAIN_BYTES, PLAIN_REGISTER,
-    SHOWN_BYTES, Element, Head, Row, element_decode, element_encode, element_live, head_count, head_deadline,
-    head_decode, head_kind, head_write_dot, row_live, rows_find, show,
+    SHOWN_BYTES, Element, Head, Row, element_add_dot, element_decode, element_encode, element_live, head_count,
+    head_deadline, head_decode, head_kind, head_write_dot, row_live, rows_find, show,
 )
 from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.field_ttls cimport put_field_ttl
+from everwrite.keys.json_runs cimport json_implied_write
 from everwrite.keys.json_view cimport json_shown_entries
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport pin_release
@@ -289,6 +290,7 @@ cdef list _removed_values(Keyspace keys, int kind, bytes name, bytes stored):
     cdef Element* element = &keys.their_element
     cdef Slice value
     cdef Reader r
+    cdef Dot run
     cdef bint base
     cdef size_t kept = 0
     cdef size_t i
@@ -301,6 +303,8 @@ cdef list _removed_values(Keyspace keys, int kind, bytes name, bytes stored):
         return [copied(value)]
     checked(keys, element_decode(element, bytes_slice(stored)))
     checked(keys, keys.load_element(kind, bytes_slice(name)))
+    if kind == KIND_JSON and checked(keys, json_implied_write(keys, bytes_slice(name), &run, NULL)):
+        checked(keys, element_add_dot(&keys.element, run, empty_slice()))
     _keep_removed_amounts(element.rows, element.row_count, keys.element.rows, keys.element.row_count)
     for i in range(element.size):
         if not _has_dot(&keys.element, element.dots[i].dot):

@@ -17,7 +17,7 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_load
 from everwrite.crdt.horizons cimport Horizon
-from everwrite.crdt.json_format cimport JSON_ARRAY
+from everwrite.crdt.json_format cimport JSON_OBJECT
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport (
     KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_SEQUENCE, SPACE_SYSTEM, SPACE_USER, Element, ElementDot, Head, Row,
@@ -295,7 +295,7 @@ cdef class Restamper:
         return self._position(name) if kind == KIND_SEQUENCE else name
 
     cdef bytes _json_step(self, bytes step):
-        return step[:1] + self._position(step[1:]) if step[0] == JSON_ARRAY else step
+        return step[:1] + self._position(step[1:]) if step[0] != JSON_OBJECT else step
 
     cdef bytes _json_write(self, Slice value):
         """It begins with its order among an object's members, which is a timestamp if it was added later."""

@@ -397,6 +397,10 @@ cdef class Store:
         """Write tables of bounded size from now on, in a store that was opened with `table_bytes=0`."""
         self.keyspace.lsm.format_version = manifests.VERSION
 
+    def enable_json_runs(self):
+        """Write long JSON arrays of numbers as runs from now on. Releases before 0.5 cannot read those."""
+        self.keyspace.writes_json_runs = True
+
     # ---- large deletes ----
 
     def defer_freeing(self):

@@ -11,6 +11,8 @@ from everwrite.crdt.json_text import parse_json
 from everwrite.documents.paths import compile_path
 
 KEY = b"doc"
+# The options of a store that keeps to the formats of release 0.4, and so has an element for each item.
+WITHOUT_RUNS = {"table_bytes": 0}
 
 
 def run(db: Database, operation: Callable[..., Any], path: str, *arguments: Any, key: bytes = KEY, **named: Any) -> Any:

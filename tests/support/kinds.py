@@ -29,8 +29,9 @@ def _write_sorted_set(db: Database, key: bytes, number: int) -> None:
 
 
 def _write_document(db: Database, key: bytes, number: int) -> None:
-    run(db, operations.put, "$", {"count": 0, "items": []}, key=key, nx=True)
+    run(db, operations.put, "$", {"count": 0, "items": [], "run": [0.5] * 64}, key=key, nx=True)
     run(db, operations.increment, "$.count", number, key=key)
+    run(db, operations.increment, "$.run[1]", number, key=key)
     run(db, operations.append, "$.items", [{"own": number}], key=key)
 
 

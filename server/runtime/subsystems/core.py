@@ -70,6 +70,7 @@ class Core:
         self.replicator.peers.own_address = announced_address(config)
         self.clock.check()
         self.replicator.version.once_at(Release(0, 5), store.enable_splitting)
+        self.replicator.version.once_at(Release(0, 5), store.enable_json_runs)
         self.membership = self.replicator.membership
         self.healer = Healer(config, store, self.replicator, damage, healing or HealingRecord())
 

@@ -13,6 +13,8 @@ def many(words, count):
     return " ".join(words.replace("#", str(number)) for number in range(count))
 
 
+# Long enough to be stored as two runs.
+NUMBERS = f"[{many('#.5', 260).replace(' ', ',')}]"
 # fmt: off
 TYPES = {
     "string": ("SET A 10", [
@@ -58,7 +60,8 @@ TYPES = {
         "JSON.ARRAPPEND A $.a 3; JSON.ARRINSERT A $.a 1 4", "JSON.ARRPOP A $.a", "JSON.ARRTRIM A $.a 1 1",
         "JSON.CLEAR A $.a", "JSON.DEL A $.s; JSON.FORGET A $.t", 'JSON.MERGE A $ {"n":null,"o":{"p":1}}',
         "JSON.MSET A $.n 5 B $ [1]", "JSON.NUMINCRBY A $.n 2; JSON.NUMMULTBY A $.n 3", 'JSON.STRAPPEND A $.s "y"',
-        "JSON.TOGGLE A $.t",
+        "JSON.TOGGLE A $.t", f"JSON.SET A $ {NUMBERS}; JSON.SET A $[3] true; JSON.ARRINSERT A $ 256 1; COPY A B",
+        f"JSON.SET A $.a {NUMBERS}; JSON.NUMINCRBY A $.a[9] 2; JSON.ARRPOP A $.a 1; JSON.ARRTRIM A $.a 2 99",
     ]),
     "hyperloglog": ("PFADD A x M", ["PFADD B y; PFMERGE B A"]),
     "multi": ("EW.SETMULTI A x", ["EW.SETMULTI A M"]),

@@ -18,7 +18,7 @@ from everwrite.documents.paths import compile_path
 from everwrite.keys.json_view import location_of
 from tests.reference import json_model
 from tests.reference.json_model import ABSENT, Node, Replica
-from tests.support.documents import KEY, run, shown
+from tests.support.documents import KEY, WITHOUT_RUNS, run, shown
 from tests.support.sampling import seed_range, seeds
 from tests.support.stores import assert_join_laws, exchange, join_state, open_store, send_changes, stream_changes
 
@@ -33,19 +33,24 @@ def path_of(steps: Steps) -> str:
 class History:
     """Checks each edit against the same edit of a Python value, and each store against the model, if there is one."""
 
-    def __init__(self, seed: int, *, modelled: bool, long_array: int = 0) -> None:
+    def __init__(
+        self, seed: int, *, modelled: bool, long_array: int = 0, runs: bool = True, causal: bool = False
+    ) -> None:
+        self.causal = causal
         self.random, self.now_ms, self.long_array = Random(seed), START_MS, long_array
-        self.stores = [open_store(number, now_ms=START_MS) for number in (1, 2, 3)]
+        options = {} if runs else WITHOUT_RUNS
+        self.notes: list[Any] = []
+        self.stores = [open_store(number, now_ms=START_MS, **options) for number in (1, 2, 3)]
         self.models = [Replica() for _ in self.stores] if modelled else []
         for store in self.stores:
             keep_notes(store)
 
     def value(self, depth: int = 2) -> Any:
         draw, count = self.random.random(), self.random.randrange(4)
+        if depth and self.long_array and self.random.random() < 0.15 * depth:
+            return [*range(self.long_array)]
         if depth and draw < 0.4:
             return {name: self.value(depth - 1) for name in self.random.sample("abc", count)}
-        if depth == 2 and draw < 0.55 and self.long_array:
-            return [*range(self.long_array)]
         if depth and draw < 0.7:
             return [self.value(depth - 1) for _ in range(count)]
         return self.random.choice((count, count, count + 0.25, f"text {count}", True, None))
@@ -61,6 +66,8 @@ class History:
         while isinstance(holder[last], dict | list) and holder[last] and random.random() < (0.65 if steps else 0.9):
             holder = holder[last]
             last = random.choice([*holder] if isinstance(holder, dict) else range(len(holder)))
+            if len(holder) > 50 and random.random() < 0.7:
+                last = random.choice((0, 1, len(holder) - 3, len(holder) - 1))  # or edits would rarely meet
             steps += (last,)
         old, new, draw = holder[last], self.value(), random.random()
         node = self.models[at].root if self.models else None
@@ -109,11 +116,11 @@ class History:
 
     def deliver(self, sender: int, receiver: int) -> None:
         source, target, draw = self.stores[sender], self.stores[receiver], self.random.random()
-        if draw < 0.4:
+        if draw < 0.4 and not self.causal:
             stream_changes(source, target)  # without the updates of the third store on which they depend
         elif draw < 0.7:
             join_state(source, target, KEY)
-        if draw >= 0.7 or self.models:
+        if draw >= 0.7 or self.models or self.causal:
             send_changes(source, target)
         if self.models:
             self.models[receiver].join(self.models[sender])
@@ -172,6 +179,7 @@ class History:
             assert lengths == [len(each) if isinstance(each, list) else None for each in everything]
         for note in take_notes(db)[0]:
             assert note.kind != "json" or note.content is not None
+            self.notes.append((note.rule, note.content))
 
     def converge(self) -> None:
         for _ in range(3):
@@ -205,18 +213,42 @@ def test_stores_converge_with_expiry_other_types_and_missing_dependencies(seed: 
     history.converge()
 
 
+@pytest.mark.parametrize("seed", seeds(200, 2))
+def test_runs_show_and_journal_what_single_items_do(seed: int) -> None:
+    """Delivery is causal, since an increment that overtakes its run pulls the state, and so shows more for a time."""
+    length = 258 if seed % 4 == 3 else 64
+    twins = [History(seed, modelled=False, long_array=length, runs=runs, causal=True) for runs in (True, False)]
+    for _ in range(60):
+        for history in twins:
+            history.play(1)
+        assert [*map(text_of, twins[0].stores)] == [*map(text_of, twins[1].stores)]
+        assert twins[0].notes == twins[1].notes
+    for history in twins:
+        history.converge()
+    assert text_of(twins[0].stores[0]) == text_of(twins[1].stores[0])
+
+
+@pytest.mark.parametrize("seed", seeds(150, 1))
+@pytest.mark.parametrize("modelled", [True, False])
+def test_documents_with_runs(seed: int, modelled: bool) -> None:
+    history = History(seed, modelled=modelled, long_array=258 if seed % 4 == 3 else 64)
+    history.play(60)
+    history.converge()
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", seed_range(20))
 @pytest.mark.parametrize("modelled", [True, False])
 def test_documents_with_a_rank_index_and_deferred_clears(seed: int, modelled: bool) -> None:
-    history = History(seed, modelled=modelled, long_array=(150, 1100)[seed % 2])
+    history = History(seed, modelled=modelled, long_array=(150, 1100)[seed % 2], runs=seed % 4 > 1)
     history.play(50)
     history.converge()
 
 
 @pytest.mark.parametrize("seed", seeds(200, 3))
-def test_join_is_commutative_associative_and_idempotent(seed: int) -> None:
-    history = History(seed, modelled=True)
+@pytest.mark.parametrize("long_array", [0, 64])
+def test_join_is_commutative_associative_and_idempotent(seed: int, long_array: int) -> None:
+    history = History(seed, modelled=True, long_array=long_array)
     history.edit(0)
     for at in (1, 2):
         history.deliver(0, at)

@@ -143,7 +143,9 @@ def test_an_edit_of_a_large_document_logs_as_much_as_one_of_a_small_one() -> Non
 
 @pytest.mark.parametrize("path", ["$", "$.a"])
 def test_removed_values_are_collected(path: str) -> None:
-    one, two = concurrently({"a": {"n": 0, "items": [*range(300)]}, "b": 1}, *[(increment, "$.a.n", 1)] * 2)
+    start = {"a": {"n": 0, "items": [None] * 300, "run": [0] * 300}, "b": 1}
+    one, two = concurrently(start, *[(increment, "$.a.n", 1)] * 2)
+    run(one, pop, "$.a.run")
     assert run(two, delete, path) == 1
     for _ in range(2):
         exchange(one, two)

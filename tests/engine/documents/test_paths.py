@@ -13,7 +13,7 @@ from everwrite.crdt.json_text import parse_json
 from everwrite.documents.operations import array_lengths, get, insert, merge, pop, put, trim, types
 from everwrite.documents.paths import compile_path
 from everwrite.errors import JsonError, TooLargeError
-from tests.support.documents import KEY, run, shown
+from tests.support.documents import KEY, WITHOUT_RUNS, run, shown
 from tests.support.sampling import FIRST_SEED, sized
 from tests.support.stores import open_store
 
@@ -117,8 +117,9 @@ def test_any_text_is_a_path_or_a_clear_error(shop: Database) -> None:
     assert valid > 100
 
 
-def test_the_items_of_a_long_array_are_found_by_rank() -> None:
-    db, random, items = open_store(1), Random(FIRST_SEED + 1), [*range(600)]
+@pytest.mark.parametrize("options", [{}, WITHOUT_RUNS])
+def test_the_items_of_a_long_array_are_found_by_rank(options: dict[str, int]) -> None:
+    db, random, items = open_store(1, **options), Random(FIRST_SEED + 1), [*range(600)]
     run(db, put, "$", {"a": [0] * 100, "items": items, "z": [0] * 100})
     for step in range(60):
         at = random.randrange(-len(items), len(items))

@@ -12,7 +12,8 @@ from tests.support.differential import decode
 from tests.support.serving import Peer, Serving, served
 
 LATER = 9_000_000_000_000
-TEXT = b'{"z":3,"a":[0,1.5,{}],"m":null}'
+RUN = f"[{'0.25,' * 299}1]"
+TEXT = b'{"z":3,"a":[0,1.5,{}],"m":[null,%s]}' % RUN.encode()
 
 
 @pytest.fixture
@@ -25,8 +26,8 @@ def test_a_document_keeps_its_value_order_and_ttl(host: Serving) -> None:
     with Peer(host.port) as peer:
         for command in (
             'JSON.SET a $ {"z":1,"a":[1.5,{}]}', "JSON.NUMINCRBY a $.z 2", "JSON.ARRINSERT a $.a 0 0",
-            "JSON.SET a $.m null", f"PEXPIREAT a {LATER}", 'JSON.SET b $ {"old":1}', "COPY a b REPLACE", "SADD c old",
-            "RENAME b c", "JSON.CLEAR a", "MOVE c 1", "SWAPDB 1 2", "SELECT 2",
+            f"JSON.SET a $.m [null,{RUN}]", f"PEXPIREAT a {LATER}", 'JSON.SET b $ {"old":1}', "COPY a b REPLACE",
+            "SADD c old", "RENAME b c", "JSON.CLEAR a", "MOVE c 1", "SWAPDB 1 2", "SELECT 2",
         ):  # fmt: skip
             assert not peer.ask(*command.split()).startswith(b"-"), command
         assert [decode(peer.ask(*each.split())) for each in ("KEYS *", "JSON.GET c", "PEXPIRETIME c")] == [

@@ -23,6 +23,9 @@ def draw_text(random, depth=0):
     if chance > 0.9:
         return random.choice((random.choice(SCALARS.split()), str(round(random.uniform(-1e6, 1e6), 3 * count))))
     children = [draw_text(random, depth + 1) for _ in range(count)]
+    if chance < 0.15:
+        children += [repr(random.gauss(0, 1e-3)) for _ in range(random.choice((62, 64, 257)))]
+        random.shuffle(children)
     if chance < 0.4:
         return f"[{comma.join(children)} ]"
     return "{" + comma.join(f"{random.choice(NAMES[: random.choice((6, 10))])} : {each}" for each in children) + "}"
@@ -51,6 +54,7 @@ def test_any_text_and_any_merge_give_what_the_general_handlers_give(tmp_path, se
 
 def test_a_record_is_one_change_and_runs_no_python(tmp_path, monkeypatch):
     record = {"name": "Zo\xeb", "age": 41, "tags": ["a", {"b": None}], "score": 0.25, "empty": {}}
+    record["embedding"] = [1 / number for number in range(1, 1537)]
     for index in [*store_calls.HANDLERS]:
         monkeypatch.delitem(store_calls.HANDLERS, index)
     with regions(tmp_path, 1) as (node,):
@@ -58,3 +62,4 @@ def test_a_record_is_one_change_and_runs_no_python(tmp_path, monkeypatch):
         assert [*json.loads(node("json.get", "k")).items()] == [*record.items()]
         assert (node.store.user_changes, node("json.get", "absent")) == (3, None)
         assert node("ttl", "k") > 0
+        assert node.store.why(b"k")["substates"]["json"]["elements"] == 10 + 1536 // 256

@@ -36,6 +36,10 @@ COMMANDS = {
         json.clear k $.l / json.numincrby k $.n 1 / json.nummultby k $.n 3 / json.arrappend k $.l 4
         json.arrpop k $.l 0 / json.arrtrim k $.l 1 -1 / json.set k $ {} / del k
     """,
+    f"""json.set k $ '{{"n":0,"l":{[*range(1, 65)]}}}'""": """
+        json.set k $.l[0] 9 / json.numincrby k $.l[0] 5 / json.del k $.l / json.clear k $.l / json.arrappend k $.l 4
+        json.arrpop k $.l 0 / json.arrtrim k $.l 1 -1 / json.set k $ {} / del k
+    """,
     "xadd k 1 f x / xadd k 2 f y / xadd k 3 f z / xgroup create k g 0 / xreadgroup group g c count 1 streams k >": """
         xadd k nomkstream 4 f a / xtrim k maxlen 1 / xdel k 2 / xgroup create k h 0 / xgroup setid k g 0 / xack k g 1
         xgroup destroy k g / xgroup delconsumer k g c / xreadgroup group g a streams k > / xclaim k g b 5 1

@@ -14,6 +14,7 @@ from tests.support.stores import exchange
 
 GROUP = "xadd k 1-1 f v / xadd k 1-2 f v / xgroup create k g 0"
 DOCUMENT = 'json.set k $ {"a":true,"b":true,"s":"x","n":2,"l":[1,2]}'
+RUN = f"json.set k $ [[{'2,' * 63}2]]"
 ORDERS = " / ".join(f"incr k / hset j:{number}:items f v" for number in (1, 2, 3))
 
 # The kind or None, the shared state, the later region's commands, and the earlier region's if they differ.
@@ -61,6 +62,8 @@ CASES = [
     ("pop", "rpush k a b", "lpop k"),
     ("pop", "sadd k a", "smove k j a"),
     ("pop", DOCUMENT, "json.arrpop k $.l"),
+    ("pop", RUN, "json.arrpop k $[0]"),
+    ("update", RUN, "json.nummultby k $[0][1] 3"),
     ("pop", GROUP, "xreadgroup group g c count 1 streams k >"),
     ("pop", f"{GROUP} / xreadgroup group g c streams k >", "xclaim k g d 0 1-1"),
     ("id", "", ORDERS),
@@ -137,6 +140,7 @@ CASES = [
     (None, "", "[hget k a, hset k a 1]", "[hget k b, hset k b 1]"),
     (None, "set k 1", "watch k / multi / get k / exec", "set k 2"),
     (None, DOCUMENT, "json.toggle k $.a", "json.toggle k $.b"),
+    (None, RUN, "json.nummultby k $[0][1] 3", "json.nummultby k $[0][2] 3"),
     (None, f"{GROUP} / xgroup create k h 0", "xreadgroup group g c streams k >", "xreadgroup group h c streams k >"),
     (None, "", "xadd k * f v"),
     (None, "xadd k 1-1 f v", "xadd k * f v / xread count 1 streams k 0", "xadd k * f v"),

@@ -109,6 +109,9 @@ def test_documents_are_counted_and_evicted(node: Region) -> None:
     whole = used(node)
     node.run("json.numincrby doc $.items[*].n 1 / json.arrtrim doc $.items 0 9")
     assert 10 * 100 < used(node) == recounted(node) < whole / 3
+    node("json.set", "numbers", "$", str([*range(300)]))
+    node.run("json.numincrby numbers $[:9] 1 / json.set numbers $[5:20] true / json.arrtrim numbers $ 3 99")
+    assert used(node) == recounted(node)
     node("config", "set", "maxmemory", 1)
     assert node("json.set", "doc", "$.more", 1) == OOM
     limit(node, 1, "allkeys-lru")

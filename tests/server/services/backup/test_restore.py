@@ -62,6 +62,8 @@ EW.BCOUNTER spent MIN 3
 JSON.SET document $ {{"z":1,"a":[0.5,null]}}
 JSON.NUMINCRBY document $.z 2
 JSON.ARRINSERT document $.a 1 {{}}
+JSON.SET document $.run [{"0.25," * 299}1]
+JSON.ARRPOP document $.run 3
 PEXPIREAT document {FAR_MS + 2}
 COPY hash hash DB 15
 COPY string other DB 1
