@@ -89,7 +89,7 @@ def redis_server(folder: Path, *options: str) -> Iterator[Server]:
 @contextmanager
 def peer_server(command_name: str, folder: Path, *options: str) -> Iterator[Server]:
     """redis-server, valkey-server or kvrocks with its data in `folder`."""
-    port, name = free_port(), command_name.removesuffix("-server")
+    port, name = free_port(), Path(command_name).name.removesuffix("-server")
     command = [program(command_name, command_name), "--bind", HOST, "--port", str(port), "--dir", str(folder), *options]
     with (folder / f"{name}.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
         try:

@@ -1,8 +1,8 @@
-from typing import Self, final
+from typing import Any, Self, final
 
 from everwrite.replica.store import Store
 
-__all__ = ["ChangedKeys", "json_expiry", "json_text", "key_page", "read_hash"]
+__all__ = ["ChangedKeys", "json_expiry", "json_text", "key_page", "load_hashes", "read_hash"]
 
 @final
 class ChangedKeys:
@@ -17,5 +17,8 @@ class ChangedKeys:
 
 def key_page(store: Store, prefix: bytes, start: bytes, json: bool) -> tuple[list[bytes], bytes | None]: ...
 def read_hash(store: Store, key: bytes, fields: list[bytes]) -> tuple[list[bytes | None], int] | None: ...
+def load_hashes(
+    store: Store, stored: list[bytes], fields: list[bytes], names: list[bytes], whole: bool
+) -> list[dict[bytes, Any] | None]: ...
 def json_text(store: Store, key: bytes) -> bytes | None: ...
 def json_expiry(store: Store, key: bytes) -> int | None: ...

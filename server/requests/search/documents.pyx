@@ -11,20 +11,26 @@ from everwrite.keys.collections cimport op_map_get
 from everwrite.keys.field_ttls cimport op_field_deadline
 from everwrite.keys.key_changes cimport KeyChange, changed_key
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open
+from everwrite.keys.scans cimport (
+    Elements, Keys, elements_close, elements_next, elements_open, key_scan_close, key_scan_next, key_scan_open,
+)
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice
 
 from everwrite.bindings.json_access import read_text
+from everwrite.errors import TooLargeError
 
-__all__ = ["ChangedKeys", "json_expiry", "json_text", "key_page", "read_hash"]
+__all__ = ["ChangedKeys", "json_expiry", "json_text", "key_page", "load_hashes", "read_hash"]
 
 cdef enum:
     BACKLOG_BYTES = 32 << 20
     CHANGES_PER_STEP = 1024
     KEYS_PER_PAGE = 256
     RECHECK_MS = 1000
+    LOADED_BYTES_PER_STEP = 128 << 10
+    LOADED_FIELD_BYTES = 640    # the cost of a field beside its content
+    LOADED_BYTES_MAX = 80 << 20
 
 
 cdef inline bint _has_prefix(Slice key, bytes prefix) noexcept:
@@ -117,11 +123,12 @@ cdef inline int _checked(Store store, int status) except -1:
 def read_hash(Store store not None, bytes key not None, list fields not None):
     """The values of these fields (None: absent), and the Unix ms at which expiry may change them (0: never).
 
-    Returns None unless the key is a hash.
+    Returns None unless the key is a hash. Raises `TooLargeError`.
     """
     cdef Keyspace keys = store.keyspace
     cdef Slice value, name = bytes_slice(key)
     cdef int64_t expiry, field_expiry
+    cdef Py_ssize_t size = 0
     cdef bint overdue
     cdef list values = []
     store.lock()
@@ -134,11 +141,52 @@ def read_hash(Store store not None, bytes key not None, list fields not None):
         expiry = _earlier(head_deadline(&keys.head), field_expiry)
         for field in fields:
             found = _checked(store, op_map_get(keys, name, bytes_slice(field), &value))
+            size = _loaded(size, value) if found else size
             values.append(slice_bytes(value) if found else None)
             if overdue and _checked(store, op_field_deadline(keys, name, bytes_slice(field), &field_expiry)):
                 expiry = _earlier(expiry, field_expiry)
         return values, expiry
     finally:
+        store.unlock()
+
+
+cdef inline Py_ssize_t _loaded(Py_ssize_t size, Slice value) except -1:
+    if (size := size + LOADED_FIELD_BYTES + value.size) > LOADED_BYTES_MAX:
+        raise TooLargeError("the fields of a hash are too many or too large to load")
+    return size
+
+
+def load_hashes(Store store not None, list stored not None, list fields not None, list names not None, bint whole):
+    """For the first of some keys, at least one: these `fields` under their `names`, and with `whole` all others.
+
+    A key that is no hash gives None. Raises `TooLargeError`.
+    """
+    cdef Keyspace keys = store.keyspace
+    cdef Elements* walk = NULL
+    cdef Slice name, value
+    cdef Py_ssize_t at, size = 0
+    cdef list rows = []
+    cdef dict row
+    store.lock()
+    try:
+        for key in stored:
+            row = {} if _checked(store, keys.begin(bytes_slice(key))) == KIND_MAP else None
+            for at in range(len(fields) if row is not None else 0):
+                if _checked(store, op_map_get(keys, bytes_slice(key), bytes_slice(fields[at]), &value)):
+                    size = _loaded(size, value)
+                    row[names[at]] = slice_bytes(value)
+            if whole and row is not None and _checked(store, elements_open(keys, bytes_slice(key), KIND_MAP, &walk)):
+                while _checked(store, elements_next(keys, walk, &name, &value)):
+                    size = _loaded(size + name.size, value)
+                    row[slice_bytes(name)] = slice_bytes(value)
+                elements_close(keys, walk)
+                walk = NULL
+            rows.append(row)
+            if (size := size + 64 * len(fields)) >= LOADED_BYTES_PER_STEP:
+                break
+        return rows
+    finally:
+        elements_close(keys, walk)
         store.unlock()
 
 

@@ -7,8 +7,7 @@ against the query again, so no result contradicts its filter.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable
-from functools import cached_property
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any, Final
 
 import numpy as np
@@ -16,7 +15,7 @@ from pyroaring import BitMap
 
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.requests.search.columns import Array, ids_in, slices_of
-from everwrite.server.requests.search.index import Index
+from everwrite.server.requests.search.index import Index, Values
 from everwrite.server.requests.search.indexes import Entry, Indexes
 from everwrite.server.requests.search.matching import Matcher, ranked
 from everwrite.server.requests.search.messages import Hit, Partial
@@ -24,8 +23,8 @@ from everwrite.server.requests.search.options import KEY, SCORE, Options, Plan
 from everwrite.server.requests.search.pipeline import Ordering, Stage, collector_of, feed
 from everwrite.server.requests.search.ranking import Ranking
 from everwrite.server.requests.search.source import Projection
-from everwrite.server.requests.search.steps import RESULTS_MAX, Allowance, Steps, too_many_results
-from everwrite.server.requests.search.values import as_number, size_of
+from everwrite.server.requests.search.steps import RESULTS_MAX, Allowance, Steps, batches, too_many_results
+from everwrite.server.requests.search.values import Row, as_number, size_of
 
 __all__ = ["Execution", "Subset"]
 
@@ -66,29 +65,33 @@ class Execution:
                 scores = None if options.sort_by else {doc: -rank for doc, rank in best}
             if scores is None:
                 scores = (yield from self._scores(BitMap(chosen))) if scored else {}
-            hits = []
-            for doc in chosen:
-                if (hit := (yield from self._hit(doc, scores.get(doc, 0.0)))) is not None:
-                    self._memory.add(len(hit.key) + size_of(hit.fields.values()))
-                    hits.append(hit)
+            hits, distances = [], matcher.distances[query.knn.alias] if query.knn else {}
+            for batch in batches(chosen):
+                while batch:
+                    rows = yield from self._load(batch, scores)
+                    self._memory.add(size_of(rows))
+                    hits += [
+                        Hit(index.keys[doc], scores.get(doc, 0.0), distances.get(doc, 0.0), sort_key, row)
+                        for (doc, row), sort_key in zip(
+                            rows.items(), (yield from self._sort_keys([*rows])), strict=True
+                        )
+                    ]
             return Partial(self._entry.record, total - len(chosen) + len(hits), hits)
         finally:
             index.close_snapshot(snapshot)
 
     def _aggregate(self, docs: BitMap) -> Steps[Partial]:
         stage, unread = self._plan.stages[0], 0
+        chosen: Iterable[int] = docs
         if not (stage.expressions or stage.order) and stage.group_by is None:
             # Any rows will do, but the same ones at each node, so that pages do not overlap.
             first = yield from self._ranked(docs, stage.offset + stage.count)
-            unread, batches = len(docs) - len(first), iter([[doc for doc, _ in first]])
-        else:
-            batches = map(list, slices_of(docs, 4096))
+            unread, chosen = len(docs) - len(first), [doc for doc, _ in first]
         collector = collector_of(stage, self._memory)
-        for batch in batches:
+        for batch in batches(chosen):
             scores = (yield from self._scores(BitMap(batch))) if self._options.with_scores else {}
-            for doc in batch:
-                if (hit := (yield from self._hit(doc, scores.get(doc, 0.0)))) is not None:
-                    yield from feed(collector, hit.fields)
+            while batch:
+                yield from feed(collector, [*(yield from self._load(batch, scores)).values()])
         return Partial(self._entry.record, collector.total + unread, state=(yield from collector.export()))
 
     # -- ranking
@@ -109,9 +112,11 @@ class Execution:
         if field is None or field.field.type == "NUMERIC":
             return (yield from self._ranked(docs, count))
         ordering = Ordering(Stage(order=[(b"value", options.descending), (KEY, False)], count=count), self._memory)
-        for doc in docs:
-            yield from ordering.add({b"value": self._sort_key(doc), KEY: self._index.keys[doc], b"id": doc})
-            yield None
+        for batch in batches(docs):
+            values = zip(batch, (yield from self._sort_keys(batch)), strict=True)
+            yield from ordering.add(
+                [{b"value": value, KEY: self._index.keys[doc], b"id": doc} for doc, value in values]
+            )
         return [(row[b"id"], 0.0) for row in (yield from ordering.rows())]
 
     def _ranked(self, docs: BitMap, count: int) -> Steps[list[tuple[int, float]]]:
@@ -134,59 +139,63 @@ class Execution:
             yield None
         return (yield from ranked(ranking))
 
-    def _sort_key(self, doc: int) -> Any:
+    def _sort_keys(self, docs: list[int]) -> Steps[list[Any]]:
         name, index = self._options.sort_by, self._index
         if name is None:
-            return None
+            return [None] * len(docs)
         if name in self._matcher.distances:
-            return self._matcher.distances[name].get(doc)
+            return list(map(self._matcher.distances[name].get, docs))
         if index.fields[name].field.type == "NUMERIC":
-            return index.numbers[name].first.values.item(doc) if doc in index.fields[name].present else None
+            return [None if math.isnan(each) else each for each in map(index.numbers[name].first.values.item, docs)]
         if name in index.terms and (kept := index.terms[name].sort_keys) is not None:
-            return kept.get(doc)
-        return (self._indexer.source.load(index.keys[doc], self._sort_field) or {}).get(name)
-
-    @cached_property
-    def _sort_field(self) -> Projection:
-        name = self._options.sort_by or b""
-        return Projection(self._index.definition, [(name, name)], whole=False)
+            return list(map(kept.get, docs))
+        values: list[Any] = []
+        projection = Projection(index.definition, [(name, name)], whole=False)
+        while keys := [index.keys[doc] for doc in docs[len(values) :]]:
+            values += [(row or {}).get(name) for row in self._indexer.source.load(keys, projection)]
+            yield None
+        return values
 
     # -- loading
 
-    def _hit(self, doc: int, score: float) -> Steps[Hit | None]:
-        """A result, or None if the document no longer matches."""
+    def _load(self, docs: list[int], scores: dict[int, float]) -> Steps[dict[int, Row]]:
+        """Remove the first of `docs`, and return the fields of those that still match."""
         yield None
         while self._indexes.read_changes():
             yield None
-        indexer, index, plan, distances = self._indexer, self._index, self._plan, self._matcher.distances
+        indexer, index, plan = self._indexer, self._index, self._plan
         if self._entry.indexer is not indexer:
-            raise CommandError(self._entry.error)
-        key = index.keys[doc]
-        loaded = indexer.source.load(key, plan.projection)
-        suspect = indexer.is_scanning or key in indexer.queued or doc not in index.live
-        if loaded is None or (suspect and not (yield from self._still_matches(doc))):
-            self.is_stale = True
-            return None
-        fields: dict[bytes, Any] = {}
-        for source, name in plan.computed:
-            if (value := key if source == KEY else distances[source].get(doc)) is not None:
-                fields[name] = value
-        if self._options.aggregates and self._options.with_scores:
-            fields[SCORE] = score
-        fields |= loaded
+            raise CommandError(self._entry.error or "LOADING the index is being built again; try again")
+        keys = list(map(index.keys.__getitem__, docs))
+        loaded = indexer.source.load(keys, plan.projection)
+        rows = {doc: row for doc, row in zip(docs, loaded, strict=False) if row is not None}
+        del docs[: len(loaded)]
+        # They are all read in the step that has loaded them.
+        changed = {
+            doc: indexer.source.read(index.keys[doc])
+            for doc in rows
+            if indexer.is_scanning or index.keys[doc] in indexer.queued or doc not in index.live
+        }
+        for doc, found in changed.items():
+            if found is None or not (yield from self._still_matches(doc, found[0])):
+                del rows[doc]
+        self.is_stale |= len(rows) < len(loaded)
         for name in plan.numeric:
-            if (number := as_number(fields.get(name))) is not None:
-                fields[name] = number
-        distance = 0.0 if plan.query.knn is None else distances[plan.query.knn.alias][doc]
-        return Hit(key, score, distance, self._sort_key(doc), fields)
+            for row in rows.values():
+                if (number := as_number(row.get(name))) is not None:
+                    row[name] = number
+        for source, name in reversed(plan.computed):
+            values: Mapping[int, object] = scores if source == SCORE else self._matcher.distances.get(source, {})
+            if source == KEY:
+                values = {doc: index.keys[doc] for doc in rows}
+            rows = {doc: {name: values[doc], **row} if doc in values else row for doc, row in rows.items()}
+        return rows
 
-    def _still_matches(self, doc: int) -> Steps[bool]:
-        if (found := self._indexer.source.read(self._index.keys[doc])) is None:
-            return False
-        if self._index.holds(doc, found[0]):
+    def _still_matches(self, doc: int, values: Values) -> Steps[bool]:
+        if self._index.holds(doc, values):
             return True
         self.is_stale = True
         alone = Index(self._index.definition)
-        alone.put(b"", found[0])
+        alone.put(b"", values)
         matcher = Matcher(alone, alone.live, self._options.parameters, Allowance())
         return bool((yield from matcher.match(self._plan.query.filter, alone.live, 0.0)))

@@ -45,7 +45,10 @@ def _strings(raw: Raw, *, booleans: bool = False) -> list[bytes]:
 
 
 def _stem(stemmer: Callable[[bytes], bytes], word: bytes) -> bytes:
-    return stemmer(word) if len(word) <= STEMMED_BYTES_MAX else word
+    try:
+        return stemmer(word) if len(word) <= STEMMED_BYTES_MAX else word
+    except UnicodeError:
+        return word
 
 
 class TermField:

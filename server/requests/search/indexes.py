@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import database_number
@@ -15,6 +15,7 @@ from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.requests.search.definitions import Definition, parse_definition
 from everwrite.server.requests.search.documents import ChangedKeys
 from everwrite.server.requests.search.indexer import Indexer
+from everwrite.server.requests.search.query import Query
 from everwrite.server.requests.search.source import Source
 from everwrite.server.requests.search.steps import Steps
 
@@ -42,6 +43,7 @@ class Entry:
     definition: Definition
     indexer: Indexer | None = None
     error: str = ""
+    queries: dict[object, Query] = field(default_factory=dict)
     size_bytes: int = 0
     steps: int = 0
     retry_at: float = 0.0

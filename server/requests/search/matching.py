@@ -155,18 +155,17 @@ class Matcher:
         ids, total = ids_in(docs), np.zeros(len(docs))
         if not self._scored:
             return total
-        lengths, count = self._index.lengths.values.take(ids), len(self._live)
+        lengths, count, among = self._index.lengths.values.take(ids), len(self._live), ids.tobytes()
         norms = BM25_K1 * (1 - BM25_B) + lengths * (BM25_K1 * BM25_B / self._mean_length)
         for weight, containing, places in self._scored:
-            frequencies = np.zeros(len(ids))
+            sums = bytearray(8 * len(ids))
             for field, terms, own in places:
-                some = ids_in(docs & own)
-                left, packed, counts = some.tobytes(), array("I", terms).tobytes(), bytearray()
-                while left := left[4 * field.terms.count(left, packed, counts) :]:
+                left, packed = (docs & own).to_array().tobytes(), array("I", terms).tobytes()
+                while left:
+                    left = left[4 * field.terms.count(left, packed, field.field.weight, among, sums) :]
                     yield None
-                at = slice(None) if len(some) == len(ids) else ids.searchsorted(some)
-                frequencies[at] += np.frombuffer(counts, np.uint32) * field.field.weight
-                yield None
+            frequencies = np.frombuffer(sums)
+            yield None
             if scorer.startswith("BM25"):
                 idf = math.log(1 + (count - containing + 0.5) / (containing + 0.5))
                 total += frequencies / (frequencies + norms) * (weight * idf * (BM25_K1 + 1))

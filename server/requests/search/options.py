@@ -25,6 +25,8 @@ PIPELINE_STEPS_MAX: Final = 128
 EXPRESSION_BYTES_MAX: Final = 64 << 10
 TIMEOUT_MS_MAX: Final = 60_000
 _COUNT_MAX: Final = (1 << 63) - 1
+_CACHED_BYTES_MAX: Final = 256
+_CACHED_QUERIES_MAX: Final = 128
 _SCORERS: Final = ("BM25STD", "BM25", "TFIDF", "TFIDF.DOCNORM", "DOCSCORE")
 
 
@@ -172,7 +174,7 @@ class Plan:
 
     Attributes:
         projection: The fields to load from the store.
-        computed: (source, name) of the other fields of a result: distances and `KEY`.
+        computed: (source, name) of the other fields of a result: distances, `SCORE` and `KEY`.
         numeric: The loaded fields that FT.AGGREGATE treats as numbers.
     """
 
@@ -183,17 +185,28 @@ class Plan:
     stages: list[Stage]
 
 
-def plan_of(options: Options, definition: Definition) -> Plan:
-    """Raises `CommandError` if the command does not suit the index."""
+def _query_of(options: Options, definition: Definition, cache: dict[object, q.Query]) -> q.Query:
+    if (query := cache.get(key := (options.text, options.dialect, options.verbatim))) is None or options.in_fields:
+        parser = QueryParser(definition, options.text, options.parameters, options.dialect, verbatim=options.verbatim)
+        query = parser.parse(options.in_fields)
+        if len(options.text) <= _CACHED_BYTES_MAX and not (parser.used_parameters or options.in_fields):
+            if len(cache) >= _CACHED_QUERIES_MAX:
+                del cache[next(iter(cache))]
+            cache[key] = query
+    return query
+
+
+def plan_of(options: Options, definition: Definition, cache: dict[object, q.Query]) -> Plan:
+    """`cache` is for the parsed queries of this definition. Raises `CommandError` if the command does not suit it."""
     if options.language not in ("", definition.language):
         raise CommandError(f"ERR the LANGUAGE of a query must be that of its index, {definition.language}")
-    parser = QueryParser(definition, options.text, options.parameters, options.dialect, verbatim=options.verbatim)
-    query = parser.parse(options.in_fields)
+    query = _query_of(options, definition, cache)
     for each in options.filters:
         indexed_field(definition, each.field, "NUMERIC")
         query = query._replace(filter=q.And((query.filter, each)))
-    schema, special = definition.fields, (KEY, *query.aliases)
-    fields = [(alias, alias) for alias in query.aliases if options.whole or options.aggregates] + [*options.fields]
+    schema, special = definition.fields, (KEY, SCORE, *query.aliases)
+    fields = [(alias, alias) for alias in query.aliases if options.whole or options.aggregates]
+    fields += [(SCORE, SCORE)] * (options.aggregates and options.with_scores) + [*options.fields]
     stages = _stages(options, definition, fields) if options.aggregates else []
     if (sort_by := options.sort_by) is not None and sort_by not in query.aliases:
         if sort_by not in schema:
@@ -218,7 +231,7 @@ def _stages(options: Options, definition: Definition, fields: list[tuple[bytes, 
     """Also adds to `fields` those of the schema that the pipeline uses without LOAD."""
     if sum(len(step[1]) for step in options.steps if isinstance(step, tuple)) > EXPRESSION_BYTES_MAX:
         raise CommandError(f"ERR the expressions of a query may have {EXPRESSION_BYTES_MAX} bytes")
-    known: set[bytes | None] = {*[name for _, name in fields], *[SCORE] * options.with_scores}
+    known: set[bytes | None] = {name for _, name in fields}
     grouped, stages = False, []
     expressions: list[tuple[bytes | None, Expression]] = []
 

@@ -11,8 +11,16 @@ from operator import itemgetter
 from typing import Any
 
 from everwrite.server.requests.search.expressions import Expression
+from everwrite.server.requests.search.groups import Groups
 from everwrite.server.requests.search.reducers import Reducer
-from everwrite.server.requests.search.steps import RESULTS_MAX, Allowance, Steps, sorted_in_steps, too_many_results
+from everwrite.server.requests.search.steps import (
+    RESULTS_MAX,
+    Allowance,
+    Steps,
+    batches,
+    sorted_in_steps,
+    too_many_results,
+)
 from everwrite.server.requests.search.values import Row, order_of, size_of
 
 __all__ = ["Collector", "Grouping", "Ordering", "Stage", "collector_of", "feed"]
@@ -42,19 +50,22 @@ class Ordering:
         self._items: list[tuple[Any, Row, int]] = []
         self._bound: Any = None
 
-    def add(self, row: Row) -> Steps[None]:
-        """Take a row. Raises `CommandError` beyond the limits."""
-        self.total += 1
+    def add(self, rows: list[Row]) -> Steps[None]:
+        """Take a batch of rows. Raises `CommandError` beyond the limits."""
+        self.total += len(rows)
         if min(self.total, self._most) > RESULTS_MAX:
             raise too_many_results()
-        key = [order_of(row.get(name), descending) for name, descending in self.stage.order]
-        if self._most and (self._bound is None or key < self._bound):
-            self._items.append((key, row, size := size_of(row.values())))
-            self._size += size
-            self._memory.add(size)
-            if len(self._items) >= 2 * self._most:
-                yield from self._trim()
-                self._bound = self._items[-1][0]
+        before, order = self._size, self.stage.order
+        for row in rows if self._most else ():
+            key = tuple([order_of(row.get(name), descending) for name, descending in order])
+            if self._bound is None or key < self._bound:
+                self._items.append((key, row, size := size_of(row) + size_of(key)))
+                self._size += size
+        self._memory.add(self._size - before)
+        if len(self._items) > 2 * self._most:
+            yield from self._trim()
+            self._bound = self._items[-1][0]
+        yield None
 
     def _trim(self) -> Steps[None]:
         self._items = yield from sorted_in_steps(self._items, itemgetter(0), self._most)
@@ -68,9 +79,8 @@ class Ordering:
 
     def merge(self, exported: list[Any], total: int) -> Steps[None]:
         """Take over another shard's state, and its `total`."""
-        for row in exported:
-            yield from self.add(row)
-            yield None
+        for rows in batches(exported):
+            yield from self.add(rows)
         self.total += total - len(exported)
 
     def rows(self) -> Steps[list[Row]]:
@@ -83,49 +93,34 @@ class Grouping:
 
     def __init__(self, stage: Stage, memory: Allowance) -> None:
         self.stage, self._memory = stage, memory
-        self._names, self._reducers = stage.group_by or [], list(stage.reducers.values())
-        self._groups: dict[tuple[Any, ...], list[Any]] = {}
+        self._groups = Groups(stage.group_by or [], stage.reducers)
 
     @property
     def total(self) -> int:
         """The number of groups."""
-        return len(self._groups)
+        return len(self._groups.states)
 
-    def add(self, row: Row) -> Steps[None]:
-        """Take a row. Raises `CommandError` beyond the limits."""
-        self._merge(tuple(map(row.get, self._names)), [each.lift(row) for each in self._reducers])
+    def add(self, rows: list[Row]) -> Steps[None]:
+        """Take a batch of rows. Raises `CommandError` beyond the limits."""
+        self._memory.add(self._groups.add(rows))
         yield None
-
-    def _merge(self, key: tuple[Any, ...], others: list[Any]) -> None:
-        if (states := self._groups.get(key)) is None:
-            states = self._groups[key] = [None] * len(others)
-            self._memory.add(size_of(key) + size_of(others))
-        for at, other in enumerate(others):
-            if other is not None:
-                reducer, state = self._reducers[at], states[at]
-                before = len(state) if reducer.grows and state else 0
-                states[at] = other if state is None else reducer.merge(state, other)
-                if reducer.grows and len(states[at]) > before:
-                    self._memory.add(size_of(other) - size_of(()))
 
     def export(self) -> Steps[list[Any]]:
         """Its state, for `merge`."""
         yield None
-        return list(self._groups.items())
+        return list(self._groups.states.items())
 
     def merge(self, exported: list[Any], _total: int) -> Steps[None]:
         """Take over another shard's state."""
-        for key, states in exported:
-            self._merge(tuple(key), states)
+        for some in batches(exported):
+            self._memory.add(sum([self._groups.merge(tuple(key), states) for key, states in some]))
             yield None
 
     def rows(self) -> Steps[list[Row]]:
         """The result."""
         rows = []
-        for key, states in self._groups.items():
-            rows.append(row := dict(zip(self._names, key, strict=True)))
-            for (name, reducer), state in zip(self.stage.reducers.items(), states, strict=True):
-                row[name] = reducer.empty if state is None else reducer.result(state)
+        for some in batches(self._groups.states.items()):
+            rows += self._groups.rows(some)
             yield None
         return rows
 
@@ -138,12 +133,16 @@ def collector_of(stage: Stage, memory: Allowance) -> Collector:
     return Ordering(stage, memory) if stage.group_by is None else Grouping(stage, memory)
 
 
-def feed(collector: Collector, row: Row) -> Steps[None]:
-    """Pass a row through a stage. Raises `CommandError`."""
+def feed(collector: Collector, rows: list[Row]) -> Steps[None]:
+    """Pass a batch of rows through a stage. Raises `CommandError`."""
     for name, expression in collector.stage.expressions:
-        yield None
-        if name is not None:
-            row[name] = expression.evaluate(row)
-        elif not expression.evaluate(row):
-            return
-    yield from collector.add(row)
+        kept = []
+        for row in rows:
+            value = expression.evaluate(row)
+            if name is not None:
+                row[name] = value
+            if name is not None or value:
+                kept.append(row)
+            yield None
+        rows = kept
+    yield from collector.add(rows)

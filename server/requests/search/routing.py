@@ -31,7 +31,7 @@ __all__ = ["Outcome", "Router"]
 Outcome = bytes | Callable[[], Awaitable[bytes]] | None
 # A call lasts longer than its query, so that the client gets the query's own error.
 CALL_FACTOR: Final = 1.25
-_READS: Final = ("ft.search", "ft.aggregate", "ft.info", "ft._list")
+_READS: Final = ("ft.search", "ft.aggregate", "ft.info")
 _CONTEXT: Final = msgspec.msgpack.Decoder(Context)
 _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
@@ -47,7 +47,7 @@ class Router:
         self._host, self._shard, self._scheduler = host, shard, scheduler
 
     def read(self, client: Client, command: list[bytes]) -> Outcome:
-        """Begin FT.SEARCH, FT.AGGREGATE, FT.INFO or FT._LIST."""
+        """Begin FT.SEARCH, FT.AGGREGATE or FT.INFO."""
         host, options = self._host, _options_of(command)
         seconds = min(client.take_patience(host.timeout_seconds), 3600.0)
         if options is not None:

@@ -58,6 +58,7 @@ class Search:
         self._loaded = trio.Event()
         self._send, self._receive = trio.open_memory_channel[tuple[int, _Task, bytes]](math.inf)
         self.handlers = {row.name: self._handle for row, group in GROUP_OF.items() if group == "search" and not row.run}
+        self.handlers["ft._list"] = self._list
 
     # -- status
 
@@ -76,9 +77,14 @@ class Search:
     def statistics(self) -> dict[str, int]:
         """Gauges of this node's indexes."""
         indexers = [each.indexer for each in self._entries if each.indexer is not None]
+        unstarted = 0
+        with suppress(EverwriteError):  # the status must still answer
+            started = {(database_number(each.database), each.name) for each in self._entries}
+            selectable = {*map(database_number, self._host.frontend.databases)}
+            unstarted = sum(number in selectable for number, _ in index_records(self._host.store).keys() - started)
         return {
-            "search_indexes": len(self._entries),
-            "search_indexes_building": sum(each.is_scanning for each in indexers),
+            "search_indexes": len(self._entries) + unstarted,
+            "search_indexes_building": unstarted + sum(each.is_scanning for each in indexers),
             "search_indexes_failed": len(self.failures()),
             "search_documents": sum(len(each.index.live) for each in indexers),
             "search_documents_rejected": sum(len(each.index.failed) for each in indexers),
@@ -91,8 +97,6 @@ class Search:
 
     def _handle(self, client: Client, command: list[bytes]) -> object:
         if not self._host.is_upgraded():
-            if len(command) == 1:
-                return []  # FT._LIST, with which tools probe
             raise CommandError(NOT_UPGRADED)
         if self._commands is None:
             return self._later(client, partial(self._begin_first, client, command))
@@ -100,6 +104,10 @@ class Search:
         return (
             Raw(outcome) if isinstance(outcome, bytes) else LATER if outcome is None else self._later(client, outcome)
         )
+
+    def _list(self, client: Client, command: list[bytes]) -> object:
+        """Tools probe with FT._LIST, so it loads nothing. A change of the definitions waits for all live nodes."""
+        return [name for number, name in index_records(self._host.store) if number == database_number(client.database)]
 
     def _later(self, client: Client, task: _Task) -> object:
         self._send.send_nowait((client.id, task, CALLER.get()))

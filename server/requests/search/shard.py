@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
-from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import READ, User
-from everwrite.server.commands.handlers.index_catalog import arguments_in, index_records
+from everwrite.server.commands.handlers.index_catalog import arguments_in
 from everwrite.server.commands.resp.arguments import CommandError, shown
-from everwrite.server.commands.resp.resp import encode
 from everwrite.server.requests.search.definitions import parse_definition
 from everwrite.server.requests.search.execution import Execution, Subset
 from everwrite.server.requests.search.indexes import Entry, Indexes
@@ -55,9 +53,6 @@ class Shard:
     ) -> Steps[tuple[bytes | Partial, list[Hit]]]:
         """The reply, or for some partitions a part of it; and the hits. `options`: None unless it is a query."""
         indexes, whole, began = self._indexes, not context.partitions, self._indexes.clock()
-        if len(command) == 1:
-            number = database_number(database)
-            return encode([name for each, name in index_records(indexes.store) if each == number]), []
         if (entry := indexes.find(database, command[1])) is None:
             raise CommandError(f"No such index {shown(command[1])}" if options else "Unknown index name")
         check_keys(self._users(), context.user, command, database, entry.definition, READ)
@@ -66,7 +61,7 @@ class Shard:
             is_current = yield from indexes.catch_up(entry, began + context.seconds * INFO_CATCH_UP_PART)
             found = yield from statistics_of(entry, subset, is_current=is_current)
             return info_reply(entry.name, entry.definition, [found], context.protocol) if whole else found, []
-        plan, warnings = plan_of(options, entry.definition), self._check_residency(entry)
+        plan, warnings = plan_of(options, entry.definition, entry.queries), self._check_residency(entry)
         found = yield from self._search(entry, options, plan, context, subset, memory)
         found.warnings = warnings
         if (changes := indexes.changes) is not None:
@@ -131,4 +126,4 @@ def merged_reply(
     definition = parse_definition(arguments_in(partials[0].record))
     if options is None:
         return info_reply(command[1], definition, partials, protocol)
-    return (yield from reply_of(options, plan_of(options, definition), partials, protocol, memory, whole=False))
+    return (yield from reply_of(options, plan_of(options, definition, {}), partials, protocol, memory, whole=False))

@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from everwrite.bindings.access import elements
 from everwrite.bindings.json_access import Documents
 from everwrite.crdt.database_keys import client_key, database_of, database_prefix, reserved_range_end
 from everwrite.crdt.json_text import dump_json
-from everwrite.errors import JsonError, TooLargeError, WrongTypeError
-from everwrite.server.commands.resp.arguments import CommandError, shown
+from everwrite.errors import JsonError, TooLargeError
 from everwrite.server.commands.resp.resp import format_float
 from everwrite.server.requests.search.definitions import Definition, json_path
-from everwrite.server.requests.search.documents import json_expiry, json_text, key_page, read_hash
+from everwrite.server.requests.search.documents import json_expiry, json_text, key_page, load_hashes, read_hash
+from everwrite.server.requests.search.values import size_of
 
 if TYPE_CHECKING:
     from everwrite.crdt.key_map import KeyMap
@@ -23,7 +22,9 @@ if TYPE_CHECKING:
 
 __all__ = ["Projection", "Source"]
 
-RETURNED_FIELDS_MAX: Final = 100_000
+_JSON_BYTES_PER_STEP: Final = 32 << 10
+# The cost of evaluating a path.
+_PATH_BYTES: Final = 256
 
 
 class Projection:
@@ -86,38 +87,30 @@ class Source:
     def read(self, key: bytes) -> tuple[Values, int] | None:
         """The arguments of `Index.put`; None if the key is absent, or has another type."""
         stored = self.key_map.stored(self.database, key)
-        if not self.definition.json:
-            return read_hash(self.store, stored, self._schema.identifiers)
-        if (expiry_ms := json_expiry(self.store, stored)) is None:
-            return None
         try:
+            if not self.definition.json:
+                return read_hash(self.store, stored, self._schema.identifiers)
+            if (expiry_ms := json_expiry(self.store, stored)) is None:
+                return None
             return [each or None for each in self._matches(stored, self._schema.paths)], expiry_ms
         except (JsonError, TooLargeError) as error:
-            return str(error), expiry_ms
+            return str(error), 0
 
-    def load(self, key: bytes, projection: Projection) -> dict[bytes, Any] | None:
-        """The fields of a result, as bytes or None; None if the document is gone."""
-        stored = self.key_map.stored(self.database, key)
-        try:
-            return (self._load_json if self.definition.json else self._load_hash)(stored, projection)
-        except WrongTypeError:
-            return None
-
-    def _load_hash(self, stored: bytes, projection: Projection) -> dict[bytes, Any] | None:
-        fields: dict[bytes, Any] = {}
-        if projection.names:
-            if (found := read_hash(self.store, stored, projection.identifiers)) is None:
-                return None
-            fields = {name: value for name, value in zip(projection.names, found[0], strict=True) if value is not None}
-        if projection.whole:
-            if not (pairs := elements(self.store, stored, "map", b"", RETURNED_FIELDS_MAX + 1)):
-                return None
-            if len(pairs) > RETURNED_FIELDS_MAX:
-                raise CommandError(
-                    f"ERR '{shown(client_key(stored))}' has over {RETURNED_FIELDS_MAX} fields: name some"
-                )
-            fields.update(pairs)
-        return fields
+    def load(self, keys: list[bytes], projection: Projection) -> list[dict[bytes, Any] | None]:
+        """The fields of the first results, as many as suit one step. None stands for a document that is gone."""
+        if not (projection.names or projection.whole):
+            return [{} for _ in keys]
+        stored_key, database = self.key_map.stored, self.database
+        if not self.definition.json:
+            stored = [stored_key(database, key) for key in keys]
+            return load_hashes(self.store, stored, projection.identifiers, projection.names, projection.whole)
+        rows, size = [], 0
+        for key in keys:
+            exists = json_expiry(self.store, name := stored_key(database, key)) is not None
+            rows.append(self._load_json(name, projection) if exists else None)
+            if (size := size + size_of(rows[-1]) + _PATH_BYTES * len(projection.paths)) >= _JSON_BYTES_PER_STEP:
+                break
+        return rows
 
     def _load_json(self, stored: bytes, projection: Projection) -> dict[bytes, Any] | None:
         fields: dict[bytes, Any] = {}
@@ -125,8 +118,6 @@ class Source:
             for name, matches in zip(projection.names, self._matches(stored, projection.paths), strict=True):
                 if matches:
                     fields[name] = dump_json(matches) if projection.as_arrays else _json_scalar(matches[0])
-            if not fields and json_expiry(self.store, stored) is None:
-                return None
         if projection.whole:
             if (text := json_text(self.store, stored)) is None:
                 return None

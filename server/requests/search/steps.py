@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, TypeVar
 
 from everwrite.server.commands.resp.arguments import CommandError
 
-__all__ = ["RESULTS_MAX", "WAIT", "Allowance", "Steps", "sorted_in_steps", "too_many_results"]
+__all__ = ["RESULTS_MAX", "WAIT", "Allowance", "Steps", "batches", "sorted_in_steps", "too_many_results"]
 
 T = TypeVar("T")
 # Yields None where it may be suspended, and WAIT if it cannot go on yet.
@@ -46,6 +46,13 @@ class Allowance:
                 raise CommandError("OVERLOADED the node's memory for large queries is used up; try again later")
 
 
+def batches(items: Iterable[T], size: int = 128) -> Iterator[list[T]]:
+    """The items, in lists for one step each."""
+    left = iter(items)
+    while some := list(islice(left, size)):
+        yield some
+
+
 def sorted_in_steps(items: list[T], key: Callable[[T], Any], count: int) -> Steps[list[T]]:
     """The first `count` items of a stable sort."""
     if len(items) <= _RUN:
@@ -54,8 +61,8 @@ def sorted_in_steps(items: list[T], key: Callable[[T], Any], count: int) -> Step
     for start in range(0, len(items), _RUN):
         runs.append(sorted(items[start : start + _RUN], key=key)[:count])
         yield None
-    merged, found = islice(heapq.merge(*runs, key=key), count), []
-    while some := list(islice(merged, _RUN)):
+    found = []
+    for some in batches(islice(heapq.merge(*runs, key=key), count), _RUN):
         found += some
         yield None
     return found

@@ -6,11 +6,13 @@ postings to remove, so a term is gone with its last document.
 
 cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize
+from cpython.list cimport PyList_GET_ITEM
 from libc.stdint cimport uint32_t, uint64_t
 from libc.string cimport memcmp
 
 from everwrite.server.commands.resp.glob cimport glob_match
 from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.prefetch cimport prefetch_line
 
 from array import array
 
@@ -23,6 +25,7 @@ cdef object _roaring = LazyModule("pyroaring")
 cdef enum:
     GAP = 0                     # the id between the values of an array, so that no phrase spans two
     FUZZY_CHARACTERS = 64
+    PREFETCHED = 8              # documents
     WORK_PER_STEP = 200_000     # comparisons
     # Estimates of what the objects take beside their content.
     TERM_BYTES = 150
@@ -62,6 +65,39 @@ cdef inline bint _is_among(uint32_t term, const uint32_t* ascending, Py_ssize_t 
         ascending += count // 2 if ascending[count // 2] <= term else 0
         count -= count // 2
     return ascending[0] == term
+
+
+cdef inline void _prefetch_sequence(list sequences, uint32_t doc) noexcept:
+    cdef int line
+    for line in range(4):
+        prefetch_line(<const char*>PyList_GET_ITEM(sequences, doc) + 64 * line)
+
+
+cdef Py_ssize_t _count(
+    list sequences, const uint32_t* docs, Py_ssize_t doc_count, const uint32_t* terms, Py_ssize_t term_count,
+    double weight, const uint32_t* among, Py_ssize_t among_count, double* sums,
+) except -1:
+    cdef Py_ssize_t i, size, done = 0, work = 0, at = 0
+    cdef const uint32_t* sequence
+    cdef uint32_t count, first = terms[0]
+    cdef bytes packed
+    while done < doc_count and work < WORK_PER_STEP:
+        if done + PREFETCHED < doc_count:
+            _prefetch_sequence(sequences, docs[done + PREFETCHED])
+        packed, count = sequences[docs[done]], 0
+        sequence, size = _ids_in(packed), len(packed) // 4
+        if term_count == 1:
+            for i in range(size):
+                count += sequence[i] == first
+        else:
+            for i in range(size):
+                count += _is_among(sequence[i], terms, term_count)
+        while at + 1 < among_count and among[at] < docs[done]:
+            at += 1
+        sums[at] += weight * count
+        work += 16 + size
+        done += 1
+    return done
 
 
 @cython.final
@@ -202,6 +238,8 @@ cdef class Terms:
         cdef const uint32_t* sequence
         cdef uint32_t first = terms[0]
         while done < len(docs) // 4 and work < WORK_PER_STEP:
+            if done + PREFETCHED < len(docs) // 4:
+                _prefetch_sequence(self.sequences, _ids_in(docs)[done + PREFETCHED])
             packed = self.sequences[_ids_in(docs)[done]]
             sequence = _ids_in(packed)
             work += 32 + len(packed) // 4
@@ -212,19 +250,14 @@ cdef class Terms:
             done += 1
         return done
 
-    def count(self, bytes docs not None, bytes terms not None, bytearray into not None):
-        """Append to `into`, as uint32, how often each of `docs` has any of the packed, ascending term ids."""
-        cdef bytes packed, result = PyBytes_FromStringAndSize(NULL, len(docs))
-        cdef uint32_t* counts = <uint32_t*>_ids_in(result)
-        cdef const uint32_t* wanted = _ids_in(terms)
-        cdef Py_ssize_t done = 0, work = 0, wanted_count = len(terms) // 4
-        cdef uint32_t term, count
-        while done < len(docs) // 4 and work < WORK_PER_STEP:
-            packed, count = self.sequences[_ids_in(docs)[done]], 0
-            work += 16 + len(packed) // 4
-            for term in _ids_in(packed)[: len(packed) // 4 if wanted_count else 0]:
-                count += _is_among(term, wanted, wanted_count)
-            counts[done] = count
-            done += 1
-        into += result[: 4 * done]
-        return done
+    def count(self, bytes docs not None, bytes terms not None, double weight, bytes among not None, bytearray sums):
+        """Add `weight` to a document's sum for each time that it has one of the packed, ascending term ids.
+
+        `sums` has a double for each of the documents `among`, which include `docs`; both are ascending.
+        """
+        if not terms or len(sums) != 2 * len(among):
+            raise ValueError("there must be a term, and one sum for each document")
+        return _count(
+            self.sequences, _ids_in(docs), len(docs) // 4, _ids_in(terms), len(terms) // 4, weight,
+            _ids_in(among), len(among) // 4, <double*><char*>sums,
+        )

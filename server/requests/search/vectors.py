@@ -48,9 +48,10 @@ def parse_vector(field: Field, value: bytes | list[Any]) -> Array:
         vector = np.array(value, np.float64)
     else:
         raise ValueError(f"the vector is not an array of {field.dimensions} numbers")
-    with np.errstate(all="ignore"):
-        vector = vector.astype(np.float32, copy=False)
-        squared = float(vector.dot(vector))
+    if vector.dtype != np.float32:
+        with np.errstate(all="ignore"):
+            vector = vector.astype(np.float32)
+    squared = faiss.fvec_norm_L2sqr(faiss.swig_ptr(vector), len(vector))
     if not squared < _SQUARED_NORM_MAX:
         raise ValueError("the vector has a component that is NaN, infinite or too large")
     return vector * (1 / math.sqrt(squared)) if squared and field.metric == "COSINE" else vector

@@ -89,7 +89,7 @@ SCRIPTS = {
         auth x / auth default x / auth other x / auth a b c / hello 9 / hello abc / hello 3 foo / hello 2 auth default
         hello 2 setname "a b" / hello 3 auth other pw / cluster info / cluster nodes / cluster
         wait 0 0 / wait 0 100 / wait abc 0 / wait 0 abc / wait 0 -1 / wait 0
-        command count x / command foo / module list / module foo / config get save
+        command count x / command foo / module foo / config get save
         config get nosuch / config / config get / config foo / memory foo / memory usage none / memory usage
         memory usage k samples / memory usage k samples abc / memory usage k foo 1
         """,

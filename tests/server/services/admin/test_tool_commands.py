@@ -47,7 +47,7 @@ SCRIPTS = {
         client setinfo foo bar / client setinfo lib-name "a b"
         """,
     "server": """
-        role / readonly / readwrite / asking / bgsave foo / module list / acl whoami / acl users / acl cat nosuch
+        role / readonly / readwrite / asking / bgsave foo / acl whoami / acl users / acl cat nosuch
         acl getuser nobody / acl genpass 0 / acl genpass x / acl log reset / acl log / acl log x / acl foo
         acl dryrun default get k / acl dryrun default get / acl dryrun default nosuch / acl dryrun nobody get k
         waitaof 0 0 0 / waitaof 2 0 0 / waitaof 0 -1 0 / waitaof 0 0 -1 / ~ acl cat set

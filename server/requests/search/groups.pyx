@@ -1,0 +1,57 @@
+"""The table of a GROUPBY."""
+
+cimport cython
+
+from everwrite.server.requests.search.values cimport size_of
+
+__all__ = ["Groups"]
+
+
+@cython.final
+cdef class Groups:
+    """`states` has, by the values of the properties `names`, the state of each of the named `reducers`."""
+
+    cdef readonly dict states
+    cdef list names, aliases, reducers
+
+    def __cinit__(self, list names not None, dict reducers not None):
+        self.states, self.names, self.aliases, self.reducers = {}, names, list(reducers), list(reducers.values())
+
+    def add(self, list rows not None):
+        """Reduce rows. Returns by about how many bytes the table has grown."""
+        cdef Py_ssize_t growth = 0
+        cdef list lifts = [each.lift for each in self.reducers]
+        cdef dict row
+        for row in rows:
+            growth += self.merge(tuple([row.get(name) for name in self.names]), [lift(row) for lift in lifts])
+        return growth
+
+    cpdef Py_ssize_t merge(self, tuple key, list others) except -1:
+        """As `add`, for an item of other `states`."""
+        cdef list states = self.states.setdefault(key, others)
+        cdef Py_ssize_t at, before, growth = 0
+        if states is others:
+            return size_of(key) + size_of(others)
+        for at in range(len(states)):
+            reducer, state, other = self.reducers[at], states[at], others[at]
+            if state is None:
+                states[at] = other
+                growth += size_of(other) - size_of(None)
+            elif other is not None:
+                before = len(state) if reducer.grows else -1
+                states[at] = reducer.merge(state, other)
+                if before >= 0 and before < len(states[at]):
+                    growth += size_of(other) - size_of(None)
+        return growth
+
+    def rows(self, list items not None):
+        """The results for some items of `states`."""
+        cdef list rows = []
+        cdef dict row
+        cdef Py_ssize_t at
+        for key, states in items:
+            row = {self.names[at]: key[at] for at in range(len(self.names))}
+            for at, reducer in enumerate(self.reducers):
+                row[self.aliases[at]] = reducer.empty if states[at] is None else reducer.result(states[at])
+            rows.append(row)
+        return rows

@@ -1,0 +1,55 @@
+"""The values in results: bytes, floats, sequences of them, and None for a missing one."""
+
+from libc.math cimport fabs, floor, isnan
+from libc.stdint cimport int64_t
+from libc.stdio cimport snprintf
+
+from typing import Any
+
+from everwrite.server.commands.resp.resp import parse_float
+
+__all__ = ["Row", "as_number", "as_text", "order_of", "size_of"]
+
+Row = dict[bytes, Any]
+cdef bytes _INVERTED = bytes(range(255, -1, -1))
+
+
+def as_number(value):
+    """A number, or a text that spells one; otherwise None."""
+    return value if type(value) is float else parse_float(value.strip()) if type(value) is bytes else None
+
+
+cpdef as_text(value):
+    """A value as replies have it: numbers are text, with 12 significant digits unless they are integers."""
+    cdef char text[32]
+    cdef double number
+    if type(value) is not float:
+        return [as_text(each) for each in value] if isinstance(value, (list, tuple)) else value
+    number = value
+    if number == floor(number) and fabs(number) < 9e18:
+        return b"%d" % <int64_t>number
+    return b"nan" if isnan(number) else text[: snprintf(text, sizeof(text), b"%.12g", number)]
+
+
+def order_of(value, bint descending):
+    """A key for an ascending sort: numbers, then texts, then all else."""
+    if type(value) is float and not isnan(<double>value):
+        return 0, -value if descending else value
+    if type(value) is bytes:
+        # The terminator puts a text after those that begin with it.
+        return 1, value.replace(b"\0", b"\0\1").translate(_INVERTED) + b"\xff\xff" if descending else value
+    return 2, 0.0
+
+
+cpdef Py_ssize_t size_of(value) except -1:
+    """An estimate of the memory that a value takes, or a row, or a sequence of them."""
+    cdef Py_ssize_t size = 48
+    if type(value) is bytes:
+        return size + len(<bytes>value)
+    if type(value) is dict:
+        for name, each in (<dict>value).items():
+            size += size_of(name) + size_of(each)
+    elif isinstance(value, (list, tuple)):
+        for each in value:
+            size += size_of(each)
+    return size

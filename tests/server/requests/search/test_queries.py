@@ -1,0 +1,161 @@
+"""Queries amid writes, under ACLs and residency rules, and at their limits."""
+
+import itertools
+
+import pytest
+import trio
+
+from everwrite.bindings import access
+from everwrite.crdt.key_filter import KeyFilter
+from everwrite.server.commands.auth.rules import User, apply_rules
+from everwrite.server.commands.resp.arguments import CommandError
+from everwrite.server.requests.search import execution
+from everwrite.server.requests.search.scheduler import TIMED_OUT, Scheduler
+from everwrite.server.requests.search.steps import WAIT, Allowance
+from tests.support.search import finish, keys_in
+
+
+@pytest.mark.parametrize("indexed", [False, True])
+def test_a_write_between_any_two_steps_gives_the_answer_before_or_after_it(searcher, indexed):
+    searcher.create("SCHEMA g TAG n NUMERIC")
+    answers = set()
+    for pause in itertools.count():
+        for number, (key, tag) in enumerate(zip("abcde", "xxyxx", strict=True)):
+            searcher.hset(key, g=tag, n=number)
+        searcher.keys()
+        query = searcher.steps("FT.SEARCH", "i", "@g:{x}|@g:{y}", "SORTBY", "n", "LIMIT", 0, 3)
+        if len([*itertools.islice(query, pause)]) < pause:
+            break
+        access.delete(searcher.store, b"a")
+        searcher.hset("b", g="other")
+        searcher.hset("c", g="x")
+        if indexed:
+            searcher.settle()
+        answers.add(" ".join(each["id"] + each["extra_attributes"]["g"] for each in finish(query)["results"]))
+    assert answers == {"ax bx cy", "cx dx ex"}
+
+
+def test_a_query_fails_if_its_index_is_dropped(searcher):
+    searcher.create("SCHEMA g TAG")
+    searcher.hset("k", g=1)
+    searcher.keys()
+    next(query := searcher.steps("FT.SEARCH", "i", "@g:{1}"))
+    searcher.indexes.follow({})
+    searcher.settle()
+    with pytest.raises(CommandError, match="dropped"):
+        finish(query)
+
+
+def test_a_cached_query_follows_its_parameters_and_options(searcher):
+    searcher.create("SCHEMA g TAG t TEXT u TEXT")
+    searcher.hset("a", g=1, t="dogs")
+    searcher.hset("b", g=2, u="dog")
+    assert [searcher.keys("@g:{$g}", "PARAMS", 2, "g", each) for each in (1, 2)] == [["a"], ["b"]]
+    options = [(), ("VERBATIM",), ("INFIELDS", 1, "t"), ("INKEYS", 2, "b", "c"), ()]
+    assert ["".join(searcher.keys("dog", *each)) for each in options] == ["ab", "b", "a", "b", "ab"]
+
+
+@pytest.mark.parametrize(
+    ("rules", "allowed"),
+    [
+        ("+@search ~d*", True),
+        ("+@read %R~d:* ~d2:*", True),
+        ("+@search ~[a-e]?*", True),
+        ("(+@search ~* db=0)", True),
+        ("+@search ~d:*", False),
+        ("+@search ~d: ~d2:", False),
+        ("+@search ~d:1* ~d2:*", False),
+        ("+@search ~*:", False),
+        ("+@search %W~*", False),
+        ("+@search (+get ~*)", False),
+        ("+@search (+@search ~* db=1)", False),
+        ("+@search ~d2:* ~d[:*", False),
+    ],
+)
+def test_a_user_needs_all_keys_of_an_index(searcher, rules, allowed):
+    searcher.create("PREFIX 2 d: d2: SCHEMA g TAG")
+    searcher.users[b"u"] = apply_rules(User(b""), rules.encode().split())
+    for command in ("FT.SEARCH i *", "FT.AGGREGATE i *", "FT.INFO i"):
+        if allowed:
+            assert searcher.run(*command.split(), user=b"u")
+        else:
+            with pytest.raises(CommandError, match="NOPERM User u"):
+                searcher.run(*command.split(), user=b"u")
+
+
+def test_barred_keys_are_never_found(searcher):
+    searcher.create("PREFIX 1 d: SCHEMA g TAG")
+    searcher.hset("d:eu:1", g=1)
+    searcher.hset("d:us:1", g=1)
+
+    def bar(prefix):
+        searcher.gate.barred = KeyFilter([prefix], [], lambda _number, _tag, each: each == prefix)
+        reply = searcher.run("FT.SEARCH", "i", "*")
+        return keys_in(reply), searcher.run("FT.INFO", "i")["num_docs"], len(reply["warning"])
+
+    assert bar(b"d:eu:") == (["d:us:1"], 1, 1)
+    assert bar(b"e") == (["d:eu:1", "d:us:1"], 2, 0)
+    with pytest.raises(CommandError, match="RESIDENCY"):
+        bar(b"d")
+    searcher.gate.explain = lambda *_: "LOADING still copying"
+    with pytest.raises(CommandError, match="LOADING"):
+        bar(b"d:eu:")
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (("(" * 65 + "x" + ")" * 65,), "nested 64 levels"),
+        (("-" * 65 + "x",), "nested 64 levels"),
+        (("x " * 5000,), "4096 terms"),
+        (("@g:{" + "x|" * 5000 + "x}",), "4096 terms"),
+        (("x" * 300_000,), "262144 bytes"),
+        (("@gg:{x}",), "Unknown field 'gg'"),
+        (("@g:[1 2]",), "'g' is TAG"),
+        (("@g:{x",), "offset 5"),
+        (("*", "HIGHLIGHT"), "'HIGHLIGHT'"),
+        (("*", "LIMIT", 0, "x"), "LIMIT: 'x'"),
+        (("*", "LIMIT", 0), "LIMIT: one is"),
+        (("*", "LIMIT", 1, 2), "may rank or return"),
+        (("@g:{$p}",), "No such parameter 'p'"),
+    ],
+)
+def test_an_error_names_its_cause(searcher, monkeypatch, words, error):
+    monkeypatch.setattr(execution, "RESULTS_MAX", 2)
+    searcher.create("SCHEMA g TAG t TEXT")
+    for key in "abc":
+        searcher.hset(key, g=1)
+    with pytest.raises(CommandError, match=error):
+        searcher.run("FT.SEARCH", "i", *words)
+
+
+def test_only_large_queries_pay_for_a_full_pool():
+    pool = Allowance(most=4 << 20)
+    Allowance(pool).add(4 << 20)
+    Allowance(pool).add(1000)
+    with pytest.raises(CommandError, match="OVERLOADED"):
+        Allowance(pool).add(1 << 20)
+    with pytest.raises(CommandError, match="more than 4 MiB"):
+        Allowance(pool).add(5 << 20)
+
+
+@pytest.mark.trio
+async def test_an_endless_query_lets_others_pass_and_ends_with_its_client_or_time(nursery):
+    scheduler, gone, ended = Scheduler(1 << 20), trio.Event(), trio.Event()
+    nursery.start_soon(scheduler.run)
+
+    def endless(memory):
+        memory.add(100)
+        yield from itertools.repeat(None)
+
+    def short(_memory):
+        yield WAIT
+        return b"+OK\r\n"
+
+    assert scheduler.submit(endless, 600, lambda _: ended.set(), gone.is_set) is None
+    assert await scheduler.result(short, 600) == b"+OK\r\n"
+    assert await scheduler.result(endless, 0.01) == TIMED_OUT
+    assert scheduler.memory.used == 100
+    gone.set()
+    await ended.wait()
+    assert scheduler.memory.used == 0
