@@ -45,7 +45,7 @@ cdef class Cursor:
         return self.buffer_offset + self.at
 
     cdef bint _fill(self, uint64_t size) except -1:
-        """Whether `size` bytes are available. The buffer grows with the data, never with the size that is claimed."""
+        """Whether `size` bytes are available. The buffer grows with the data, never with the declared size."""
         cdef uint64_t held = len(self.buffer) - self.at
         if held >= size or self.buffer_only:
             return held >= size

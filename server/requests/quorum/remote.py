@@ -31,7 +31,7 @@ from everwrite.server.requests.quorum.node_choice import NodeChoice
 from everwrite.server.requests.quorum.outbound import Outbound
 from everwrite.server.requests.quorum.pending_calls import FIRST_CALL, PendingCalls
 from everwrite.server.requests.quorum.rpc import Outcome, Server, no_answer, not_done, seconds_until
-from everwrite.server.requests.reactor.callers import caller_in, sole_caller
+from everwrite.server.requests.reactor.callers import CallerRuns, sole_caller
 
 if TYPE_CHECKING:
     from everwrite.server.replication.leadership.commit_gate import Awaited
@@ -347,7 +347,7 @@ class Remote:
     async def _serve_call(
         self, forward: Forward, answer: Callable[[bytes, bool, str], object], arrived_at: float
     ) -> None:
-        CALLER.set(caller_in(forward.callers))
+        CALLER.set(CallerRuns(forward.callers).at())
         seconds = max(0.0, forward.timeout_ms / 1000 - (trio.current_time() - arrived_at))
         with _Reply(answer) as reply, trio.move_on_after(seconds):
             data = await self.servers[forward.kind](forward.requests, seconds)

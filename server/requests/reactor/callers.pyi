@@ -1,10 +1,14 @@
-from typing import final
+from typing import Self, final
 
 from everwrite.server.requests.connections.client import Client
 
-__all__ = ["Callers", "caller_in", "sole_caller"]
+__all__ = ["CallerRuns", "Callers", "sole_caller"]
 
-def caller_in(runs: bytes, tail: int = 0) -> bytes: ...
+@final
+class CallerRuns:
+    def __new__(cls, runs: bytes) -> Self: ...
+    def at(self, tail: int = 0) -> bytes: ...
+
 def sole_caller(caller: bytes, node: bytes = b"") -> bytes: ...
 
 @final

@@ -15,7 +15,7 @@ from everwrite.util.coding cimport (
     put_u8, put_varint, reader_left, reader_of, slice_of,
 )
 
-__all__ = ["Callers", "caller_in", "sole_caller"]
+__all__ = ["CallerRuns", "Callers", "sole_caller"]
 
 cdef enum:
     CALLER_PART_BYTES_MAX = 128     # of a name or a user
@@ -47,25 +47,46 @@ cdef int _put_own_caller(Buffer* out, Connections connections, uint64_t id, Slic
     return 0
 
 
-cdef Slice _caller_at(Slice runs, uint64_t tail) noexcept nogil:
-    cdef Reader reader = reader_of(runs)
-    cdef Slice found = slice_of(NULL, 0), caller
-    cdef uint64_t start
-    cdef bint first = True
-    while reader_left(&reader):
-        start = get_varint(&reader)
-        caller = get_slice(&reader)
-        if reader.failed or (tail == 0 and not first):
-            return slice_of(NULL, 0)
-        if start < tail and not first:
-            break
-        found, first = caller, False
-    return found
+@cython.final
+cdef class CallerRuns:
+    """The callers of a batch. Lookups in the order of its commands read each run once."""
 
+    def __cinit__(self, bytes runs not None):
+        self.runs = runs
 
-def caller_in(bytes runs not None, uint64_t tail=0):
-    """The caller of the command at a tail of a batch. Empty if the runs are malformed, or do not tell."""
-    return slice_bytes(_caller_at(bytes_slice(runs), tail))
+    def at(self, uint64_t tail=0):
+        """The caller of the command at a tail. Empty if the runs are malformed, or do not tell."""
+        return slice_bytes(self.find(tail))
+
+    cdef Slice find(self, uint64_t tail) noexcept:
+        cdef Reader ahead
+        cdef Slice caller
+        cdef uint64_t start
+        cdef bint first = not 0 < tail <= self.found_start
+        if first:
+            self.reader, self.found, self.found_start = reader_of(bytes_slice(self.runs)), slice_of(NULL, 0), 0
+        ahead = self.reader
+        while reader_left(&ahead):
+            start = get_varint(&ahead)
+            caller = get_slice(&ahead)
+            if ahead.failed or (tail == 0 and not first):
+                return slice_of(NULL, 0)
+            if start < tail and not first:
+                break
+            self.reader, self.found, self.found_start, first = ahead, caller, start, False
+        return self.found
+
+    cdef size_t tail_of(self, const Slot* slot) noexcept:
+        """The tail of a command that the batch's virtual connection has forwarded."""
+        while self.slot != NULL and self.slot != slot:
+            self.slot_tail -= self.slot.size
+            self.slot = self.slot.next
+        if self.slot == NULL:
+            self.slot, self.slot_tail = slot, input_waiting(slot.connection).size
+            while slot != NULL:
+                self.slot_tail += slot.size
+                slot = slot.next
+        return self.slot_tail
 
 
 def sole_caller(bytes caller not None, bytes node=b""):
@@ -100,6 +121,7 @@ cdef class Callers:
         cdef Slice caller
         cdef size_t i, tail = 0
         cdef int failed = 0
+        cdef dict known = {}
         if batch == NULL:
             return b""
         buffer_init(&runs)
@@ -112,14 +134,14 @@ cdef class Callers:
                 c = slot.connection
                 if c != NULL and c.batch.token:
                     # A relayed batch has several clients.
-                    tail = tail - previous.size if previous != NULL and previous.next == slot else _tail_of(slot)
+                    tail = self._runs_of(c.batch.token, c.batch.loops, known).tail_of(slot)
                 elif previous != NULL and previous.connection == c:
                     continue
                 previous, text.size = slot, 0
                 if put_bytes(&text, bytes_slice(node).data, len(node)):
                     return b""
                 if c != NULL:
-                    self._put_caller(&text, c, tail)
+                    self._put_caller(&text, c, tail, known)
                 caller = slice_of(text.data, text.size)
                 if text.size == <size_t>len(node) or text.data[len(node)] != c' ':
                     caller = slice_of(text.data + len(node), text.size - len(node))
@@ -151,45 +173,37 @@ cdef class Callers:
             tail = tail_at(c, c.parser.args[0].data)
         buffer_init(&text)
         try:
-            self._put_caller(&text, c, tail)
+            self._put_caller(&text, c, tail, {})
             return slice_bytes(buffer_slice(&text))
         finally:
             buffer_free(&text)
 
-    cdef tuple take_note(self, Reader* reader):
+    cdef tuple take_note(self, Reader* reader, dict known):
         cdef uint64_t token = get_varint(reader), id
         cdef Buffer text
         cdef Slice address
         if token:
-            runs = self._runs_of(token, get_u8(reader))
+            runs = self._runs_of(token, get_u8(reader), known)
             return runs, get_varint(reader)
         id = get_varint(reader)
         address = get_slice(reader)
         buffer_init(&text)
         try:
             _put_own_caller(&text, self.connections, id, address, get_slice(reader))
-            return sole_caller(slice_bytes(buffer_slice(&text))), 0
+            return CallerRuns(sole_caller(slice_bytes(buffer_slice(&text)))), 0
         finally:
             buffer_free(&text)
 
-    cdef bytes _runs_of(self, uint64_t token, bint loops):
-        return self.of_batch(token, b"") if loops else self.served.get(token, b"")
+    cdef CallerRuns _runs_of(self, uint64_t token, bint loops, dict known):
+        if (runs := known.get((token, loops))) is None:
+            known[token, loops] = runs = CallerRuns(self.of_batch(token, b"") if loops else self.served.get(token, b""))
+        return runs
 
-    cdef int _put_caller(self, Buffer* out, const Connection* c, size_t tail) except -1:
+    cdef int _put_caller(self, Buffer* out, const Connection* c, size_t tail, dict known) except -1:
         cdef Slice caller
         if c.batch.token == 0:
             return _put_own_caller(out, self.connections, c.id, _peer_of(c), buffer_slice(&c.session.user))
-        runs = self._runs_of(c.batch.token, c.batch.loops)
-        caller = _caller_at(bytes_slice(runs), tail)
+        caller = self._runs_of(c.batch.token, c.batch.loops, known).find(tail)
         if put_bytes(out, caller.data, caller.size):
             raise MemoryError("out of memory")
         return 0
-
-
-cdef size_t _tail_of(const Slot* slot) noexcept nogil:
-    """The tail of a forwarded command in the batch from which its virtual connection has taken it."""
-    cdef size_t tail = input_waiting(slot.connection).size
-    while slot != NULL:
-        tail += slot.size
-        slot = slot.next
-    return tail

@@ -2,13 +2,13 @@ from collections.abc import Callable
 from typing import Final, final
 
 from everwrite.server.requests.connections.client import Client
-from everwrite.server.requests.reactor.callers import Callers
+from everwrite.server.requests.reactor.callers import CallerRuns, Callers
 
 @final
 class CommandStats:
     slow_ns: int
     monitored: bool
-    watchers: Final[list[Callable[[bytes, bool, int, bytes, int, int, int], object]]]
+    watchers: Final[list[Callable[[bytes, bool, int, CallerRuns, int, int, int], object]]]
     @property
     def callers(self) -> Callers: ...
     def take_key_callers(self) -> list[tuple[bytes, bytes]]: ...

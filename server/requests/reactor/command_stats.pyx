@@ -21,7 +21,6 @@ from everwrite.util.coding cimport (
 import logging
 
 from everwrite.server.commands.handlers.command_table import TABLE
-from everwrite.server.requests.reactor.callers import caller_in
 
 cdef enum:
     KEY_CALLERS_MAX = 8192
@@ -87,20 +86,21 @@ cdef class CommandStats:
     cdef int deliver(self) except -1:
         cdef Buffer reports = self.reports
         cdef Reader reader = reader_of(buffer_slice(&reports))
+        cdef dict known = {}
         buffer_init(&self.reports)
         try:
             while reader_left(&reader):
                 text = slice_bytes(get_slice(&reader))
                 has_contexts = bool(get_u8(&reader))
                 database = get_u8(&reader)
-                runs, tail = self.callers.take_note(&reader)
+                runs, tail = self.callers.take_note(&reader, known)
                 at_ns = get_u64(&reader)
                 nanoseconds = <int64_t>get_u64(&reader)
                 if nanoseconds != REPORT_DRAWN:
                     for watcher in self.watchers:
                         watcher(text, has_contexts, database, runs, tail, at_ns, nanoseconds)
                 elif len(self.key_callers) < KEY_CALLERS_MAX:
-                    _note_key_callers(self.key_callers, text, caller_in(runs, tail))
+                    _note_key_callers(self.key_callers, text, runs.at(tail))
         except Exception:
             logging.getLogger("everwrite.frontend").exception("a command could not be reported")
         finally:

@@ -18,7 +18,7 @@ from everwrite.server.commands.resp.arguments import OK, CommandError, integer, 
 from everwrite.server.commands.resp.resp import Error, RespParser, Verbatim, encode
 from everwrite.server.common.util.callers import CALLER, Caller
 from everwrite.server.common.util.stalls import CAUSES, STALL_MS, Stalls
-from everwrite.server.requests.reactor.callers import caller_in
+from everwrite.server.requests.reactor.callers import CallerRuns
 from everwrite.server.services.admin.parameters import LONG_MAX, Parameters, parse_number
 
 if TYPE_CHECKING:
@@ -250,12 +250,12 @@ class Diagnostics:
             self._note_slow(words, time.time_ns(), nanoseconds, Caller.parse(CALLER.get()))
 
     def _report(
-        self, text: bytes, has_contexts: bool, database: int, runs: bytes, tail: int, at_ns: int, nanoseconds: int
+        self, text: bytes, has_contexts: bool, database: int, runs: CallerRuns, tail: int, at_ns: int, nanoseconds: int
     ) -> None:
         for command in RespParser().feed(text):
             # A context begins with the database id, a varint whose lowest bits are the number.
             selected, words = (database_number(command[0][0]), command[1:]) if has_contexts else (database, command)
-            caller = Caller.parse(caller_in(runs, tail))
+            caller = Caller.parse(runs.at(tail))
             if nanoseconds >= 0:
                 self._note_slow(words, at_ns, nanoseconds, caller)
             else:
