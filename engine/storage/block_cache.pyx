@@ -6,7 +6,7 @@ from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcpy
 
 from everwrite.fs.files cimport Files, set_errno
-from everwrite.storage.block_pool cimport block_new, block_pool_new, block_weight
+from everwrite.storage.block_pool cimport block_new, block_pool_new, block_pool_rests, block_weight
 from everwrite.storage.table_format cimport (
     BLOCK_STORED,
     BLOCK_TARGET,
@@ -49,6 +49,7 @@ cdef enum:
     # Beyond so many cached bytes only every WARM_BLOCKS-th miss loads its neighbours, so a miss costs two blocks on
     # average. Filling a large cache at once would take more CPU time than the requests leave.
     WARM_EAGER_BYTES = 4 << 20
+    GROW_EAGER_BYTES = 16 << 20        # beyond this, the cache grows only while its pool does not rest
 
 cdef extern from *:
     """
@@ -149,6 +150,11 @@ cdef inline void _sweep_closed(BlockCache cache) noexcept nogil:
             cache.hand += 1
 
 
+cdef inline bint _defers_growth(BlockCache cache) noexcept nogil:
+    """A miss that the page cache serves can cost less than the page fault for keeping its block."""
+    return cache.bytes > GROW_EAGER_BYTES and block_pool_rests(cache.pool)
+
+
 cdef void _warm(BlockCache cache, Table* table, size_t number, int status) noexcept nogil:
     """Load the neighbours of a block that was missed, if the whole table would fit. Never waits for the device.
 
@@ -158,7 +164,7 @@ cdef void _warm(BlockCache cache, Table* table, size_t number, int status) noexc
     if cache.bypass or cache.passing or table.mapped != NULL or cache.bytes + cache.reserved + table.size > cache.limit:
         return
     if status == Status.OK:
-        if cache.bytes > WARM_EAGER_BYTES and cache.misses % WARM_BLOCKS:
+        if cache.bytes > WARM_EAGER_BYTES and (cache.misses % WARM_BLOCKS or _defers_growth(cache)):
             return
     elif status != Status.WOULD_BLOCK or errno != EAGAIN or cache.bytes <= WARM_EAGER_BYTES:
         return
@@ -431,6 +437,8 @@ cdef class BlockCache:
             return
         if self.has_room():
             _sweep_closed(self)
+            if _defers_growth(self):
+                self._evict()
         while self.count > 0 and self.bytes + self.reserved + weight > self.limit:
             self._evict()
         if self.bytes + self.reserved + weight > self.limit:

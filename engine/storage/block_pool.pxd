@@ -20,6 +20,7 @@ cdef struct BlockPool:
     void* free_frames                  # linked through their first words
     void* slabs                        # linked through their first words
     size_t slab_at                     # frames of the newest slab that were handed out
+    uint64_t grow_at_ns                # monotonic; see `block_pool_rests`
 
 
 cdef BlockPool* block_pool_new() noexcept nogil                         # NULL when out of memory
@@ -27,3 +28,5 @@ cdef BlockPool* block_pool_new() noexcept nogil                         # NULL w
 cdef Block* block_new(BlockPool* pool, uint64_t offset, size_t size) noexcept nogil
 # Bytes that a block with so much content takes.
 cdef size_t block_weight(size_t size) noexcept nogil
+# Whether the owner should reuse frames for now, because faulting in new ones has used up its share of the time.
+cdef bint block_pool_rests(BlockPool* pool) noexcept nogil

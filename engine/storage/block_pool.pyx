@@ -6,6 +6,7 @@ from libc.stdlib cimport calloc, free
 from everwrite.storage.table_format cimport LINE_SIZE, Block
 from everwrite.util.pins cimport counted_hold, counted_init, counted_release
 from everwrite.util.threads cimport (
+    ew_monotonic_ns,
     pthread_mutex_destroy,
     pthread_mutex_init,
     pthread_mutex_lock,
@@ -37,6 +38,9 @@ cdef enum:
     FRAME = 4224
     SLAB = 2 << 20
     SLAB_FRAMES = SLAB // FRAME
+    # Times the duration of a slab's page fault: 0.1 ms on hardware, but many milliseconds in some virtual machines.
+    GROWTH_REST = 15
+    FAULT_NS_MAX = 10_000_000          # a longer one was preempted
     READ_ROOM = 8                      # an entry of the index is read as a word, and may be the last of its block
 
 
@@ -65,6 +69,7 @@ cdef BlockPool* block_pool_new() noexcept nogil:
 cdef void* _take_frame(BlockPool* pool) noexcept nogil:
     cdef void* frame = NULL
     cdef void* slab
+    cdef uint64_t began
     pthread_mutex_lock(&pool.mutex)
     if pool.free_frames != NULL:
         frame = pool.free_frames
@@ -74,7 +79,9 @@ cdef void* _take_frame(BlockPool* pool) noexcept nogil:
             slab = ew_frame_memory(SLAB, SLAB)
             if slab != NULL:
                 ew_frame_pages(slab, SLAB)
+                began = ew_monotonic_ns()
                 (<void**>slab)[0] = pool.slabs
+                pool.grow_at_ns = began + (GROWTH_REST + 1) * min(ew_monotonic_ns() - began, <uint64_t>FAULT_NS_MAX)
                 pool.slabs = slab
                 pool.slab_at = 1
         if pool.slab_at < SLAB_FRAMES:
@@ -82,6 +89,12 @@ cdef void* _take_frame(BlockPool* pool) noexcept nogil:
             pool.slab_at += 1
     pthread_mutex_unlock(&pool.mutex)
     return frame
+
+
+cdef bint block_pool_rests(BlockPool* pool) noexcept nogil:
+    if pool.grow_at_ns and pool.grow_at_ns <= ew_monotonic_ns():
+        pool.grow_at_ns = 0
+    return pool.grow_at_ns != 0
 
 
 cdef void _block_drop(void* memory) noexcept nogil:
