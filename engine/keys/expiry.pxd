@@ -1,5 +1,6 @@
 """The removal of expired keys."""
 
+cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector
@@ -15,10 +16,20 @@ cdef struct ReapBound:
     const Vector* seen     # must cover the update that set the TTL; NULL: there is no other replica
 
 
+@cython.final
+cdef class ReapScan:
+    cdef Buffer cursor     # the index entry to resume at; empty: the front
+    cdef int waiting       # keys before it that could not be removed yet
+    cdef int64_t next_look  # when to look at these again
+    cdef bint has_removed
+    cdef readonly bint unfinished
+
+
 # Remove expired keys until they and their elements number `limit` or more. Without a `bound` all expired keys qualify.
 # With `defer_foreign`, a key whose TTL another store set is left to that store for a minute.
-# Returns the work done; less than `limit` means that nothing else can be removed now.
-cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign) noexcept nogil
+# Returns the work done; less than `limit` means that nothing else can be removed now, unless `scan` is unfinished.
+# With a `scan`, it also looks at only about `limit` keys.
+cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign, ReapScan scan) noexcept nogil
 # As `op_reap`, with a bound that holds only for some keys: the `chosen` ones or, with None, the strings that this store
 # created with their TTL after the timestamp `created_after`. It goes on at the index entry `cursor`, which is empty at
 # first, and returns the number of entries that it passed.

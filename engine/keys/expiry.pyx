@@ -1,5 +1,6 @@
 """The removal of expired keys and fields; see expiry.pxd."""
 
+cimport cython
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, vector_covers, vector_get
@@ -20,7 +21,20 @@ from everwrite.util.status cimport Status, fault_corrupt
 cdef enum Reaping:
     FOREIGN_GRACE_MS = 60000
     FOREIGN_LOOKS = 16           # keys passed over for each that may be removed
+    SCAN_WAITING_MAX = 16000     # keys passed over by all steps of a scan
+    RESCAN_MS = 1000
     FIELDS_BYTES = 1 << 20       # of one change that removes fields
+
+
+@cython.final
+cdef class ReapScan:
+    """Where `Store.reap_expired` resumes, so that small steps get past keys that wait for other stores."""
+
+    def __cinit__(self):
+        buffer_init(&self.cursor)
+
+    def __dealloc__(self):
+        buffer_free(&self.cursor)
 
 
 cdef bint reap_due(Keyspace keys) noexcept nogil:
@@ -124,7 +138,17 @@ cdef int _remove_any_size(Keyspace keys, Slice key, bint stable) noexcept nogil:
     return status
 
 
-cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign) noexcept nogil:
+cdef void _pause_scan(Keyspace keys, ReapScan scan, Buffer* last, int64_t now) noexcept nogil:
+    """Decide how a scan goes on after a full step, which has ended with the index entry `last`."""
+    if scan.waiting >= SCAN_WAITING_MAX and not scan.has_removed:
+        keys.next_deadline = now + RESCAN_MS
+        return
+    if 0 < scan.waiting < SCAN_WAITING_MAX:
+        scan.cursor, last[0] = last[0], scan.cursor
+    scan.unfinished, keys.next_deadline = True, min(keys.next_deadline, now)
+
+
+cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign, ReapScan scan) noexcept nogil:
     cdef LsmIterator* it
     cdef Buffer due
     cdef Slice stored
@@ -134,8 +158,9 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     cdef int64_t next_look = INT64_MAX
     cdef int64_t first_left = INT64_MAX
     cdef int64_t retry_ms = INT64_MAX
-    cdef int looked = 0
-    cdef int removed = 0
+    cdef int64_t looks_max = <int64_t>limit * FOREIGN_LOOKS if scan is None else <int64_t>limit + 1
+    cdef bint resumes = scan is not None and scan.cursor.size > 0
+    cdef int looked = 0, removed = 0, waiting = 0, removed_before
     cdef int status
     cdef int i
     if keys.errors.failed:
@@ -144,8 +169,12 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     if it == NULL:
         return Status.ERR_MEMORY
     buffer_init(&due)
-    # Not from the beginning: what was removed there stands in the way until all tables are merged.
-    status = put_expiry_key(&due, keys.first_deadline, empty_slice())
+    if resumes:
+        status = put_bytes(&due, scan.cursor.data, scan.cursor.size)
+        next_look, first_left = scan.next_look, keys.first_deadline
+    else:
+        # Not from the beginning: what was removed there stands in the way until all tables are merged.
+        status = put_expiry_key(&due, keys.first_deadline, empty_slice())
     if status == 0:
         status = keys.lsm.seek(it, buffer_slice(&due))
     while status > 0:
@@ -154,15 +183,16 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
         if deadline == 0:
             break
         if deadline > before or removed >= limit:
-            next_look = min(next_look, deadline)
+            if deadline > before or scan is None:
+                next_look = min(next_look, deadline)
             first_left = min(first_left, deadline)
             break
-        if looked == limit * FOREIGN_LOOKS:
+        if looked == looks_max:
             # Keys that other regions are about to remove fill the front of the index: look again in a second.
-            next_look = now + 1000
+            next_look = now + RESCAN_MS if scan is None else min(next_look, now + RESCAN_MS)
             first_left = min(first_left, deadline)
             break
-        looked += 1
+        looked, removed_before = looked + 1, removed
         due.size = 0
         status = put_bytes(&due, stored.data, stored.size)
         if status == 0:
@@ -189,14 +219,23 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
             for i in range(keys.head.collection_count):
                 removed += <int>min(keys.head.collections[i].count, 1 << 20)
             status = _remove_any_size(keys, indexed_key(buffer_slice(&due)), bound != NULL)
+        waiting += removed == removed_before
         if status >= 0:
             status = keys.lsm.next(it)
     keys.lsm.iterator_free(it)
+    if status >= 0:
+        keys.next_deadline, keys.first_deadline = next_look, first_left
+    if scan is not None:
+        scan.waiting = waiting + resumes * scan.waiting
+        scan.has_removed = removed > 0 or (resumes and scan.has_removed)
+        # Replicated writes may add keys behind the cursor.
+        scan.next_look = min(next_look, now + RESCAN_MS)
+        scan.cursor.size, scan.unfinished = 0, False
+        if status >= 0 and (removed >= limit or looked == looks_max):
+            _pause_scan(keys, scan, &due, now)
     buffer_free(&due)
     if status < 0:
         return status
-    keys.next_deadline = next_look
-    keys.first_deadline = first_left
     # Keys that wait for the bound are looked at again on every call, so they must not count as work.
     return max(looked, removed) if bound == NULL else removed
 

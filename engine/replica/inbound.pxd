@@ -28,6 +28,7 @@ cdef class Receiver:
     cdef ForeignRanges foreign
     cdef LargeJoins joins
     cdef DecodedBatch decoded           # None, or one that was decoded ahead, and that `apply_batch` may get next
+    cdef bint met_disk                  # a batch has waited for a disk read; its reader resets it
 
     # As the methods of `Store`.
     cdef object apply_batch(self, bytes batch, waived)

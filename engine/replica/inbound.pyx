@@ -20,6 +20,7 @@ from everwrite.keys.fast_path cimport join_quick
 from everwrite.keys.growth_guard cimport adds_data
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards
+from everwrite.replica.batch_prefetch cimport PREFETCHED_GROUPS, prefetch_groups
 from everwrite.replica.decoded_batch cimport DecodedBatch, is_claim_batch, validate_batch
 from everwrite.replica.dependencies cimport cut_at_dependency
 from everwrite.replica.foreign_ranges cimport ForeignRange, foreign_add
@@ -28,15 +29,12 @@ from everwrite.replica.horizon cimport Settler
 from everwrite.replica.large_join cimport LargeJoins
 from everwrite.replica.stable_guards cimport StableGuards
 from everwrite.replica.staging cimport Staging, context_of
-from everwrite.storage.lsm cimport Pin, pin_init, pin_release
-from everwrite.storage.memtable cimport Entry
 from everwrite.storage.spool cimport Spool, spooled_slice
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, reader_left, reader_of,
     slice_equal, slice_of,
 )
-from everwrite.util.pins cimport ew_load
 from everwrite.util.status cimport Status
 from everwrite.wal.format cimport WAL_HEADER_BYTES
 
@@ -52,7 +50,6 @@ FRAME_STATES_BYTES = 240 << 20
 """States, and the changes that need them, that go into one frame of the log; more go in pieces before it."""
 
 cdef enum:
-    PREFETCHED_GROUPS = 16
     SEARCHED_CHANGES_MAX = 128
 
 
@@ -447,7 +444,7 @@ cdef class Receiver:
         cdef int status, taken = 0
         while reader_left(r):
             if r.at == ahead.at:
-                _prefetch_groups(self.keys, &ahead, hashes)
+                self.met_disk |= prefetch_groups(self.keys, &ahead, hashes)
                 taken = 0
             body[0] = get_slice(r)
             taken += 1
@@ -605,40 +602,6 @@ cdef bytes _blank_void(Keyspace keys, Batch envelope):
     finally:
         buffer_free(&body)
         buffer_free(&group)
-
-
-cdef void _prefetch_groups(Keyspace keys, Reader* r, uint64_t* hashes) noexcept nogil:
-    """Overlap the cache misses of looking up the first keys of the next groups of a valid body."""
-    cdef Reader group
-    cdef Change change
-    cdef Slice names[PREFETCHED_GROUPS]
-    cdef Slice stored
-    cdef Entry* entry
-    cdef Pin pin
-    cdef unsigned long long hits
-    cdef int count = 0
-    cdef int i
-    while count < PREFETCHED_GROUPS and reader_left(r):
-        group = reader_of(get_slice(r))
-        change_parse(get_slice(&group), &change)
-        names[count] = change.key
-        hashes[count] = keys.lsm.prefetch(change.key)
-        count += 1
-    for i in range(count):
-        keys.lsm.prefetch_entry(hashes[i])
-    if count == 1 or keys.lsm.is_hot() or keys.lsm.empty_epoch == ew_load(&keys.lsm.versions.epoch):
-        return
-    # A lookup in memory starts the disk read that it lacks, so these reads overlap too.
-    hits = keys.lsm.cache.hits
-    pin_init(&pin)
-    keys.lsm.set_cached_only(True)
-    keys.lsm.set_overwriting(True)
-    for i in range(count):
-        keys.lsm.find(names[i], hashes[i], 0, &entry, &pin, &stored)
-    keys.lsm.set_overwriting(False)
-    keys.lsm.set_cached_only(False)
-    pin_release(&pin)
-    keys.lsm.cache.hits = hits
 
 
 cdef bint _follows_in_group(Keyspace keys, Slice body, const Change* change) noexcept nogil:

@@ -12,6 +12,7 @@ from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.need import Dependency, Need
 from everwrite.crdt.placement import PlacementRule
 from everwrite.fs.files import Files
+from everwrite.keys.expiry import ReapScan
 from everwrite.replica.disk_budget import DiskBudget
 from everwrite.replica.expiry_conflicts import ExpiryConflicts
 from everwrite.replica.identity import Identity, PlacementState
@@ -156,7 +157,13 @@ class Store:
     def has_room_to_free(self) -> bool: ...
     def free_deleted(self, limit: int = 1000) -> int: ...
     def reap_expired(
-        self, limit: int = 1000, *, bound: ExpiryBound | None = None, defer_foreign: bool = True, commit: bool = True
+        self,
+        limit: int = 1000,
+        *,
+        bound: ExpiryBound | None = None,
+        defer_foreign: bool = True,
+        commit: bool = True,
+        scan: ReapScan | None = None,
     ) -> int: ...
     @property
     def reap_due(self) -> bool: ...

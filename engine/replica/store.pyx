@@ -25,7 +25,7 @@ from everwrite.keys.bounded_counters cimport BoundedCounters
 from everwrite.keys.change_log cimport ChangeLog
 from everwrite.keys.deques cimport Deques
 from everwrite.keys.error_state cimport NO_SPACE_FOR_IDENTITY, ErrorState
-from everwrite.keys.expiry cimport ReapBound, op_next_expiry, op_reap, reap_due
+from everwrite.keys.expiry cimport ReapBound, ReapScan, op_next_expiry, op_reap, reap_due
 from everwrite.keys.hyperloglog cimport Sketches
 from everwrite.keys.freeing cimport op_free
 from everwrite.keys.keyspace cimport Keyspace
@@ -425,12 +425,14 @@ cdef class Store:
 
     # ---- expiry ----
 
-    def reap_expired(self, int limit=1000, *, bound=None, bint defer_foreign=True, bint commit=True):
+    def reap_expired(
+        self, int limit=1000, *, bound=None, bint defer_foreign=True, bint commit=True, ReapScan scan=None
+    ):
         """Remove expired keys, about `limit` keys and elements at a time. Returns less than `limit` when done.
 
         `bound`: an `ExpiryBound`, to remove only keys that no other replica can still extend; None removes without
         waiting. `defer_foreign`: leave a key whose TTL another store set to that store for a minute. Without `commit`,
-        the next commit makes the removals durable.
+        the next commit makes the removals durable. A `scan` also bounds the keys that a call passes over.
         """
         cdef ReapBound native
         cdef ReapBound* wanted = NULL
@@ -449,7 +451,7 @@ cdef class Store:
                     native.seen = &seen
             with nogil:
                 self.lock()
-                status = op_reap(self.keyspace, limit, wanted, defer_foreign)
+                status = op_reap(self.keyspace, limit, wanted, defer_foreign, scan)
                 self.unlock()
         finally:
             vector_free(&seen)

@@ -457,6 +457,11 @@ cdef class Stream:
             ):
                 raise MemoryError("out of memory for a stream")
 
+    @property
+    def unread_bytes(self):
+        """The bytes between the cursor and the end of the log, whether or not they may leave yet."""
+        return max(self.store.log.wal.end, self.reader.position) - self.reader.position
+
     def caught_up(self):
         """Whether nothing is waiting to be handed out."""
         return not self.waiting and self.reader.position >= self._limit_with_gil()

@@ -26,6 +26,7 @@ import trio
 
 import everwrite
 from everwrite.bindings.access import keep_system_resident
+from everwrite.bindings.write_counts import memtable_entries
 from everwrite.errors import CorruptionError, EverwriteError, ReadOnlyError, StorageError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.process import systemd
@@ -36,7 +37,7 @@ from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.node_config import cluster_port
 from everwrite.server.common.settings.policies import Policies, configured_policies
 from everwrite.server.common.util.addresses import split_address
-from everwrite.server.common.util.cadence import next_beat, poll_interval
+from everwrite.server.common.util.cadence import IDLE_SECONDS, next_beat, poll_interval
 from everwrite.server.common.util.native_loop import NativeLoop
 from everwrite.server.control.healing.closed_store import ClosedStoreRepair
 from everwrite.server.control.healing.healer import HealingRecord
@@ -49,6 +50,7 @@ from everwrite.server.control.traffic.node_nameserver import NodeNames
 from everwrite.server.replication.protocol.ring_setup import own_ring_node
 from everwrite.server.replication.protocol.rollback_guard import check_folder
 from everwrite.server.replication.protocol.version_file import load_version
+from everwrite.server.replication.replicator.background_pace import Throttle
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
 from everwrite.server.runtime.subsystems.client_limits import descriptor_budget
 from everwrite.server.runtime.subsystems.conflicts import Conflicts, open_journal
@@ -78,8 +80,10 @@ __all__ = ["Node", "run_node"]
 
 logger = logging.getLogger("everwrite.node")
 
+# Of one step of removing expired keys. Freeing an entry of a deleted collection costs less.
+REAP_KEYS_MIN: Final = 64
 REAP_KEYS_MAX: Final = 1000
-FREED_ENTRIES_MAX: Final = 2000
+FREED_PER_REAPED: Final = 4
 # Together with DRAIN_HTTP_SECONDS, below the ten seconds that a service manager is promised.
 HANDOVER_SECONDS: Final = 2.0
 DRAIN_CLIENTS_SECONDS: Final = 3.0
@@ -340,31 +344,46 @@ class Node:
             )
             changes = store.user_changes
             await next_beat(poll_interval(busy=busy))
-            if store.failed_with is not None:
-                self._raise_failure()
-            self.core.clock.check()
-            self.core.healer.poll()
-            self.redis.access.review()
-            store.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
-            self._peering.sweep_waits()
-            self.redis.control.idle_clients.sweep(trio.current_time())
+            self._check_parts()
             # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
             # Those in a damaged table stay until its repair.
             try:
-                while self._remove_dead():
-                    await trio.lowlevel.checkpoint()
-                    self.core.clock.check()
+                await self._remove_dead()
             except StorageError as error:
                 if not (isinstance(error, (ReadOnlyError, CorruptionError)) or is_unreadable_table(error)):
                     raise
 
-    def _remove_dead(self) -> bool:
-        """One step of freeing deleted collections and removing expired keys. Returns whether more are left."""
-        more = self.store.has_room_to_free() and self.store.free_deleted(FREED_ENTRIES_MAX) >= FREED_ENTRIES_MAX
+    def _check_parts(self) -> None:
+        if self.store.failed_with is not None:
+            self._raise_failure()
+        self.core.clock.check()
+        self.core.healer.poll()
+        self.redis.access.review()
+        self.store.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
+        self._peering.sweep_waits()
+        self.redis.control.idle_clients.sweep(trio.current_time())
+
+    async def _remove_dead(self) -> None:
+        """Free deleted collections and remove expired keys, in steps that yield to clients."""
+        throttle = Throttle(
+            self.routing.pace, partial(memtable_entries, self.store), REAP_KEYS_MIN, REAP_KEYS_MAX, lead=1
+        )
+        until = trio.current_time() + IDLE_SECONDS
+        while self._remove_some(limit := throttle.begin_step(began := trio.current_time())):
+            await trio.sleep_until(throttle.end_step(began, limit))
+            self.core.clock.check()
+            if began >= until:
+                self._check_parts()
+                until = began + IDLE_SECONDS
+
+    def _remove_some(self, limit: int) -> bool:
+        """One step of `_remove_dead`. Returns whether more is left."""
+        entries = FREED_PER_REAPED * limit
+        more = self.store.has_room_to_free() and self.store.free_deleted(entries) >= entries
         if self.core.clock.write_refusal():
             return more
         until_ms = self.messaging.pubsub.reported_expiry_ms()
-        return self.messaging.transport.expire(REAP_KEYS_MAX, until_ms) >= REAP_KEYS_MAX or more
+        return self.messaging.transport.expire(limit, until_ms) >= limit or more
 
     def _raise_failure(self) -> None:
         self.state = "draining" if self.state == "draining" else "failed"

@@ -35,6 +35,7 @@ cdef class Sender:
     cdef readonly dict acked
     cdef readonly object settings, wanted, route, stalls
     cdef object near_node               # the peer's name if it is of this region; set by `DataPath`
+    cdef object throttle                # paces a backlog, unless None; set by `DataPath`
 
     cdef public object screen           # filters each batch; None without residency rules
     cdef public object withheld         # the KeyFilter of the keys that it removes, or None
@@ -63,6 +64,8 @@ cdef class Sender:
     cdef bint write_noticed(self, double now) except -1
     cdef list flush(self, double now)
     cdef list _flush_one(self, double now)
+    cdef list _flush_backlog(self, double now)
+    cdef list _flush_step(self, double now, int64_t batch_bytes, int64_t log_bytes)
     cdef list acknowledge(self, double now, ack)
     cdef bint _overwritten(self, double now) except -1
     cdef bytes _batch(self, double now, data, int64_t changes, last_timestamp)

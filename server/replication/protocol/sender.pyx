@@ -51,6 +51,7 @@ cdef enum:
     BATCH_BYTES_MIN = 8 << 10
     BATCH_BYTES_FIRST = 64 << 10
     RELAXED_INTERVALS_MAX = 3
+    SCANNED_PER_SENT = 4  # bytes of the log that cost as much to pass over as one to send
 
 # What is read of the log at once, which may have little for the peer: others are to get their turn.
 LOG_BYTES_AT_ONCE = 4 << 20
@@ -312,15 +313,34 @@ cdef class Sender:
 
     cdef list _flush_one(self, double now):
         cdef const Limits* limits = &self._limits
-        cdef double position_at = self._flushed_at + limits.position_interval
-        cdef int64_t body_bytes, changes
-        cdef bint behind
         self.flush_at = INFINITY
         if self.unacked_bytes >= limits.window_bytes:
             return []
         if self._paced_until > now:
             self.flush_at = self._paced_until
             return []
+        if self.throttle is not None and not self._awaited and (
+            self._resync is not None
+            or (self._stream is not None and <int64_t>self._stream.unread_bytes > limits.batch_bytes_max)
+        ):
+            return self._flush_backlog(now)
+        return self._flush_step(now, self._batch_bytes, LOG_BYTES_AT_ONCE)
+
+    cdef list _flush_backlog(self, double now):
+        """Take a step that yields to this node's clients."""
+        cdef int64_t size = self.throttle.begin_step(now), before = self.body_bytes, done
+        cdef list frames = self._flush_step(now, min(size, self._batch_bytes), SCANNED_PER_SENT * size)
+        # The step may have scanned much and sent little. A resync's batch, or one atomic group, may exceed the size.
+        done = max(size, self.body_bytes - before, <int64_t>sum(map(len, frames)))
+        self._paced_until = max(self._paced_until, <double>self.throttle.end_step(now, done))
+        self.flush_at = max(self.flush_at, self._paced_until)
+        return frames
+
+    cdef list _flush_step(self, double now, int64_t batch_bytes, int64_t log_bytes):
+        cdef const Limits* limits = &self._limits
+        cdef double position_at = self._flushed_at + limits.position_interval
+        cdef int64_t body_bytes, changes
+        cdef bint behind
         if self._resync is not None:
             return self._flush_resync(now)
         if (stream := self._stream) is None:
@@ -336,9 +356,9 @@ cdef class Sender:
         try:
             data = stream.next_batch(
                 limits.batch_changes_max if behind else limits.flush_changes,
-                min(self._batch_bytes, limits.log_batch_bytes),
+                min(batch_bytes, limits.log_batch_bytes),
                 position_at <= now,
-                LOG_BYTES_AT_ONCE,
+                log_bytes,
                 limits.raw_batch_bytes,
             )
         except LogCutError as error:

@@ -5,11 +5,24 @@ cimport cython
 import queue
 import threading
 
+from everwrite.crdt.batch cimport BATCH_CHANGES, BATCH_SELECTED
 from everwrite.crdt.clock cimport vector_merge
+from everwrite.replica.batch_prefetch cimport load_groups
 from everwrite.replica.decoded_batch cimport DecodedBatch
 from everwrite.replica.store cimport Store
 from everwrite.server.replication.replicator.syncer cimport eventfd_write
 from everwrite.util.status cimport check
+
+cdef enum:
+    # Handing over so many batches costs about as much as one read that blocks the loop.
+    LOADS_AFTER_DISK_READ = 8
+
+
+cdef bint _load_blocks(Store store, DecodedBatch batch) noexcept:
+    if batch.envelope is None or batch.envelope.kind not in (BATCH_CHANGES, BATCH_SELECTED):
+        return False
+    with nogil:
+        return load_groups(store.keyspace, batch.envelope.content)
 
 
 @cython.final
@@ -24,9 +37,16 @@ cdef class BatchDecoder:
     def __cinit__(self, Store store not None, int descriptor):
         self.store, self.descriptor, self.waiting, self.finished = store, descriptor, queue.SimpleQueue(), []
 
+    cdef bint expects_disk_reads(self) noexcept:
+        if self.store.receiver.met_disk:
+            self.store.receiver.met_disk, self.loads_left = False, LOADS_AFTER_DISK_READ
+        return self.loads_left > 0
+
     cdef Decoding submit(self, connection, message):
         cdef Decoding decoding = Decoding()
         decoding.connection, decoding.message, decoding.batch = connection, message, DecodedBatch(message.data)
+        decoding.loads_blocks = self.loads_left > 0
+        self.loads_left -= decoding.loads_blocks
         self.store.lock()
         cdef int status = vector_merge(&decoding.batch.applied, &self.store.keyspace.applied)
         self.store.unlock()
@@ -44,6 +64,8 @@ cdef class BatchDecoder:
                 decoding.batch.decode()
             except Exception:
                 decoding.batch.envelope = None
+            if decoding.loads_blocks and _load_blocks(self.store, decoding.batch):
+                self.loads_left = LOADS_AFTER_DISK_READ
             decoding.is_done = True
             self.finished.append(decoding.connection)
             decoding = None

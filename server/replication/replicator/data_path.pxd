@@ -17,6 +17,7 @@ cdef object Resume, SendFrame, SetTimer
 @cython.final
 cdef class DataPath:
     cdef public ReplyLog replies        # None where the node has no leases
+    cdef public object pace             # a `BackgroundPace`; None: backlogs are sent at full speed
     cdef readonly list effects          # of the event under way; always the same list
     cdef readonly dict links
     cdef public dict committed          # the applied vector as of the last commit that has ended

@@ -15,15 +15,22 @@ from everwrite.server.replication.protocol.sender cimport Sender
 from everwrite.server.replication.protocol.session cimport Session
 from everwrite.server.replication.replicator.batch_decoder cimport Decoding
 
+from functools import partial
+
+from everwrite.bindings.write_counts import logged_bytes
 from everwrite.crdt.need import Dependency
 from everwrite.errors import EverwriteError
 from everwrite.server.replication.protocol import effects, messages
 from everwrite.server.replication.protocol.protocol import State
+from everwrite.server.replication.replicator.background_pace import Throttle
 
 __all__ = ["DataPath"]
 
 DECODED_CHANGES_MIN = 256
 """Smaller batches cost less to decode than to hand to another thread."""
+
+# A backlog leaves in steps of this size, and at least so many times as fast as the log grows.
+BACKLOG_STEP_BYTES, BACKLOG_LEAD = 64 << 10, 4
 
 cdef object Ack = messages.Ack, Batch = messages.Batch, Forward = messages.Forward, Forwarded = messages.Forwarded
 cdef object Acknowledged = effects.Acknowledged, PERSIST = effects.Persist(), DIRECT = messages.Route.DIRECT
@@ -166,6 +173,11 @@ cdef class DataPath:
             self._receivers += (link,)
             return
         self._senders += (link,)
+        if self.pace is not None:
+            (<Sender>link).throttle = Throttle(
+                self.pace, partial(logged_bytes, self._store), BACKLOG_STEP_BYTES, link.settings.batch_bytes_max,
+                BACKLOG_LEAD,
+            )
         if session.identity.region == self._region:
             (<Sender>link).near_node = session.identity.node
             self._near_senders += 1
@@ -207,11 +219,15 @@ cdef class DataPath:
                 return
 
     cdef bint _decodes_ahead(self, link, message) except -1:
-        """Hand a large batch to the decoder. Not within a region, where a quorum may be waiting for it."""
-        if self.decoder is None or type(message) is not Batch or message.changes < DECODED_CHANGES_MIN:
+        """Hand a batch to the decoder if it may need the disk, or if it is large and no local quorum waits for it."""
+        if self.decoder is None or type(message) is not Batch:
             return False
         cdef Session session = (<Receiver?>link).session
-        if session.identity.region == self._region or session.state is not State.STREAMING or (<Receiver>link)._divides:
+        if not self.decoder.expects_disk_reads() and (
+            message.changes < DECODED_CHANGES_MIN or session.identity.region == self._region
+        ):
+            return False
+        if session.state is not State.STREAMING or (<Receiver>link)._divides:
             return False
         self._decodings[link] = self.decoder.submit(session.connection, message)
         return True

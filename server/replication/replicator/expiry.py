@@ -18,6 +18,7 @@ from everwrite.bindings.idle_bitmaps import fold_idle_bitmaps
 from everwrite.crdt.expiry_bound import ExpiryBound, expiry_bound
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.stability import report_name
+from everwrite.keys.expiry import ReapScan
 from everwrite.replica.store import clock_of
 from everwrite.server.replication.protocol.reports import Reporter
 from everwrite.server.replication.replicator.absence import Absence, Unseen
@@ -58,6 +59,7 @@ class Expiry:
         self.collection, self._absence = collection, absence
         self._unseen: Unseen | None = None
         self._unseen_cursor = b""
+        self._scan = ReapScan()
         self._restricted: dict[bytes, tuple[KeyFilter, ExpiryBound, bytes]] = {}  # with cursors, by encoded filter
         self._interval = interval
         self._next_at = self._rewind_at = -math.inf
@@ -99,7 +101,8 @@ class Expiry:
         bound, commit = self._bound if due else None, database.durability != "always"
         if bound is not None and until_ms < bound.before_ms:
             bound = bound._replace(before_ms=int(until_ms))
-        removed = 0 if bound is None else database.reap_expired(limit, bound=bound, commit=commit)
+        removed = 0 if bound is None else database.reap_expired(limit, bound=bound, commit=commit, scan=self._scan)
+        scanning = bound is not None and self._scan.unfinished
         self.uncommitted |= removed > 0 and not commit
         self._exchange_reports(database, waiting=removed < limit and database.reap_due)
         if self._unseen is not None:
@@ -109,7 +112,7 @@ class Expiry:
         uncounted = self._delay_ms >= _OVERDUE_MS and count_expired(database, limit)[2]
         folded = fold_idle_bitmaps(database) > 0
         self.uncommitted |= folded
-        return repairs + removed + limit * (uncounted or folded)
+        return repairs + removed + limit * (scanning or uncounted or folded)
 
     def _reap_unseen(self, database: Database, unseen: Unseen, limit: int, until_ms: float) -> int:
         bound = unseen.bound._replace(before_ms=int(min(unseen.bound.before_ms, until_ms)))

@@ -6,7 +6,7 @@ Sans-I/O; scheduler.py decides with whom and about what. The messages of a recon
 Invariants:
 - At most one a peer as the side that asks, and one a connection as the side that answers; each has at most one message
   under way, so that memory is bounded.
-- What takes long is done in portions, one in `PORTION_INTERVAL` whatever else happens, so that requests and heartbeats
+- What takes long is done in portions, one in `STEP_INTERVAL` whatever else happens, so that requests and heartbeats
   get their turn in between and have most of the time; fewer while requests are slow, and more while there are
   none (`pace`).
 - What is sent and received, both sides together, is at most `reconcile_bytes_per_second` on the average. Up to
@@ -40,7 +40,7 @@ from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.sender import REPAIRS_SHARE, Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.replicator.repair_pace import RepairPace
+from everwrite.server.replication.replicator.background_pace import STEP_INTERVAL, BackgroundPace
 from everwrite.storage.checked_table import is_damage
 
 if TYPE_CHECKING:
@@ -55,8 +55,6 @@ __all__ = ["Reconciliations"]
 
 # A peer that is there and doesn't answer for so long has forgotten the question; it may have to look at all its keys.
 ANSWER_SECONDS: Final = 600.0
-# From the beginning of one portion to the next. Most take less than half a millisecond.
-PORTION_INTERVAL: Final = 0.002
 BURST_SECONDS: Final = 1.0
 COMMIT_INTERVAL: Final = 0.01
 UNSEALABLE_SECONDS: Final = 0.1
@@ -120,7 +118,7 @@ class Reconciliations:
         emit: Callable[[Effect], None],
         guard: Callable[[float, Receiver | Sender, Callable[[], None]], None],
     ) -> None:
-        self.pace = RepairPace()
+        self.pace = BackgroundPace()
         self.finished = 0
         self.unfinished = 0
         self.answered = 0
@@ -416,7 +414,7 @@ class Reconciliations:
         return positions if has_states else {}
 
     def _pause(self, now: float) -> None:
-        self._work_at = now + PORTION_INTERVAL * self.pace.slowdown(now)
+        self._work_at = now + STEP_INTERVAL * self.pace.slowdown(now)
 
     def _resume(self, now: float, work: _Work) -> None:
         """Do a portion. Raises what the reconciliation raises."""

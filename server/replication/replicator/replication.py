@@ -84,6 +84,7 @@ from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.absence import Absence
 from everwrite.server.replication.replicator.backfills import Backfills
+from everwrite.server.replication.replicator.background_pace import BackgroundPace
 from everwrite.server.replication.replicator.bootstrap import Filling
 from everwrite.server.replication.replicator.data_path import DataPath
 from everwrite.server.replication.replicator.expiry import Expiry
@@ -345,10 +346,14 @@ class Replicator:
             return 0, []
         report_at = self._reporter.due_at()
         done = self.expiry.step(now, database, limit, until_ms)
-        effects = self.local_write(now) if done else []
+        effects = self.local_write(now, ()) if done else []  # no quorum waits for removals
         if self.expiry.uncommitted or self._reporter.due_at() != report_at:
             effects += self.finish(now, stirred=False)
         return done, effects
+
+    def set_pace(self, pace: BackgroundPace) -> None:
+        """Make repairs, and the backlogs of links that open from now on, yield to requests."""
+        self.filling.reconciliations.pace = self.path.pace = pace
 
     def part_changed(self, now: float) -> list[Effect]:
         """A part was changed from outside: do whatever that has made due."""

@@ -10,8 +10,8 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.rings.ring_host import LocalRing
 from everwrite.server.replication.protocol import effects
 from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
+from everwrite.server.replication.replicator.background_pace import BackgroundPace
 from everwrite.server.replication.replicator.commit_waits import CommitWaits
-from everwrite.server.replication.replicator.repair_pace import RepairPace
 from everwrite.server.replication.replicator.transport import Transport
 from everwrite.server.requests.homes.fence_guard import FenceGuard
 from everwrite.server.requests.homes.forwarding import HomeForwarder
@@ -57,6 +57,7 @@ class Routing:
             leases=replicator.leases,
             on_overuse=core.overuse.note,
         )
+        self.pace = BackgroundPace(frontend.latency, lambda: self.coordination.gate.crowded)
         if config.join or replicator.membership.ring is None:  # until it is told a ring, or finds a stored one
             self.coordination.without_ring(config.partitions)
         self.residency = ResidencyGate(core.membership, frontend)
@@ -179,10 +180,10 @@ class Routing:
         self._pubsub.leaders_changed(changed)
 
     def configure_admission(self) -> None:
-        """Apply the settings of admission control and load shedding, and make repairs yield to clients."""
+        """Apply the settings of admission control and load shedding, and make replication yield to clients."""
         config, gate, frontend = self._core.config, self.coordination.gate, self._frontend
         gate.open, frontend.shedding.client_seconds = config.admit_all, config.client_timeout_ms / 1000
-        self._core.replicator.filling.reconciliations.pace = RepairPace(frontend.latency, lambda: gate.crowded)
+        self._core.replicator.set_pace(self.pace)
 
     def reachable_with_own(self) -> dict[str, list[str]]:
         """The other reachable nodes of every region, including this one."""

@@ -16,7 +16,7 @@ from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.messages import Reconcile, Reconciling
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.replicator.repair_pace import SLOWDOWN_IDLE, RepairPace
+from everwrite.server.replication.replicator.background_pace import SLOWDOWN_IDLE, BackgroundPace
 from tests.support.bootstrap import PARTITIONS, FillingNetwork, StoreNode
 from tests.support.replication import messages
 
@@ -114,7 +114,7 @@ def test_portions_have_a_bounded_share_of_the_time_however_much_happens(monkeypa
 
 def test_the_pace_follows_the_99th_percentile_of_the_last_requests() -> None:
     counts = [0, 0]
-    pace, found = RepairPace(lambda: ((0.01,), {"write": counts})), []
+    pace, found = BackgroundPace(lambda: ((0.01,), {"write": counts})), []
     for second, slow in enumerate((10, 11, 11, 11, 500, 10, 0, 0, 0)):
         counts[:] = counts[0] + 1000 - slow, counts[1] + slow
         found.append(pace.slowdown(second))
@@ -123,7 +123,7 @@ def test_the_pace_follows_the_99th_percentile_of_the_last_requests() -> None:
 
 def test_the_pace_is_highest_without_requests() -> None:
     counts = [0, 0]
-    pace = RepairPace(lambda: ((0.01,), {"read": counts}))
+    pace = BackgroundPace(lambda: ((0.01,), {"read": counts}))
     assert pace.slowdown(0) == SLOWDOWN_IDLE
     counts[0] = 1
     assert pace.slowdown(1) == 1
@@ -134,7 +134,7 @@ def test_they_hold_back_while_requests_are_slow_and_end_all_the_same() -> None:
     def virtual_seconds(*, crowded: bool) -> float:
         network, one, other = pair(OFTEN)
         add_states(other, 5000, 10)
-        other.replicator.filling.reconciliations.pace = RepairPace(crowded=lambda: crowded)
+        other.replicator.filling.reconciliations.pace = BackgroundPace(crowded=lambda: crowded)
         network.run_until(lambda: equal(one, other), seconds=10.0)
         return network.now
 

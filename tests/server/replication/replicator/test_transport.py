@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import random
 import socket
@@ -176,6 +177,43 @@ def test_large_batches_are_decoded_on_a_thread_and_keep_their_order(authority: P
     ports = {"us": free_port(), "eu": free_port()}
     with Database(tmp_path / "us") as first, Database(tmp_path / "eu") as second:
         us = Shell(authority, "us", first, ports["us"], {"eu": ports["eu"]})
+        eu = Shell(authority, "eu", second, ports["eu"], {"us": ports["us"]})
+        run(test)
+
+
+def test_after_one_disk_read_batches_wait_for_their_blocks_off_the_loop(authority: Path, tmp_path: Path) -> None:
+    blocking_reads = polls = 0
+
+    def slow_disk(call: str, _size: int) -> int | None:
+        nonlocal blocking_reads, polls
+        if threading.current_thread() is threading.main_thread():
+            blocking_reads += call == "pread"
+            return errno.EAGAIN if call == "preadv2" else None
+        polls += call == "preadv2"
+        return errno.EAGAIN if call == "preadv2" and polls % 3 else None
+
+    async def write(key: bytes) -> None:
+        first[key] = b"new"
+        us.transport.local_write()
+        await eventually_async(lambda: second.digest() == first.digest(), what="it has arrived")
+
+    async def test() -> None:
+        nonlocal blocking_reads
+        async with running(us, eu):
+            first.put_many((b"%04d" % each, random.Random(each).randbytes(3000)) for each in range(1000))
+            await write(b"loaded")
+            second.compact(keep_log=True)
+            blocking_reads = 0
+            for each in range(60, 1000, 60):
+                await write(b"%04d" % each)
+            assert blocking_reads < 8, "of 16 keys in blocks far apart"
+
+    ports, files = {"us": free_port(), "eu": free_port()}, FaultyFiles(slow_disk, durable=False)
+    with (
+        Database(tmp_path / "us") as first,
+        Database(tmp_path / "eu", files=files, background=False, mapped_reads=False) as second,
+    ):
+        us = Shell(authority, "us", first, ports["us"], {})
         eu = Shell(authority, "eu", second, ports["eu"], {"us": ports["us"]})
         run(test)
 

@@ -1,0 +1,6 @@
+from typing import final
+
+@final
+class ReapScan:
+    @property
+    def unfinished(self) -> bool: ...

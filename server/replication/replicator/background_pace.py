@@ -1,0 +1,101 @@
+"""How much background work on the event loop yields to requests, by the 99th percentile of their latency. Sans-I/O."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+__all__ = ["SLOWDOWN_MAX", "STEP_INTERVAL", "BackgroundPace", "Throttle"]
+
+# From the beginning of one step to the next. Most take less than half a millisecond.
+STEP_INTERVAL: Final = 0.002
+P99_SECONDS: Final = 0.01
+WINDOW_SECONDS: Final = 0.25
+# A repair has to end also on a node that is always busy.
+SLOWDOWN_MAX: Final = 8
+# Shorter than a portion takes, so that portions follow each other as fast as the event loop turns.
+SLOWDOWN_IDLE: Final = 1 / 32
+# A backlog holds disk space or raises the RPO, so it yields less than a repair.
+BACKLOG_SLOWDOWN_MAX: Final = 4
+# A follower has no requests, but quorums wait for it. It counts as busy for this long after a write.
+WRITING_SECONDS: Final = 0.1
+# The credit of a `Throttle` is spread over this many steps.
+CREDIT_STEPS: Final = 8
+
+
+class BackgroundPace:
+    """Doubles the pauses after each window in which requests were slow, and halves them after any other.
+
+    After a window without requests there are almost none. `latency` gives the histograms of `Frontend.latency`.
+    `crowded` tells whether requests wait for admission: those over HTTP are in no histogram.
+    """
+
+    def __init__(
+        self,
+        latency: Callable[[], tuple[Sequence[float], Mapping[str, Sequence[int]]]] = lambda: ((), {}),
+        crowded: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._latency = latency
+        self._crowded = crowded
+        self._slowdown = 1.0
+        self._began = self._reserved_until = -math.inf
+        self._all = self._slow = 0
+
+    def slowdown(self, now: float) -> float:
+        """How many times as long as usual to pause; `now` in seconds."""
+        if now - self._began >= WINDOW_SECONDS:
+            bounds, families = self._latency()
+            counts = [families.get(name, ()) for name in ("read", "write")]
+            first_slow = bisect_right(bounds, P99_SECONDS)
+            total, slow = sum(map(sum, counts)), sum(sum(each[first_slow:]) for each in counts)
+            if 100 * (slow - self._slow) > total - self._all or self._crowded():
+                self._slowdown = min(SLOWDOWN_MAX, 2 * max(1, self._slowdown))
+            elif total == self._all:
+                self._slowdown = SLOWDOWN_IDLE
+            else:
+                self._slowdown = max(1, self._slowdown / 2)
+            self._began, self._all, self._slow = now, total, slow
+        return self._slowdown
+
+    def reserve(self, now: float, steps: float) -> float:
+        """Charge for steps of a backlog that began at `now`, and return when it may go on. Backlogs take turns."""
+        slowdown = min(max(self.slowdown(now), 1), BACKLOG_SLOWDOWN_MAX)
+        self._reserved_until = max(now, self._reserved_until) + steps * STEP_INTERVAL * slowdown
+        return self._reserved_until
+
+
+class Throttle:
+    """Divides a backlog into steps of `step_min` to `step_max` units, with pauses while the node is busy.
+
+    `inflow` counts the units that writes have added so far; it may restart. Each earns `lead` units of credit, which
+    are worked off without a pause, so the backlog shrinks at any write rate.
+    """
+
+    def __init__(
+        self, pace: BackgroundPace, inflow: Callable[[], int], step_min: int, step_max: int, lead: int
+    ) -> None:
+        self._pace, self._inflow = pace, inflow
+        self._step_min, self._step_max, self._lead = step_min, step_max, lead
+        self._counted, self._credit = inflow(), 0
+        self._written_at = -math.inf
+
+    def begin_step(self, now: float) -> int:
+        """The size of the step that begins."""
+        if (added := self._inflow() - self._counted) > 0:
+            self._credit = min(self._credit + self._lead * added, CREDIT_STEPS * self._step_max)
+            self._written_at = now
+        if self._is_idle(now):
+            return self._step_max
+        return min(self._step_min + self._credit // CREDIT_STEPS, self._step_max)
+
+    def end_step(self, began: float, done: int) -> float:
+        """Charge for the units that the step has done, and return when the next one may begin."""
+        self._counted = self._inflow()  # the step's own writes earn nothing
+        done = min(done, self._step_max)
+        unpaid, self._credit = done - self._credit, max(self._credit - done, 0)
+        return began if unpaid <= 0 or self._is_idle(began) else self._pace.reserve(began, unpaid / self._step_min)
+
+    def _is_idle(self, now: float) -> bool:
+        return self._pace.slowdown(now) < 1 and now - self._written_at > WRITING_SECONDS

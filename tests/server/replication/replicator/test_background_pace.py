@@ -1,0 +1,79 @@
+"""Backlogs yield to requests, and still outrun the writes."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.replicator.background_pace import STEP_INTERVAL, BackgroundPace, Throttle
+from tests.support.bootstrap import FillingNetwork
+
+SLOW_PAUSE = 4 * STEP_INTERVAL
+
+
+def slow_pace() -> BackgroundPace:
+    pace = BackgroundPace(crowded=lambda: True)
+    for second in range(-4, 0):
+        pace.slowdown(second)
+    return pace
+
+
+def test_an_idle_node_takes_full_steps_without_pauses() -> None:
+    throttle = Throttle(BackgroundPace(), lambda: 0, 10, 1000, lead=1)
+    assert (throttle.begin_step(5), throttle.end_step(5, 1000)) == (1000, 5)
+
+
+def test_a_follower_yields_while_it_gets_writes() -> None:
+    written = 0
+    throttle = Throttle(BackgroundPace(), lambda: written, 10, 1000, lead=1)
+    written = 5
+    assert (throttle.begin_step(0), throttle.end_step(0, 10)) == (10, STEP_INTERVAL / 2)
+    assert throttle.begin_step(1) == 1000
+
+
+def test_backlogs_share_one_budget_and_earn_nothing_by_their_own_writes() -> None:
+    pace, written, found = slow_pace(), [0], []
+    for _ in range(3):
+        throttle = Throttle(pace, lambda: written[0], 10, 1000, lead=1)
+        size = throttle.begin_step(0)
+        written[0] += 500
+        found.append(throttle.end_step(0, size) / SLOW_PAUSE)
+        assert throttle.begin_step(0) == 10
+    assert found == pytest.approx([1, 2, 3])
+
+
+@pytest.mark.parametrize("rate", [0, 1000, 100_000, 400_000])
+def test_a_backlog_shrinks_at_any_write_rate(rate: int) -> None:
+    now, done = 0.0, 0
+    throttle = Throttle(slow_pace(), lambda: int(rate * now), 10, 1000, lead=2)
+    while now < 2:
+        done += (size := throttle.begin_step(now))
+        now = max(throttle.end_step(now, size), now + 0.001)
+    assert 1.99 * rate < done / now <= 2 * rate + 11 / SLOW_PAUSE
+
+
+@pytest.mark.parametrize(
+    ("busy", "awaited", "paced"), [(True, False, True), (True, True, False), (False, False, False)]
+)
+def test_a_busy_node_sends_its_backlog_in_small_steps_unless_a_quorum_waits(
+    busy: bool, awaited: bool, paced: bool
+) -> None:
+    network = FillingNetwork(2, 2)
+    one, other = network.alive()
+    one.replicator.set_pace(slow_pace() if busy else BackgroundPace())
+    other.halt()
+    network.run(1)
+    for number in range(1000):
+        one.store[b"%d" % number] = random.Random(number).randbytes(6000)
+    other.boot()
+
+    def sender() -> Sender | None:
+        return next(iter(one.replicator.peers)).sender
+
+    if awaited:
+        network.every(0.005, lambda: one.call("local_write"))
+    network.run_until(lambda: other.store.key_count() == 1000)
+    assert (link := sender()) is not None
+    assert (link.batches > 70) == paced, link.batches
