@@ -21,7 +21,6 @@ from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.field_ttls cimport put_field_ttl
 from everwrite.keys.json_runs cimport json_implied_write
-from everwrite.keys.json_view cimport json_shown_entries
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -33,6 +32,7 @@ from everwrite.util.fixed_point cimport fixed_saturate, fixed_t, parse_fixed, wr
 
 import msgpack
 
+from everwrite.replica.document_walks import shown_entries
 from everwrite.storage.scratch_map import ScratchMap
 
 cdef enum:
@@ -96,7 +96,7 @@ cdef class Extension(Repair):
     cdef object copy_entries(self, Keyspace keys):
         cdef int64_t deadline
         copy = ScratchMap(keys.lsm)
-        for name, stored in json_shown_entries(keys) if self.kind == KIND_JSON else entries_of(keys, self.kind):
+        for name, stored in shown_entries(keys) if self.kind == KIND_JSON else entries_of(keys, self.kind):
             copy.put(name, stored)
             if self.kind != KIND_MAP or not keys.head.field_deadline:
                 continue

@@ -36,7 +36,7 @@ def parts_of(value, children_max, bytes_max):
 
 
 def test_containers_of_many_pages_keep_their_order():
-    value = {str(-number): number for number in range(2500)} | {"a": [*range(2048)], "b": ["x" * 900_000] * 4}
+    value = {str(-number): number for number in range(2500)} | {"a": [*range(20_480)], "b": ["x" * 900_000] * 4}
     with open_store(1) as db:
         for part in parts_of(value, 500, 5000):
             add_content(db, KEY, part)

@@ -117,3 +117,22 @@ def test_the_restore_of_a_document(pair):
     fill(db, "json")
     with bounded_heap():
         assert sum(len(command[-1]) for command in commands_for(db, KEY, KEY)) > COUNT * NAME_BYTES
+
+
+@pytest.mark.soak
+def test_the_repair_of_an_extended_document(pair):
+    a, b = pair
+    a.json(KEY).set("$", {"items": []})
+    fill(a, "json")
+    a.expire(KEY, 10)
+    stream_changes(a, b)
+    a.expire(KEY, 1000)
+    before = a.json(KEY).get()
+    for db in pair:
+        db.set_time(NOW_MS + 20_000)
+    b.set(KEY).add(b"ends the lifetime")
+    b.set(KEY).discard(b"ends the lifetime")
+    with bounded_heap():
+        apply_uncommitted(b, a)
+        assert a.repair_expiry(wait=False)
+    assert a.json(KEY).get() == before
