@@ -27,7 +27,7 @@ TIMEOUT_SECONDS = 3600.0
 
 
 class Figures(NamedTuple):
-    """`pause_seconds` is the longest that the target took to answer a PING."""
+    """`pause_seconds` is the longest that the target took to answer its liveness probe."""
 
     source_mb: int
     target_mb: int
@@ -114,16 +114,15 @@ class LargeKey:
 
     def _watch(self, source: Node | Background, target: Node, is_done: Callable[[], bool]) -> Figures:
         began, peaks, pause, rounds = time.perf_counter(), [0, 0], 0.0, 0
-        with target.client() as client:
-            while (rounds := rounds + 1) % 10 or not is_done():
-                assert time.perf_counter() < began + TIMEOUT_SECONDS
-                assert target.background.process.poll() is None, target.background.output()
-                peaks = [max(peak, anonymous_mb(each)) for peak, each in zip(peaks, (source, target), strict=True)]
-                asked = time.perf_counter()
-                with suppress(redis.RedisError):
-                    client.ping()
-                    pause = max(pause, time.perf_counter() - asked)
-                time.sleep(0.02)
+        while (rounds := rounds + 1) % 10 or not is_done():
+            assert time.perf_counter() < began + TIMEOUT_SECONDS
+            assert target.background.process.poll() is None, target.background.output()
+            peaks = [max(peak, anonymous_mb(each)) for peak, each in zip(peaks, (source, target), strict=True)]
+            asked = time.perf_counter()
+            # Not PING: an empty node holds its Redis clients for two seconds on purpose.
+            if http_get(target.http_port, "/livez", seconds=TIMEOUT_SECONDS)[0] == 200:
+                pause = max(pause, time.perf_counter() - asked)
+            time.sleep(0.02)
         return Figures(peaks[0], peaks[1], time.perf_counter() - began, pause)
 
 
