@@ -1,19 +1,29 @@
-"""Adds the settings, home regions, scripts and users of an `Image` to a running cluster. What it has stays."""
+"""Adds the settings, homes, indexes, scripts and users of an `Image` to a running cluster. What it has stays."""
 
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from everwrite.errors import AuthenticationError, BackupError, ServerError
 from everwrite.server.commands.auth.directory import PREFIX as USERS
 from everwrite.server.commands.auth.rules import DEFAULT
+from everwrite.server.commands.handlers.index_catalog import arguments_in, index_records
+from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.common.settings.residency_settings import is_residency
 from everwrite.server.control.config_sync.config_agent import newest_in
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import name_of
-from everwrite.server.services.backup.key_writer import run_retried
+from everwrite.server.services.backup.index_copies import (
+    IndexClient,
+    IndexName,
+    IndexRefused,
+    definition_of,
+    is_equivalent,
+)
+from everwrite.server.services.backup.key_writer import Scope, run_retried
 
 if TYPE_CHECKING:
     from everwrite.client.blocking import Client
@@ -21,7 +31,7 @@ if TYPE_CHECKING:
     from everwrite.server.services.backup.messages import Layout
     from everwrite.server.services.backup.nodes import Nodes
 
-__all__ = ["add_homes", "add_scripts", "add_settings", "add_users"]
+__all__ = ["AddedIndexes", "add_homes", "add_indexes", "add_scripts", "add_settings", "add_users"]
 
 
 def add_settings(image: Image, nodes: Nodes, target: Layout) -> list[str]:
@@ -64,6 +74,35 @@ def add_homes(image: Image, nodes: Nodes, target: Layout) -> list[str]:
                 body["failover"] = "automatic"
             nodes.fetch("POST", "/v1/homes", json.dumps(body).encode())
             added.append(name_of(move.prefix))
+    return added
+
+
+@dataclass
+class AddedIndexes:
+    """`kept`: the cluster has other indexes of these names. `refused`: those that were left out, with the reasons."""
+
+    created: list[IndexName] = field(default_factory=list)
+    kept: list[IndexName] = field(default_factory=list)
+    refused: dict[IndexName, str] = field(default_factory=dict)
+
+
+def add_indexes(image: Image, scope: Scope, cluster: IndexClient, *, dry_run: bool) -> AddedIndexes:
+    """Create the missing search indexes that can cover keys of the scope."""
+    added = AddedIndexes()
+    for (number, name), record in sorted(index_records(image.stores[0]).items()):
+        if number not in scope.databases:
+            continue
+        index = IndexName(number, name)
+        try:
+            prefixes = definition_of(arguments := arguments_in(record)).prefixes
+            if not any(each.startswith(scope.prefix) or scope.prefix.startswith(each) for each in prefixes):
+                continue
+            if (present := cluster.describe(index)) is None:
+                (added.created if dry_run or cluster.create(index, arguments) else added.kept).append(index)
+            elif not is_equivalent(present.arguments, arguments):
+                added.kept.append(index)
+        except (CommandError, IndexRefused) as error:
+            added.refused[index] = str(error)
     return added
 
 

@@ -28,10 +28,18 @@ from everwrite.server.common.settings.instance_settings import instances_in
 from everwrite.server.common.settings.memory_settings import limit_path
 from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.services.backup.capacity import Capacity
-from everwrite.server.services.backup.config_writer import add_homes, add_scripts, add_settings, add_users
+from everwrite.server.services.backup.config_writer import (
+    AddedIndexes,
+    add_homes,
+    add_indexes,
+    add_scripts,
+    add_settings,
+    add_users,
+)
 from everwrite.server.services.backup.erased import erased_keys, erasures_of, recorded_erasures
 from everwrite.server.services.backup.flushes import join_shards, merge_flushes
 from everwrite.server.services.backup.image import Image, rebuilt
+from everwrite.server.services.backup.index_copies import IndexClient
 from everwrite.server.services.backup.key_writer import Counts, Existing, KeyWriter, Scope, run_retried
 from everwrite.server.services.backup.residency import RestoreResidency
 from everwrite.server.services.backup.restore_coverage import RestoreCoverage
@@ -202,6 +210,7 @@ class Result:
     settings: list[str] = field(default_factory=list)
     homes: list[str] = field(default_factory=list)
     scripts: int = 0
+    indexes: AddedIndexes = field(default_factory=AddedIndexes)
     users: list[bytes] = field(default_factory=list)
     users_kept: list[bytes] = field(default_factory=list)
     other_regions: dict[int, list[str]] = field(default_factory=dict)
@@ -302,8 +311,10 @@ class Restore:
                 )
             if shortage := capacity.shortage(writer.load(image, self.existing), allow_eviction=self.allow_eviction):
                 raise BackupError(f"nothing was restored: {shortage}")
+            indexes = IndexClient(partial(_send, client_of))
             if self.dry_run:
                 writer.preview(image, self.existing)
+                result.indexes = add_indexes(image, self.scope, indexes, dry_run=True)
                 return result
             if config:
                 # Before the keys, whose buckets' policies they set.
@@ -317,6 +328,8 @@ class Restore:
                     new = {*erasures_of(nodes)} - orders
                 _check_not_erased(new, image, writer)
                 raise
+            # They belong to their database, as its keys do: a flush drops both.
+            result.indexes = add_indexes(image, self.scope, indexes, dry_run=False)
             new = {*erasures_of(nodes)} - orders
             if writer.sketch_hashes and not is_source(target, [self.entry]):
                 hashes = capacity.info(b"server").get("hyperloglog_hashes", "everwrite")

@@ -644,12 +644,25 @@ def _tell_restored(reporter: _Reporter, entry: Entry, at_ms: int, result: Result
     lines += [f"{label}: {plural(count, 'key')}" for label, count in notes.items() if count]
     added = {"settings": result.settings, "home regions": result.homes, "users": users}
     added["users that differ from the backup and were kept"] = kept
+    indexes = result.indexes
+    added["search indexes"] = [*map(str, indexes.created)]
+    added["search indexes that differ from the backup and were kept"] = [*map(str, indexes.kept)]
+    for index, reason in indexes.refused.items():
+        reporter.warning(f"the search index {index} was not restored: {reason}")
     lines += [f"{label}: {', '.join(names)}" for label, names in added.items() if names]
     lines += [f"scripts and function libraries: {result.scripts}"] * bool(result.scripts)
     content = {"backup": entry.backup.id, "at": iso_time(at_ms), "at_ms": at_ms, **asdict(keys)}
     content |= {"settings": result.settings, "homes": result.homes, "scripts": result.scripts}
     content |= {"users": users, "users_kept": kept, "dry_run": dry_run, "unrepaired": len(result.unrepaired)}
     content["gaps"] = _plain(result.gaps)
+    for label, names in (
+        ("indexes", indexes.created),
+        ("indexes_kept", indexes.kept),
+        ("indexes_refused", indexes.refused),
+    ):
+        content[label] = [
+            {"database": number, "name": name.decode(errors="backslashreplace")} for number, name in names
+        ]
     reporter.result(content, *lines, *[DRY_RUN_NOTE] * dry_run)
 
 

@@ -1,0 +1,184 @@
+"""Reads and creates the definitions of search indexes as a client, in Everwrite or in Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from everwrite.errors import ServerError, shown_key
+from everwrite.server.commands.resp.arguments import CommandError
+
+if TYPE_CHECKING:
+    from everwrite.server.requests.search.definitions import Definition
+
+__all__ = ["Described", "IndexClient", "IndexName", "IndexRefused", "definition_of", "is_equivalent"]
+
+# Runs commands in a database. A refusal is an exception among the replies.
+Send = Callable[[Sequence[tuple[bytes, ...]], int], list[Any]]
+
+# The options that FT.INFO calls by another name.
+_RENAMED: Final = {
+    b"KEY_TYPE": b"ON",
+    b"DEFAULT_LANGUAGE": b"LANGUAGE",
+    b"DEFAULT_SCORE": b"SCORE",
+    b"DATA_TYPE": b"TYPE",
+}
+# Some releases of RediSearch show these although the index was created without them.
+_IMPLIED: Final = {
+    b"LANGUAGE_FIELD": b"__language",
+    b"SCORE_FIELD": b"__score",
+    b"PAYLOAD_FIELD": b"__payload",
+    b"INDEXES_ALL": b"false",
+}
+# Redis accepts them only after a field's other options, and in this order.
+_LAST_FLAGS: Final = (b"SORTABLE", b"UNF", b"NOINDEX")
+_SIZES_MB: Final = (
+    *(b"inverted_sz_mb", b"vector_index_sz_mb", b"offset_vectors_sz_mb"),
+    *(b"doc_table_size_mb", b"sortable_values_size_mb", b"key_table_size_mb"),
+)
+
+
+class IndexRefused(ServerError):
+    """A server has refused a command on an index, or its reply cannot be used."""
+
+
+class IndexName(NamedTuple):
+    """Identifies an index in a cluster."""
+
+    database: int
+    name: bytes
+
+    def __str__(self) -> str:
+        return shown_key(self.name) + f" of database {self.database}" * bool(self.database)
+
+
+class Described(NamedTuple):
+    """The `arguments` of FT.CREATE after the name, and the memory that the index takes at its server."""
+
+    arguments: list[bytes]
+    size_bytes: int
+
+
+class IndexClient:
+    """The indexes of one server. Its methods raise `IndexRefused`, and what `send` raises."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+
+    def _call(self, database: int, *words: bytes) -> Any:
+        [reply] = self._send([words], database)
+        if isinstance(reply, Exception):
+            raise IndexRefused(str(reply).partition(", with args")[0])
+        return reply
+
+    def names(self, database: int) -> list[IndexName]:
+        """The indexes of a database."""
+        return sorted(IndexName(database, _word(name)) for name in self._call(database, b"FT._LIST"))
+
+    def describe(self, index: IndexName) -> Described | None:
+        """None if there is no such index."""
+        try:
+            info = _map(self._call(index.database, b"FT.INFO", index.name))
+            # Some releases leave the vectors out of the total.
+            sizes = sum(float(info.get(each, 0)) for each in _SIZES_MB), float(info.get(b"total_index_memory_sz_mb", 0))
+            return Described(_arguments(info), round(max(sizes) * (1 << 20)))
+        except IndexRefused:
+            # The text of the error for an unknown index varies.
+            if index in self.names(index.database):
+                raise
+            return None
+        except (LookupError, TypeError, ValueError, OverflowError) as error:
+            raise IndexRefused(f"its FT.INFO has an unknown form ({error!r})") from None
+
+    def create(self, index: IndexName, arguments: Sequence[bytes]) -> bool:
+        """Returns False if the server has a different index of this name, which stays."""
+        try:
+            self._call(index.database, b"FT.CREATE", index.name, *arguments)
+        except IndexRefused as error:
+            if "already exists" not in str(error) or (present := self.describe(index)) is None:
+                raise
+            return is_equivalent(present.arguments, arguments)
+        return True
+
+    def drop(self, index: IndexName) -> None:
+        """Drop an index if it exists. Its documents stay."""
+        try:
+            self._call(index.database, b"FT.DROPINDEX", index.name)
+        except IndexRefused:
+            if index in self.names(index.database):
+                raise
+
+
+def definition_of(arguments: Sequence[bytes]) -> Definition:
+    """Parse a definition as a node does. Raises `IndexRefused`."""
+    # A node without an index must not load the stemmers.
+    from everwrite.server.requests.search.definitions import parse_definition
+
+    try:
+        return parse_definition(arguments)
+    except CommandError as error:
+        raise IndexRefused(str(error)) from None
+
+
+def is_equivalent(one: Sequence[bytes], other: Sequence[bytes]) -> bool:
+    """Whether two definitions are the same, except for spelling and the tuning that FT.INFO may not show."""
+
+    def essence(arguments: Sequence[bytes]) -> object:
+        definition = definition_of(arguments)
+        fields = {name: asdict(each) | {"ef_runtime": 0} for name, each in definition.fields.items()}
+        return asdict(definition) | {"fields": fields, "hints": [], "prefixes": {*definition.prefixes}}
+
+    try:
+        return essence(one) == essence(other)
+    except IndexRefused:
+        return [*one] == [*other]
+
+
+def _word(value: object) -> bytes:
+    if not isinstance(value, bytes | str | int | float):
+        raise TypeError(f"a {type(value).__name__} in place of a word")
+    return value if isinstance(value, bytes) else str(value).encode()
+
+
+def _map(reply: Any) -> dict[bytes, Any]:
+    pairs = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
+    return {_word(name): value for name, value in pairs}
+
+
+def _counted(words: Sequence[object]) -> list[bytes]:
+    return [b"%d" % len(words), *map(_word, words)]
+
+
+def _options(shown: dict[bytes, Any]) -> list[bytes]:
+    """Unknown options stay, so that the target refuses them by name."""
+    pairs = ((name.upper(), _word(value)) for name, value in shown.items())
+    return [word for name, value in pairs if _IMPLIED.get(name) != value for word in (_RENAMED.get(name, name), value)]
+
+
+def _arguments(info: dict[bytes, Any]) -> list[bytes]:
+    definition = _map(info[b"index_definition"])
+    prefixes = _counted(definition.pop(b"prefixes", None) or [b""])
+    words = [*_options(definition), b"PREFIX", *prefixes, *map(_word, info.get(b"index_options", ()))]
+    if b"stopwords_list" in info:
+        words += [b"STOPWORDS", *_counted(info[b"stopwords_list"])]
+    return [*words, b"SCHEMA", *(word for each in info[b"attributes"] for word in _field(each))]
+
+
+def _field(attribute: Any) -> list[bytes]:
+    if isinstance(attribute, dict):
+        shown = _map(attribute)
+        flags = [*map(_word, shown.pop(b"flags", ()))]
+    else:
+        # RESP2 appends the flags to the pairs.
+        names = [*map(_word, attribute[::2]), b"END"]
+        pairs = next(
+            at for at, each in enumerate(names) if each.isupper() and each not in (b"WEIGHT", b"SEPARATOR", b"M")
+        )
+        shown, flags = _map(attribute[: 2 * pairs]), [*map(_word, attribute[2 * pairs :])]
+    identifier, name, kind = (_word(shown.pop(each)) for each in (b"identifier", b"attribute", b"type"))
+    if not shown.get(b"SEPARATOR"):
+        shown.pop(b"SEPARATOR", None)
+    options = [_word(shown.pop(b"algorithm")), *_counted(_options(shown))] if kind == b"VECTOR" else _options(shown)
+    flags.sort(key=lambda flag: _LAST_FLAGS.index(flag) if flag in _LAST_FLAGS else -1)
+    return [identifier, b"AS", name, kind, *options, *flags]

@@ -1,0 +1,56 @@
+"""Restores bring back the definitions of search indexes."""
+
+import pytest
+
+from everwrite.server.commands.handlers import index_catalog
+from tests.server.services.backup.conftest import moment
+from tests.support.differential import decode
+
+
+@pytest.fixture
+def ask(server, ew):
+    """Runs a command in a database of a node that is backed up with three indexes."""
+
+    def ask(database, command):
+        with server.connect() as peer:
+            peer.ask("SELECT", database)
+            return decode(peer.ask(*command.split()))
+
+    for database, name in (0, "a"), (0, "b"), (3, "c"):
+        ask(database, f"FT.CREATE {name} PREFIX 1 {name}: SCHEMA t TEXT WEIGHT 2 SORTABLE g TAG")
+        ask(database, f"HSET {name}:1 t dogs")
+    ew.backup(server)
+    moment()
+    return ask
+
+
+def names(result, field="indexes"):
+    return "".join(each["name"] for each in result[field])
+
+
+@pytest.mark.parametrize(
+    ("options", "restored"), [((), "abc"), (("--database=3",), "c"), (("--prefix=b",), "b"), (("--prefix=a:1",), "a")]
+)
+def test_undoing_a_flush_creates_the_indexes_of_the_scope(server, ew, ask, options, restored):
+    ask(0, "FLUSHALL")
+    assert names(ew.restore(server, "--before-flush", "--dry-run", *options)) == restored
+    assert ask(0, "FT._LIST") == ask(3, "FT._LIST") == []
+    assert names(ew.restore(server, "--before-flush", *options)) == restored
+    assert b"".join(sorted(ask(0, "FT._LIST") + ask(3, "FT._LIST"))).decode() == restored
+    for name in restored:
+        assert ask(3 * (name == "c"), f"FT.SEARCH {name} dog NOCONTENT") == [1, f"{name}:1".encode()]
+
+
+def test_a_different_index_is_kept_and_reported(server, ew, ask):
+    ask(0, "FT.DROPINDEX a")
+    ask(0, "FT.CREATE a SCHEMA t TAG")
+    result = ew.restore(server, "--existing=replace")
+    assert (names(result), names(result, "indexes_kept"), names(result, "indexes_refused")) == ("", "a", "")
+    assert ask(0, "FT.SEARCH a @t:{dogs} LIMIT 0 0") == [2]
+
+
+def test_a_refused_index_is_named(server, ew, ask, monkeypatch):
+    ask(3, "FT.DROPINDEX c")
+    monkeypatch.setattr(index_catalog, "INDEXES_MAX", 2)
+    _, _, said = ew.run("restore", "repo", "--node", server.address, "--existing=keep")
+    assert "the search index 'c' of database 3 was not restored: ERR a cluster may have 2 indexes" in said
