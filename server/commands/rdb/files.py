@@ -62,7 +62,7 @@ class FileReader:
     """Reads the RDB file `source` from its current position. It does not check the checksum: see `check_file`.
 
     Attributes, complete once `entries` has ended: `libraries` and `scripts` hold Lua code, and `auxiliary` the
-    other named fields.
+    other named fields. `indexes` counts the definitions of RediSearch, which are not decoded.
     """
 
     def __init__(self, source: BinaryIO, problems: Problems | None = None) -> None:
@@ -71,6 +71,7 @@ class FileReader:
         self.cursor = self._reader.cursor
         self.libraries: list[bytes] = []
         self.scripts: list[bytes] = []
+        self.indexes = 0
         self.auxiliary: dict[bytes, bytes] = {}
 
     @property
@@ -155,6 +156,16 @@ class FileReader:
         elif (field := self.auxiliary[b"keydb-subexpire-key"]) in last.value.fields:
             last.value.expiries[field] = max(int(value), 1)
 
+    def _read_module_data(self) -> None:
+        # The first item says whether the data precedes the keys. RediSearch then counts its indexes or dictionaries.
+        match self._reader.module_type()[0], self._reader.skip_module_data()[1:]:
+            case "ft_index0", [int(count)]:
+                self.indexes += count
+            case "scdtype00", [] | [0]:
+                pass
+            case name, _:
+                self._warn(f"the global data of the module type {name} is not imported")
+
     def _read_other(self, opcode: int) -> None:
         reader = self._reader
         match opcode:
@@ -166,8 +177,7 @@ class FileReader:
                 for _ in range(1 if opcode == Opcode.IDLE else 2 if opcode == Opcode.SIZES else 3):
                     reader.length()
             case Opcode.MODULE:
-                self._warn(f"the global data of the module type {reader.module_type()[0]} is not imported")
-                reader.skip_module_data()
+                self._read_module_data()
             case Opcode.HASH_TEMPLATE if self.version < VALKEY_VERSION:
                 reader.read_template()
             case Opcode.KEY_METADATA if self.version >= VALKEY_VERSION:

@@ -84,10 +84,9 @@ class Reader:
         number = self.length()
         return "".join(MODULE_NAME_LETTERS[number >> shift & 63] for shift in range(58, 4, -6)), number & 1023
 
-    def skip_module_data(self) -> None:
-        """Consume the tagged items that a module has saved."""
-        for _ in self._module_items():
-            pass
+    def skip_module_data(self) -> list[redis_json.ModuleItem]:
+        """Consume the tagged items that a module has saved, and return the first two."""
+        return [item for at, item in enumerate(self._module_items()) if at < 2]
 
     def _module_items(self) -> Iterator[redis_json.ModuleItem]:
         while tag := self.length():

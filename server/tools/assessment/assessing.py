@@ -17,6 +17,7 @@ from everwrite.server.tools.assessment.sizing import REPLICAS, Machines, Sizes, 
 from everwrite.server.tools.assessment.trial import Volumes, refused_code, try_import
 from everwrite.server.tools.assessment.usage import Load, Usage, observe
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from everwrite.server.tools.transfer.indexes import read_indexes, warn_of_saved_indexes
 from everwrite.server.tools.transfer.inputs import open_input, open_reader, reading
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.sampling import sample_entries, sample_pages, source_servers
@@ -65,6 +66,7 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
     Raises FormatError for a damaged file, and what `Connection.call` raises if the server fails.
     """
     sample, census = Sample([], []), Census(report)
+    indexes = {}
     if isinstance(source, Path):
         usage, libraries = Usage(), _read_file(source, options, sample, census, report)
         report.warn("commands, settings, users and channels: a file has none, so assess the running server too")
@@ -74,15 +76,17 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
             libraries = _read_libraries(servers[0], report)
             for server in servers:
                 _read_server(server, options, sample, census, report)
+            indexes = {name: each for name, each in (read_indexes(servers[0], report) or {}).items() if each}
     if (load := _load(usage.load, options)) is None:
         report.warn("load: for CPU and traffic, give --reads and --writes")
     volumes = _complete(try_import(census, batch_changes(load), report), census, usage, options, report)
-    sizes, machines = size_cluster(volumes, load)
+    sizes, machines = size_cluster(volumes, load, sum(each.size_bytes for each in indexes.values()))
 
     suggestion = suggest(sample)
     found, settings = findings.of_settings(usage, uses_tls=isinstance(source, Path) or source.tls is not None)
     found = [*findings.of_commands(usage), *findings.of_keys(census), *found, *findings.of_users(usage)]
     found += (Finding("data", "missing", "function library", reason) for reason in refused_code(libraries))
+    found += findings.of_indexes(indexes)
     found += (Finding("data", "race", "preset", reason) for reason in suggestion.uncovered)
     if _SENTINEL_CHANNEL in sample.names:
         found.append(
@@ -125,6 +129,7 @@ def _read_file(path: Path, options: Options, sample: Sample, census: Census, rep
                 census.add_entry(entry)
     if report.expired:
         report.warn(f"{plural(report.expired, 'key has', 'keys have')} expired since the file was saved")
+    warn_of_saved_indexes(reader.indexes, report)
     return reader.libraries
 
 

@@ -32,6 +32,7 @@ def draft_cluster_file(
         "",
         "[settings]",
         f'block_cache_bytes = "{machines.block_cache_bytes // MIB}MiB"',
+        *[f'index_bytes = "{machines.index_bytes // GIB}GiB"'] * bool(machines.index_bytes),
         *(f"{setting} = {_quoted(value)}" for setting, value in settings.items()),
         "",
         "# Of each node.",

@@ -13,16 +13,19 @@ from everwrite.server.commands.handlers.merges import Outcome
 from everwrite.server.commands.table.claims import CLAIMS
 from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, prefix_of
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
+from everwrite.server.services.backup.index_copies import Described, IndexName, IndexRefused, definition_of
 from everwrite.server.tools.assessment.census import Census
 from everwrite.server.tools.assessment.usage import Usage
 from everwrite.util.quantities import plural
 
-__all__ = ["Finding", "Prefix", "of_commands", "of_keys", "of_settings", "of_users", "prefixes_to_decide"]
+__all__ = ["Finding", "Prefix", "of_commands", "of_indexes", "of_keys", "of_settings", "of_users", "prefixes_to_decide"]
 
 CLIENTS_MAX: Final = 10_000
 # Redis's replicas and Sentinels send these, and Everwrite replaces both.
 _OWN_REPLICATION: Final = ("psync", "sync", "replconf", "replicaof", "slaveof")
-_REDIS_JSON: Final = ("ReJSON", "json")
+_BUILT_IN_MODULES: Final = ("ReJSON", "json", "search", "searchlight")
+# The shards of RediSearch send these to each other, and its primaries to their replicas.
+_SEARCH_INTERNALS: Final = ("_ft.", "search.cluster", "ft._create", "ft._drop")
 # By parameter: the node setting, Redis's default, and the highest value.
 _NUMBERS: Final = {
     "timeout": ("idle_timeout_seconds", 0, (1 << 31) - 1),
@@ -70,7 +73,7 @@ def of_commands(usage: Usage) -> Iterator[Finding]:
     """The commands that were called, the most frequent first."""
     for name, calls in usage.calls.most_common():
         shown, row, counted = name.upper().replace("|", " "), BY_NAME.get(name), plural(calls, "call")
-        if name in _OWN_REPLICATION:
+        if name in _OWN_REPLICATION or name.startswith(_SEARCH_INTERNALS):
             continue
         if row is None:
             yield Finding("command", "missing", shown, f"There is no such command ({counted}).")
@@ -86,8 +89,19 @@ def of_commands(usage: Usage) -> Iterator[Finding]:
             elif options := " ".join(names for names, rule in merge.options if rule.outcome is Outcome.RACE):
                 yield Finding("command", "race", shown, f"Only with {options.replace(' ', ', ')}.")
     for module in usage.modules:
-        if module not in _REDIS_JSON:
-            yield Finding("command", "missing", f"module {module}", "Modules cannot be loaded; only JSON is built in.")
+        if module not in _BUILT_IN_MODULES:
+            yield Finding(
+                "command", "missing", f"module {module}", "Modules cannot be loaded; JSON and search are built in."
+            )
+
+
+def of_indexes(indexes: Mapping[IndexName, Described]) -> Iterator[Finding]:
+    """The search indexes that an import would leave out."""
+    for index, described in indexes.items():
+        try:
+            definition_of(described.arguments)
+        except IndexRefused as error:
+            yield Finding("data", "missing", f"search index {index}", f"It would be left out: {error}.")
 
 
 def of_keys(census: Census) -> Iterator[Finding]:

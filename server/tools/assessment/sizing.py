@@ -25,6 +25,8 @@ _NODE_BYTES_MAX: Final = 500 * GIB
 _BLOCK_CACHE_BYTES_MAX: Final = 16 * GIB
 _BLOCK_CACHE_SHARE_MAX: Final = 0.5
 _MEMORY_BYTES_MIN: Final = 4 * GIB
+# Times the size of the search indexes at the source: for another layout, and room to double.
+_INDEX_ROOM: Final = 3
 # The leader's CPU for one command without a pipeline, beyond twice the time of Redis's handler.
 _READ_SECONDS: Final = 14e-6
 _WRITE_SECONDS: Final = 32e-6
@@ -49,6 +51,7 @@ class Sizes(NamedTuple):
     import_traffic_bytes: int
     traffic_bytes_per_second: int | None
     cpu_cores: float | None
+    index_bytes: int = 0
 
 
 class Machines(NamedTuple):
@@ -59,6 +62,7 @@ class Machines(NamedTuple):
     memory_bytes: int
     disk_bytes: int
     block_cache_bytes: int
+    index_bytes: int = 0
 
 
 def batch_changes(load: Load | None) -> int:
@@ -66,7 +70,7 @@ def batch_changes(load: Load | None) -> int:
     return min(max(round((load.writes if load else 0) / _BATCHES_PER_SECOND), 1), 100)
 
 
-def size_cluster(data: Volumes, load: Load | None) -> tuple[Sizes, Machines]:
+def size_cluster(data: Volumes, load: Load | None, index_bytes: int = 0) -> tuple[Sizes, Machines]:
     """Size each region for all data and the whole load, which it gets when the others have failed."""
     cores, traffic, command_cores = None, None, 0.0
     if load:
@@ -84,6 +88,7 @@ def size_cluster(data: Volumes, load: Load | None) -> tuple[Sizes, Machines]:
         round(data.replicated),
         traffic,
         cores and round(cores, 2),
+        index_bytes,
     )
     # Three nodes have one leader. In a larger region each node leads a share.
     leaders = math.ceil(command_cores / _LOOP_CORES_MAX)
@@ -91,7 +96,8 @@ def size_cluster(data: Volumes, load: Load | None) -> tuple[Sizes, Machines]:
     # With room to double, as far as the cache can hold the data at all.
     cache = _round_up(min(2 * max(data.live, data.tables) / groups, _BLOCK_CACHE_BYTES_MAX), 256 * MIB)
     disk = _round_up(3 * data.tables / groups + _LOG_KEPT_BYTES + _DISK_RESERVE_BYTES, 10 * GIB)
-    return sizes, Machines(REPLICAS * groups, 2, _memory_for(cache), disk, cache)
+    indexes = _round_up(_INDEX_ROOM * index_bytes / groups, GIB) if index_bytes else 0
+    return sizes, Machines(REPLICAS * groups, 2, _memory_for(cache) + indexes, disk, cache, indexes)
 
 
 def _memory_for(block_cache: int) -> int:

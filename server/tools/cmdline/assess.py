@@ -177,6 +177,8 @@ def _sizes(found: Assessment, regions: int) -> Iterator[tuple[str, str]]:
     yield "live data", f"{size(sizes.live_bytes)}, as maxmemory counts it"
     yield "disk", f"{size(sizes.table_bytes)} of tables and {size(sizes.log_bytes)} of log for each copy"
     yield "memory", f"{size(sizes.memory_bytes)} during the import, and then the block cache"
+    if sizes.index_bytes:
+        yield "indexes", f"{size(sizes.index_bytes)} of memory at the source"
     if load is None or sizes.cpu_cores is None:
         yield "CPU", "unknown"
     else:

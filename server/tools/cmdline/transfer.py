@@ -108,7 +108,7 @@ def import_(
 ) -> None:
     """Import from Redis, Valkey or KeyDB.
 
-    Copies all databases and functions into a running cluster.
+    Copies all databases and functions, and a server's search indexes, into a running cluster.
 
     SOURCE is a redis://[USER@]HOST:PORT or rediss:// URL, an RDB or append-only file (also in gzip or zstd), or an AOF
     directory. Its keys replace those of the same name. An import that was stopped during --follow resumes; run it
@@ -330,7 +330,9 @@ def reporting(output: str, *, quiet: bool = False) -> Iterator[Report]:
 
 
 def _contents(report: Report) -> str:
-    return f"{plural(report.keys, 'key')} and {plural(report.functions, 'function library', 'function libraries')}"
+    indexes = f", {plural(report.indexes, 'search index', 'search indexes')}" * bool(report.indexes)
+    libraries = plural(report.functions, "function library", "function libraries")
+    return f"{plural(report.keys, 'key')}{indexes} and {libraries}"
 
 
 def _verification(report: Report) -> str:

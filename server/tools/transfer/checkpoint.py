@@ -42,6 +42,8 @@ class Position(msgspec.Struct, kw_only=True):
     skipped: int = 0
     # See `ImportLimits.counters`.
     evicted: dict[str, int] = {}
+    # See `IndexTransfer.copy`.
+    indexes: list[tuple[int, bytes]] = []
 
 
 class Checkpoint:

@@ -11,6 +11,7 @@ from everwrite.errors import ConfigError, EverwriteError, StorageError
 from everwrite.server.commands.rdb.files import FileWriter
 from everwrite.server.commands.rdb.values import Document, Unsupported
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from everwrite.server.tools.transfer.indexes import read_indexes
 from everwrite.server.tools.transfer.key_set import KeySet
 from everwrite.server.tools.transfer.preflight import check_readable
 from everwrite.server.tools.transfer.report import Report
@@ -60,6 +61,8 @@ def _write(source: Scanner, file: BinaryIO, version: int | None, report: Report)
             report.functions += 1
         except Unsupported as error:
             report.skip(None, f"the function library {name.decode(errors='replace')}: {error}")
+    for index in read_indexes(source.connection, report) or ():
+        report.warn(f"the search index {index} is left out: only an export with --to carries definitions")
     # A scan repeats keys when a partition moves, and Redis refuses a file that has a key twice.
     with KeySet() as seen:
         for database, keys in source.key_batches():

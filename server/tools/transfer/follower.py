@@ -8,6 +8,7 @@ transaction, so it holds whatever nodes or regions own the keys.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable
 from functools import cached_property
@@ -23,6 +24,7 @@ from everwrite.server.commands.rdb.types import BY_NAME, TYPES, ValueType
 from everwrite.server.commands.rdb.values import Document, Entry, Pending, StreamId
 from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
 from everwrite.server.tools.transfer.connection import Words, is_unknown_command, pack, parse_info
+from everwrite.server.tools.transfer.indexes import DEFINES_INDEX, IndexTransfer
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.replay import Key, Step, has_diverged, step_of
 from everwrite.server.tools.transfer.replica import ReplicaLink
@@ -41,6 +43,8 @@ _COMMAND_BYTES_MAX: Final = 4 << 20
 _IGNORED: Final = frozenset({b"PING", b"REPLCONF", b"MULTI", b"EXEC", b"PUBLISH", b"SPUBLISH"})
 _WITHOUT_KEYS: Final = frozenset({b"FLUSHALL", b"FLUSHDB", b"SWAPDB", b"FUNCTION", b"SCRIPT", b"RREPLAY"})
 _MEMBER_TTLS: Final = frozenset({b"EXPIREMEMBER", b"EXPIREMEMBERAT", b"PEXPIREMEMBERAT"})
+# RediSearch calls the name of an index, an alias or a dictionary a key.
+_SEARCH_SETTINGS: Final = re.compile(rb"_?FT\._?(ALIAS|SYN|DICT)")
 
 
 class _Command(NamedTuple):
@@ -69,6 +73,7 @@ class Follower:
         self._position = position
         self._report = report
         self._loader = Loader(target.connection, report)
+        self._indexes = IndexTransfer(source.connection, [target.connection], report)
         self._parser = hiredis.Reader()
         self._parsed = position.applied
         # An earlier process may have applied the commands up to here.
@@ -138,6 +143,7 @@ class Follower:
         self._save(commands[-1].end)
         database = self._position.database
         steps: list[tuple[Step, int]] = []
+        indexes_changed = False
         for words, end, size, received_ms in commands:
             if words[0] == b"SELECT":
                 database = int(words[1])
@@ -145,14 +151,19 @@ class Follower:
                 self._run(steps)
                 steps = []
                 self._run_without_keys(words, database)
+                indexes_changed |= words[0].startswith(b"FLUSH")
+            elif DEFINES_INDEX.match(words[0]):
+                indexes_changed = True
             elif words[0] not in _IGNORED:
                 step = step_of(words, database, received_ms, self._keys_of)
-                if not step.keys or words[0] in _MEMBER_TTLS:
+                if not step.keys or words[0] in _MEMBER_TTLS or _SEARCH_SETTINGS.match(words[0]):
                     self._report.skip(None, f"the command {words[0][:60].decode(errors='replace')} is not supported")
                     continue
                 copied = end <= self._in_doubt or size > _COMMAND_BYTES_MAX
                 steps.append((Step(step.keys, []) if copied else step, end))
         self._run(steps)
+        if indexes_changed:
+            self._position.indexes = self._indexes.copy(self._position.indexes, exclusive=self._position.exclusive)
         self._position.applied = self._link.applied = applied = commands[-1].end
         self._position.database = database
         if len(self._ahead) > 2 * self._pruned_size or applied >= self._position.sent:

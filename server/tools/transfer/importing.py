@@ -26,6 +26,7 @@ from everwrite.server.tools.transfer.comparison import (
 )
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.import_limits import ImportLimits
+from everwrite.server.tools.transfer.indexes import IndexTransfer, warn_of_saved_indexes
 from everwrite.server.tools.transfer.inputs import open_input, open_reader, reading
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.preflight import (
@@ -73,18 +74,19 @@ def import_file(path: Path, to: Endpoint, options: Options, report: Report) -> N
     with open_input(path, report, must_be_whole=options.flush) as file, Connection(to, report.notify) as connection:
         target = _checked_target(connection, options, report)
         if not options.verify_only:
-            _rehearse_file(file, target, options, report)
+            warn_of_saved_indexes(_rehearse_file(file, target, options, report), report)
         if options.dry_run:
             return
         if options.flush:
             _flush(target, report)
         exclusive = options.verify_only or options.flush or _is_unused(target, report)
         if not options.verify_only:
-            _load_file(file, target, exclusive, options, report)
+            warn_of_saved_indexes(_load_file(file, target, exclusive, options, report).indexes, report)
         if options.verify or options.verify_only:
             reader = open_reader(file, "verifying", report)
             _report_differences(differences(reader.entries(), target, report), exclusive, report)
             verify_libraries(reader.libraries, target, report)
+            warn_of_saved_indexes(reader.indexes, report)
 
 
 def import_server(source: Endpoint, to: Endpoint, options: Options, report: Report) -> None:
@@ -104,6 +106,8 @@ def import_server(source: Endpoint, to: Endpoint, options: Options, report: Repo
             report.begin("verifying", lambda: min(report.verified / total, 1) if total else None)
             _report_differences(server_differences(origin, target, report, scope), exclusive, report)
             verify_libraries(origin.libraries().values(), target, report)
+        if options.verify_only:  # an import has just compared them
+            IndexTransfer(theirs, [ours], report).verify()
 
 
 def _checked_target(connection: Connection, options: Options, report: Report) -> Scanner:
@@ -118,8 +122,8 @@ def _checked_target(connection: Connection, options: Options, report: Report) ->
     return target
 
 
-def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Report) -> None:
-    """Decode a file in advance if that is needed, and count for a dry run.
+def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Report) -> int:
+    """Decode a file in advance if that is needed, and count for a dry run. Returns how many indexes it has met.
 
     Raises ConfigError if it exceeds the target's capacity, or if a flush would only delete keys.
     """
@@ -127,7 +131,7 @@ def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Re
         lambda: open_reader(file, "checking", report).entries(), file.seek(0, os.SEEK_END), flush=options.flush
     )
     if not (options.flush or options.dry_run):
-        return
+        return 0
     reader, now_ms = open_reader(file, "checking", report), time.time() * 1000
     keys = expired = 0
     for entry in reader.entries():
@@ -145,6 +149,7 @@ def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Re
     if options.dry_run:
         report.keys, report.expired, report.functions = keys, expired, len(reader.libraries)
         report.would_delete = sum(len(batch) for _, batch in target.key_batches()) if options.flush else 0
+    return reader.indexes
 
 
 def _is_empty(target: Scanner, scope: Scope = EVERYTHING) -> bool:
@@ -199,6 +204,7 @@ class _ServerImport:
         self._options = options
         self._report = report
         self._loader = Loader(target.connection, report)
+        self._indexes = IndexTransfer(source.connection, [target.connection], report)
         self._checkpoint = Checkpoint(target.connection, str(source.connection.endpoint))
         self._earlier = None if options.flush else self._checkpoint.found
 
@@ -286,6 +292,12 @@ class _ServerImport:
         if self._options.flush:
             _flush(self._target, self._report, self._checkpoint.key)
 
+    def _copy_indexes(self, position: Position) -> None:
+        if self._options.dry_run:
+            self._indexes.rehearse()
+        else:
+            position.indexes = self._indexes.copy(position.indexes, exclusive=position.exclusive)
+
     def _resume(self, position: Position) -> None:
         self._report.resumed = True
         self._report.skipped = position.skipped
@@ -337,6 +349,7 @@ class _ServerImport:
             link.start()
         elif not self._copy_snapshot(link, position := self._plan_copy(scans=False)):
             return None
+        self._copy_indexes(position)
         if self._options.dry_run or not (self._options.follow or continues):
             return position
         # The command table is slow to import.
@@ -429,6 +442,7 @@ class _ServerImport:
         else:
             self._copy_by_scan(position := self._plan_copy(scans=True))
             position.state = "scan"
+        self._copy_indexes(position)
         if options.dry_run or not (options.follow or report.resumed):
             return position
 
@@ -468,6 +482,8 @@ class _ServerImport:
         wanted, present = self._source.libraries(), self._target.libraries()
         if wanted != present:
             self._loader.load_code(wanted.values())
+        self._copy_indexes(position)
+        self._checkpoint.save(position)
         return started
 
     def _take_checkpoint(self, position: Position) -> None:

@@ -11,10 +11,12 @@ from collections.abc import Iterable
 from typing import BinaryIO, Final
 
 from everwrite.client.replies import ErrorReply
+from everwrite.errors import shown_key
 from everwrite.server.commands.handlers.command_table import key_positions
 from everwrite.server.commands.rdb.files import FileReader, write_file
 from everwrite.server.commands.rdb.values import Entry, RdbError, Stream
 from everwrite.server.tools.transfer.connection import Connection, Words
+from everwrite.server.tools.transfer.indexes import DEFINES_INDEX, warn_of_saved_indexes
 from everwrite.server.tools.transfer.loader import ARGUMENT_BYTES_MAX, Loader
 from everwrite.server.tools.transfer.replay import logged_commands
 from everwrite.server.tools.transfer.report import Report
@@ -41,6 +43,7 @@ class LogReplay:
         loader = Loader(self._scratch.connection, self._report, base)
         loader.replace(base.entries())
         loader.load_code(base.libraries, base.scripts)
+        warn_of_saved_indexes(base.indexes, self._report)
         major = base.auxiliary.get(b"redis-ver", b"")[:4].partition(b".")[0]
         self._source_major = int(major) if major.isdigit() else 0
 
@@ -72,6 +75,8 @@ class LogReplay:
         elif name in (b"FLUSHALL", b"FLUSHDB"):
             self._send()
             self._scratch.delete_keys(None if name == b"FLUSHALL" else [self._database])
+        elif DEFINES_INDEX.match(name):
+            self._report.warn(f"the log's commands on the search index {shown_key(words[1])} are left out")
         elif size > ARGUMENT_BYTES_MAX and max(map(len, words)) > ARGUMENT_BYTES_MAX:
             self._skip(words, "a value is larger than 64 MiB")
         else:

@@ -61,7 +61,7 @@ class Mirror:
                     "If that is intended, run FLUSHALL on the target first"
                 )
             if found := self._target.load():
-                self._position.libraries = found.libraries
+                self._position.libraries, self._position.indexes = found.libraries, found.indexes
             self._report.begin("flushing")
             # An interrupted flush must leave nothing to resume from.
             self._target.commit({}, None)
@@ -131,6 +131,7 @@ class Mirror:
             stores=before.stores,
             evicted=self._target.count_evictions(),
             libraries=before.libraries,
+            indexes=before.indexes,
         )
         self._feed = MirrorFeed(self._source.connection, self._position.cursor, self._position.stale)
         self._forget_target()

@@ -50,6 +50,7 @@ class MirrorPosition(msgspec.Struct, kw_only=True):
     step: int = 0
     layout: int = 0
     checkpoints: list[bytes] = []
+    indexes: list[tuple[int, bytes]] = []
 
 
 def decode_position(stored: bytes, side: str) -> MirrorPosition:

@@ -17,6 +17,7 @@ from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
 from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, server_differences, verify_libraries
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.importing import Options
+from everwrite.server.tools.transfer.indexes import IndexTransfer
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.mirror import Mirror
 from everwrite.server.tools.transfer.mirror_cluster import ClusterTarget
@@ -57,6 +58,7 @@ def export_server(source: Endpoint, to: Endpoint, options: Options, report: Repo
             export = _ServerExport(Scanner(ours, report), target, options, report)
             if options.verify_only:
                 export.verify(Scope(coverage=await_coverage(ours, report)))
+                IndexTransfer(ours, target.servers(), report).verify()
                 return
             try:
                 with closing(MirrorIndex()) as index:
@@ -137,7 +139,7 @@ class _ServerExport:
                 self._target.connection.failure = str(error)
 
     def _upkeep(self, position: MirrorPosition) -> None:
-        """Copy the functions, which are not in the feed, and notice evictions."""
+        """Copy the functions and indexes, which are not in the feed, and notice evictions."""
         wanted = self._source.libraries()
         for copy in self._copy.servers():
             target = copy.connection
@@ -151,6 +153,8 @@ class _ServerExport:
             Loader(target, self._report).load_code(wanted.values())
             self._copied[target] = state
         position.libraries = sorted(wanted)
+        indexes = IndexTransfer(self._source.connection, self._target.servers(), self._report)
+        position.indexes = indexes.copy(position.indexes, exclusive=True)
         before, position.evicted = position.evicted, self._target.count_evictions()
         # A lower count has started again from zero.
         if position.evicted not in (0, before):

@@ -36,7 +36,7 @@ class Report:
         # "file", "psync", "scan" or "feed".
         self.method = ""
         self.resumed = False
-        self.keys = self.expired = self.functions = self.skipped = 0
+        self.keys = self.expired = self.functions = self.indexes = self.skipped = 0
         # Commands of the replication stream that were replayed, and keys that were copied again instead.
         self.commands = self.recopied = 0
         self.verified = self.different = self.only_in_target = 0
@@ -57,7 +57,7 @@ class Report:
         self.phase, self._fraction, self._lag = phase, fraction, lag or self._lag
 
     def skip(self, entry: Entry | None, reason: str) -> None:
-        """Report a key, or without one a function or a command, that was not transferred."""
+        """Report a key, or without one a function, an index or a command, that was not transferred."""
         # A follower meets a key at each change.
         identity = hash((entry[:2] if entry else None, reason))
         if identity not in self._seen:
@@ -104,7 +104,8 @@ class Report:
     def counters(self) -> dict[str, Any]:
         """The current state as a JSON object."""
         names = (
-            "phase method resumed keys expired functions skipped commands recopied verified different only_in_target"
+            "phase method resumed keys expired functions indexes skipped commands recopied verified "
+            "different only_in_target"
         )
         lag_bytes, lag_seconds = self._lag() or (None, None)
         return {name: getattr(self, name) for name in names.split()} | {

@@ -160,7 +160,7 @@ def test_commands_settings_and_users_are_compared():
         Counter(["bf.add", "migrate", "lpop", "incr", "set", "get", "bgsave", "psync", "sadd"]),
         parameters={"maxmemory": "100", "maxmemory-policy": "allkeys-lru", "notify-keyspace-events": "KEo"},
         users=[b"user app on #%b ~* -@all +bf.add (~a +@bloom)" % (b"5" * 64)],
-        modules=["bf", "ReJSON"],
+        modules=["bf", "ReJSON", "search"],
         shards=3,
     )
     assert statuses(findings.of_commands(usage)) == {

@@ -1,0 +1,214 @@
+"""Search indexes in imports, exports and assessments.
+
+$EVERWRITE_TEST_SEARCH_MODULE names RediSearch's redisearch.so for the live test.
+"""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from everwrite.client.replies import ErrorReply
+from everwrite.server.commands.rdb.values import MODULE_NAME_LETTERS
+from everwrite.server.services.backup.index_copies import IndexClient, IndexName, IndexRefused, is_equivalent
+from everwrite.server.tools.assessment import assessing, findings
+from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
+from everwrite.server.tools.transfer.connection import Connection, pack
+from everwrite.server.tools.transfer.exporting import export_file
+from everwrite.server.tools.transfer.follower import Follower
+from everwrite.server.tools.transfer.importing import Options, import_file, import_server
+from everwrite.server.tools.transfer.mirroring import export_server
+from everwrite.server.tools.transfer.report import Report
+from everwrite.server.tools.transfer.scanner import Scanner
+from tests.server.services.backup.conftest import serving
+from tests.server.tools.transfer.conftest import SOURCE_OPTIONS, local
+from tests.support.differential import redis_server
+
+RICH = (
+    "PREFIX 2 a: b: LANGUAGE german SCORE 0.5 NOOFFSETS STOPWORDS 2 x y SCHEMA t AS T TEXT WEIGHT 2 NOSTEM SORTABLE "
+    "g TAG SEPARATOR ; CASESENSITIVE INDEXEMPTY SORTABLE n NUMERIC SORTABLE NOINDEX p GEO "
+    "v VECTOR HNSW 8 TYPE FLOAT32 DIM 4 DISTANCE_METRIC L2 M 8"
+)
+JSON = "ON JSON STOPWORDS 0 SCHEMA $.t AS t TAG $.v AS v VECTOR FLAT 6 TYPE FLOAT64 DIM 2 DISTANCE_METRIC COSINE"
+
+
+class Server(Connection):
+    def __init__(self, port):
+        super().__init__(local(port), print)
+
+    def run(self, *commands, database=0):
+        return [self.call(*each.encode().split(), database=database) for each in commands][-1]
+
+    def has(self, name, definition, database=0):
+        found = IndexClient(self.pipeline).describe(IndexName(database, name.encode()))
+        return is_equivalent(found.arguments, definition.encode().split())
+
+
+@pytest.fixture(scope="module")
+def ports(tmp_path_factory):
+    with serving(tmp_path_factory.mktemp("one")) as one, serving(tmp_path_factory.mktemp("other")) as other:
+        yield one.node.ports["redis"], other.node.ports["redis"]
+
+
+@pytest.fixture
+def source(ports):
+    with Server(ports[0]) as server:
+        server.run("FLUSHALL", f"FT.CREATE rich {RICH}", "HSET a:1 t hunde")
+        server.run(f"FT.CREATE json {JSON}", database=2)
+        yield server
+
+
+@pytest.fixture
+def target(ports, monkeypatch):
+    for tool in "importing", "mirroring":  # the nodes of one process share their run ID
+        monkeypatch.setattr(f"everwrite.server.tools.transfer.{tool}.check_distinct", lambda *_, **__: None)
+    with Server(ports[1]) as server:
+        server.run("FLUSHALL")
+        yield server
+
+
+def copy(tool, source, target, **flags):
+    options, report = Options(**flags), Report(print)
+    options.stop.set()
+    tool(getattr(source, "endpoint", source), target.endpoint, options, report)
+    return report
+
+
+def reasons(report):
+    return [each["reason"] for each in report.problems]
+
+
+both_tools = pytest.mark.parametrize("tool", [import_server, export_server])
+
+
+@both_tools
+def test_definitions_are_copied_followed_and_verified(tool, source, target):
+    report = copy(tool, source, target, follow=True)
+    assert (report.ok, report.indexes) == (True, 2)
+    assert target.has("rich", RICH)
+    assert target.has("json", JSON, 2)
+    assert target.run("FT.SEARCH rich hunde NOCONTENT") == [1, b"a:1"]
+
+    source.run("FT.DROPINDEX rich", "FT.CREATE rich SCHEMA t TAG")
+    source.run("FT.DROPINDEX json", database=2)
+    assert reasons(copy(tool, source, target, verify_only=True)) == ["the search index 'rich' is missing or differs"]
+    assert copy(tool, source, target).ok
+    assert target.has("rich", "SCHEMA t TAG")
+    assert target.run("FT._LIST", database=2) == []
+
+
+@both_tools
+def test_a_flush_keeps_the_indexes_of_the_target(tool, source, target):
+    target.run("FT.CREATE rich SCHEMA t TAG", "FT.CREATE own SCHEMA t TAG", "SET old x")
+    [reason] = reasons(copy(tool, source, target, flush=True))
+    assert reason.startswith("the search index 'rich': the target keeps its own")
+    assert target.has("rich", "SCHEMA t TAG")
+    assert target.has("own", "SCHEMA t TAG")
+
+
+def test_a_dry_run_only_counts(source, target):
+    assert copy(import_server, source, target, dry_run=True).indexes == 2
+    assert target.run("FT._LIST") == []
+
+
+def test_commands_of_a_replication_stream(source, target):
+    chunks, report, position = [], Report(print), Position(exclusive=True)
+    link = SimpleNamespace(replication_id="", next_chunk=lambda _: chunks and chunks.pop())
+    follower = Follower(
+        link, Scanner(source, report), Scanner(target, report), Checkpoint(target, "a"), position, report
+    )
+
+    def stream(command):
+        chunks.append((1, pack(tuple(command.encode().split()))))
+        follower.advance()
+        return target.run("FT._LIST")
+
+    assert stream(f"FT._CREATEIFNX rich {RICH}") == stream("FT._ALIASADDIFNX alias rich") == [b"rich"]
+    assert reasons(report) == ["the command FT._ALIASADDIFNX is not supported"]
+    source.run("FLUSHDB")
+    assert stream("FLUSHDB") == []
+
+
+def test_files_say_what_they_leave_out(source, target, tmp_path):
+    path, report = tmp_path / "dump", Report(print)
+    export_file(source.endpoint, path, None, report)
+    assert [each.partition(" is left out")[0] for each in report.warnings] == [
+        "the search index 'rich'",
+        "the search index 'json' of database 2",
+    ]
+
+    def module_data(name, count):
+        number = sum(MODULE_NAME_LETTERS.index(letter) << 58 - 6 * at for at, letter in enumerate(name))
+        return b"\xf7\x81" + number.to_bytes(8) + bytes([2, 1, 2, count, 0])
+
+    def warnings(content):
+        path.write_bytes(content)
+        report = copy(import_file, path, target)
+        assert (report.ok, report.keys) == (True, 1)
+        return [each.partition(",")[0] for each in report.warnings]
+
+    start, end = b"REDIS0011" + module_data("scdtype00", 0), b"\0\1k\1v\xff" + bytes(8)
+    assert warnings(start + module_data("ft_index0", 0) + end) == []
+    assert warnings(rdb := start + module_data("ft_index0", 3) + end) == ["the file defines 3 search indexes"]
+    assert warnings(rdb + pack((b"FT._CREATEIFNX", b"new", b"SCHEMA", b"t", b"TAG"))) == [
+        "the file defines 3 search indexes",
+        "the log's commands on the search index 'new' are left out",
+    ]
+
+
+def described(options, field):
+    info = [b"index_definition", [b"key_type", b"HASH", b"prefixes", [b""], *options.split()]]
+    info += [b"attributes", [[b"identifier", b"f", b"attribute", b"f", b"type", *field.split()]]]
+    return IndexClient(lambda *_: [info]).describe(IndexName(0, b"i"))
+
+
+@pytest.mark.parametrize(
+    ("options", "field", "named"),
+    [
+        (b"filter @n>1", b"TAG", "FILTER"),
+        (b"language_field __language score_field s", b"TAG", "SCORE_FIELD"),
+        (b"", b"GEOSHAPE coord_system SPHERICAL", "GEOSHAPE"),
+        (b"", b"VECTOR algorithm SVS-VAMANA data_type FLOAT32", "SVS-VAMANA"),
+    ],
+)
+def test_unsupported_options_are_named(options, field, named):
+    [finding] = findings.of_indexes({IndexName(0, b"i"): described(options, field)})
+    assert (finding.status, finding.name) == ("missing", "search index 'i'")
+    assert named in finding.text
+
+
+@pytest.mark.parametrize("reply", [7, [b"odd"], [b"index_definition", [b"x", []]], ErrorReply("NOPERM")])
+def test_an_unusable_description_is_refused(reply):
+    client = IndexClient(lambda commands, _: [[b"i"] if commands == [(b"FT._LIST",)] else reply])
+    with pytest.raises(IndexRefused):
+        client.describe(IndexName(0, b"i"))
+
+
+def test_an_assessment_counts_the_memory_of_indexes(source):
+    def assess():
+        return assessing.assess(source.endpoint, assessing.Options(watch_seconds=0), Report(print))
+
+    source.run("FT.SEARCH rich *")
+    indexed = assess()
+    source.run("FLUSHALL")
+    assert indexed.sizes.index_bytes > 0
+    assert indexed.machines.memory_bytes - assess().machines.memory_bytes == indexed.machines.index_bytes == 1 << 30
+
+
+def test_the_way_to_redisearch_and_back(source, target, tmp_path):
+    if not (module := os.environ.get("EVERWRITE_TEST_SEARCH_MODULE")):
+        pytest.skip("EVERWRITE_TEST_SEARCH_MODULE is not set")
+    with redis_server(tmp_path, *SOURCE_OPTIONS, "--loadmodule", module) as process, Server(process.port) as redis:
+        report = copy(export_server, source, redis, verify=True)
+        assert (report.ok, report.indexes) == (True, 1)
+        assert "'json' of database 2 is left out" in report.warnings[0]
+        redis.run("FT.CREATE gone SCHEMA t TAG", "FT.CREATE grown SCHEMA t TAG")
+        assert copy(import_server, redis, target, follow=True).ok
+        redis.run("FT.DROPINDEX gone", "FT.ALTER grown SCHEMA ADD n NUMERIC", "FT.CREATE shapes SCHEMA s GEOSHAPE")
+        redis.run("FT.ALIASADD alias rich")
+        shapes, alias = reasons(copy(import_server, redis, target, verify=True))
+    assert "GEOSHAPE" in shapes
+    assert "ALIASADD" in alias
+    assert sorted(target.run("FT._LIST")) == [b"grown", b"rich"]
+    assert target.has("rich", RICH)
+    assert target.has("grown", "SCHEMA t TAG n NUMERIC")
