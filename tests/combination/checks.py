@@ -5,7 +5,7 @@ import re
 import time
 from functools import cache, partial
 
-from tests.combination import copies, scripts
+from tests.combination import copies, scripts, search
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection, Refused
 from tests.combination.contents import differences, read_database, shown
@@ -74,6 +74,10 @@ def _inspect(run):
         for node in [first, *others] if others else []:
             wrong = differences(place.share(read_database(node, place.database, "ONE")), values)
             problems += [("replicas converge", f"{place}, {node.name} and {first.region}", text) for text in wrong]
+        if place.database in run.indexed:
+            for node, level in [(first, "LOCAL_QUORUM"), *((each, "ONE") for each in (first, *others))]:
+                wrong = search.differences(node, place, values, level)
+                problems += [("queries equal a scan", f"{place}, {node.name}", text) for text in wrong]
         problems += _lost_writes(run, place, values)
         problems += [("the feed replays", str(place), text) for text in run.feeds[place].differences(values)]
         if place in run.sinks:

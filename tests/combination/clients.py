@@ -2,11 +2,13 @@
 
 import hashlib
 import time
+from contextlib import nullcontext
 from functools import partial
 from itertools import count, cycle
 
 import hiredis
 
+from tests.combination import search
 from tests.combination.connection import Connection, Failed, Refused, Rejected, checked
 from tests.combination.contents import as_map, differences, read_keys, string
 from tests.combination.ledger import Anything, Contended, GrowingSet, OneOf, Register, Sum, WholeLogin
@@ -86,6 +88,7 @@ class Writer(Client):
         self._cases = cycle(self.rng.sample(cases, len(cases)))
         actions = [self.run_case, self.write_register, self.run_case, self.write_shared]
         actions += [self.run_case, self.publish] * (lane.level != "SERIAL")
+        actions += [self.search_document] * (lane.level not in ("ONE", "SERIAL"))
         evicts_whole = lane.level not in ("ONE", "SERIAL")
         self._actions = cycle([self.fill_cache] + [self.touch_login] * evicts_whole if lane.is_cache else actions)
 
@@ -251,6 +254,23 @@ class Writer(Client):
         self.run.load.published[key] = self.lane, self.place
         commands = [["MULTI"], ["SET", key, "x"], ["PUBLISH", CHANNEL, key], ["EXEC"]]
         self._write({(self.place, key): (None, string(b"x"))}, lambda: connection.pipeline(commands))
+
+    def search_document(self):
+        """Create, change and perhaps delete a document. A query must show each write."""
+        if self.lane.database not in self.run.indexed:
+            return
+        connection, key, kind = self.connection, self.lane.key(self._new_name()), self.rng.choice([*search.SCHEMAS])
+        word, before = f"w{hashlib.blake2s(key, digest_size=8).hexdigest()}0", None
+        writes = [(*search.document(kind, key, word, number), f"@t:{word} @n:[{number} {number}]") for number in (1, 3)]
+        writes += [(("DEL", key), None, f"@t:{word}")] * self.rng.randrange(2)
+        is_global = self.lane.level in GLOBAL_LEVELS  # such a connection cannot query
+        with Connection(connection.node, self.lane.database) if is_global else nullcontext(connection) as reader:
+            for words, value, matching in writes:
+                self._write({(self.place, key): (before, value)}, partial(connection.call, *words), kind)
+                before, query = value, self.rng.choice([matching, f"({matching})=>[KNN 2 @v $vector]"])
+                if (found := search.find(reader, kind, query)) != [key] * bool(value):
+                    text = f"{connection.node.name}: after {words[0]} {key[:80]!r}, {query} finds {found}"
+                    self.suspect("queries see the client's writes", text)
 
     def touch_login(self):
         """Update one of the hashes that all regions use, and may be evicting."""

@@ -2,8 +2,10 @@
 
 import json
 import re
+from itertools import product
 
 from tests.cluster.processes import HOST
+from tests.combination import search
 from tests.combination.clients import words_of
 from tests.combination.connection import Connection
 from tests.combination.contents import differences, read_database
@@ -20,6 +22,9 @@ def url(node):
 def _empty_reference(run):
     with Connection(run.cluster.reference) as connection:
         connection.call("FLUSHALL")
+        for database in sorted(run.indexed):  # under regional scopes a flush keeps the indexes
+            connection.call("SELECT", database)
+            connection.pipeline([("FT.DROPINDEX", name) for name in connection.call("FT._LIST")])
     return run.cluster.reference
 
 
@@ -66,10 +71,19 @@ def _check_restored(run, path, region, before, idle):
         run.cluster.must("config", "set", *scopes, at=reference)
     run.cluster.must("restore", path, "--no-config", f"--from-region={region}", "--existing=replace", at=reference)
     for place in run.places(region):
-        compare(run, "backup", place, before[place], read_database(reference, place.database), idle=idle)
+        copy = read_database(reference, place.database)
+        compare(run, "backup", place, before[place], copy, idle=idle)
+        for text in search.differences(reference, place, place.share(copy)) if place.database in run.indexed else ():
+            run.report("tools do their whole job", f"backup, {place}", text)
 
 
 def check_export(run, path, region, before, said):
+    # Neither a file nor a Redis without modules can hold an index.
+    for database, name in product(sorted(run.indexed), search.SCHEMAS):
+        if not re.search(rf"index \W*{name}\W*" + f" of database {database} " * bool(database), said):
+            run.report(
+                "tools do their whole job", f"export, {database}", f"the index {name} is left out, and not named"
+            )
     for place in {*run.places()} - {*run.places(region)}:
         check_named(run, "export", place, before[place], said)
     reference = _empty_reference(run)

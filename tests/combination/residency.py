@@ -2,9 +2,9 @@
 
 from contextlib import suppress
 
-from tests.combination import plans
+from tests.combination import plans, search
 from tests.combination.cluster import FIRST_REGION
-from tests.combination.connection import Connection, Refused
+from tests.combination.connection import Connection, Refused, Rejected
 from tests.combination.contents import differences, read_database
 from tests.combination.copies import check_named
 from tests.combination.findings import Progress, Stuck, until
@@ -43,6 +43,10 @@ class Markers:
                 ("SET", self._key("large"), large, "EX", 86400),
                 ("HSET", self._key(stage + "k" * 60_000), region, self.marker),
                 ("EW.ONCE", self.rng.randbytes(16), "GETSET", self._key("recorded"), self.marker),
+                *(
+                    search.document(kind, self._key(stage + kind), self.marker.decode(), 1)[0]
+                    for kind in search.SCHEMAS
+                ),
                 ("SADD", gone, *members),
                 ("DEL", gone),
             ):
@@ -93,10 +97,27 @@ class Markers:
 
     def check_complete(self, regions):
         def problems():
-            first, *others = (read_database(n, DATABASE, "ONE") for n in self.cluster.nodes if n.region in regions)
-            return [*self.keys - first.keys(), *(text for each in others for text in differences(each, first))]
+            nodes = [node for node in self.cluster.nodes if node.region in regions]
+            first, *others = (read_database(node, DATABASE, "ONE") for node in nodes)
+            found = [*self.keys - first.keys(), *(text for each in others for text in differences(each, first))]
+            for node in nodes if self.run.indexed else ():
+                found += (f"{node.name}: {text}" for text in search.differences(node, Place(DATABASE), first))
+            if found:
+                raise Refused(repr(found[0])[:300])
 
-        until(lambda: not problems(), f"{regions} have all restricted keys")
+        until(lambda: not problems(), f"{regions} have and find all restricted keys")
+
+    def in_indexes(self):
+        """What the queries of the other region find."""
+        found = []
+        for node in self.cluster.up(self.outside) if self.run.indexed else ():
+            with Connection(node, DATABASE, "ONE") as connection:
+                try:
+                    found += (key for kind in search.SCHEMAS for key in search.find(connection, kind, "*"))
+                except Rejected as error:
+                    if not str(error).startswith("RESIDENCY"):
+                        raise
+        return [key[:80] for key in found if self.marker in key]
 
 
 def check_audit(run, *, everywhere, somewhere):
@@ -123,6 +144,8 @@ def restrict_and_release(run, rng, fault):
     topology = cluster.get(cluster.first_up(), "/v1/config")["settings"]["replication"]["topology"]
     if topology != "mesh":
         cluster.must("config", "set", f"replication.topology=hub: {markers.allowed[0]}", at=FIRST_REGION)
+    if run.indexed:
+        search.create(run, rng, {DATABASE})
     markers.write("before")
     until(markers.in_files, "the control: without a rule, the search finds the marker in files")
     until(lambda: any(markers.in_traffic()), "the control: without a rule, the search finds the marker in traffic")
@@ -148,6 +171,7 @@ def restrict_and_release(run, rng, fault):
     if run.sinks:
         until(lambda: markers.in_sink(markers.allowed[0]), "the control: an allowed region's sink has the marker")
         leaks += markers.in_sink(markers.outside)
+    leaks += until(lambda: [markers.in_indexes()], f"{markers.outside} answers queries")[0]
     for path in DIAGNOSTICS:
         until(lambda path=path: [cluster.get(cluster.first_up(markers.outside), f"/v1/{path}")], f"{path} answers")
     for leak in (*leaks, *markers.in_files(), *markers.in_traffic(), *files_with(backup, markers.marker)):

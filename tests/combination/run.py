@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from itertools import chain
 
-from tests.combination import checks, scripts
+from tests.combination import checks, scripts, search
 from tests.combination.cluster import FIRST_REGION, Cluster
 from tests.combination.connection import Failed
 from tests.combination.contents import string
@@ -46,6 +46,7 @@ class Run:
         self.steps_finished = 0
         self.written = defaultdict(set)  # lane -> types with an acknowledged write
         self.feeds, self.sinks, self.heard = {}, {}, set()
+        self.indexed = set()  # the databases whose indexes every node must have
         self.taken_over = set()  # places, since the last checkpoint
         self._folder, self._python, self.old_python = folder, python, old_python
         self._timed, self._progress = timed, progress
@@ -78,6 +79,10 @@ class Run:
         fixed = [*map(Place, (0, MOVE_DATABASE, *swapped))]
         fixed += [Place(MOVE_DATABASE, each) for each in regions if self.plan.regional_prefixes]
         return sorted({*fixed, *(lane.place(each) for lane in self.plan.lanes for each in regions)})
+
+    def create_indexes(self, rng):
+        """Needs the cluster version 0.5."""
+        search.create(self, rng, {place.database for place in self.places()})
 
     def follow_regions(self):
         """Start and stop clients after a region was added or removed."""
@@ -173,6 +178,8 @@ class Run:
             for key, value in ballast.items():
                 self.ledger.expect(place, key, OneOf(string(value)), lane)
         scripts.load(cluster)
+        if self.plan.release != "mixed":
+            self.create_indexes(rng)
 
     def _follow(self, regions):
         self.load.follow(regions)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tests.combination import checks, copies, erasure, plans, residency, scripts, users, way_back
+from tests.combination import checks, copies, erasure, plans, residency, scripts, search, users, way_back
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
@@ -154,6 +154,7 @@ def finalize(run, rng, fault):
     with fault:
         cluster.must("upgrade", "finalize", at=rng.choice(cluster.regions))
     until(lambda: all(cluster.get(node, "/v1/upgrade")["finalized"] for node in cluster.nodes), "all are finalized")
+    run.create_indexes(rng)
 
 
 # Regions
@@ -309,6 +310,9 @@ def take_over(run, rng, fault, disturbed):
 
 operation("residency", needs=lambda shape: shape.regions > 1)(residency.restrict_and_release)
 operation("erase")(erasure.erase_and_search)
+operation("reindex", "FT.CREATE", "FT.DROPINDEX", needs=lambda shape: shape.finalized, quiet=True)(
+    search.drop_and_create
+)
 operation("limited user")(users.limit_user)
 
 
@@ -353,6 +357,7 @@ def flush(run, rng, fault, command):
     for place in flushed:
         _expect_flushed(run, place, before[place])
     run.load.forget_versions()
+    indexed, run.indexed = run.indexed, run.indexed - {place.database for place in flushed}
     checks.checkpoint(run)
     # The restore may be refused in the region that is backed up, but not in the one that flushed.
     said = _restore(run, backup, "--before-flush", "--existing=overwrite", at=[*dict.fromkeys([backed_up, flushing])])
@@ -360,6 +365,7 @@ def flush(run, rng, fault, command):
         cluster.must("restore", backup, *advice.split(), "--existing=overwrite", at=flushing)
     for place in flushed:
         ledger.replace(place, ledger.settled[place] | before[place])
+    run.indexed = indexed
     checks.await_replication(cluster)
 
 
