@@ -197,6 +197,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit."
           description: "everwrite status gives the cause and the next step (problem memory)"
+      - alert: EverwriteIndexBuilding
+        expr: 'everwrite_problem{problem="index-building"} == 1'
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports: a node builds search indexes, and their queries wait."
+          description: "everwrite status gives the cause and the next step (problem index-building)"
+      - alert: EverwriteIndexFailed
+        expr: 'everwrite_problem{problem="index-failed"} == 1'
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reports: a node has unloaded a search index, or cannot update it."
+          description: "everwrite status gives the cause and the next step (problem index-failed)"
+      - alert: EverwriteIndexMemoryHigh
+        expr: 'everwrite_problem{problem="index-memory"} == 1'
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports: a node's search indexes take 80% of `index_bytes`."
+          description: "everwrite status gives the cause and the next step (problem index-memory)"
       - alert: EverwriteCpuSaturated
         expr: 'everwrite_problem{problem="cpu"} == 1'
         for: 10m

@@ -26,6 +26,7 @@ from everwrite.server.requests.deferred.intake import Result
 from everwrite.server.requests.homes.moves import database_with
 from everwrite.server.services.inspection.cluster_status import Vitals
 from everwrite.server.services.web.adapter import HttpStatistics
+from everwrite.server.services.web.metrics import SEARCH
 from tests.support.config import alone
 from tests.support.fake_ring import FakeRing
 from tests.support.serving import no_journal
@@ -401,6 +402,7 @@ class FakeNode:
         self.frontend = FakeFrontend()
         self.http = FakeHttp()
         self.monitor = FakeMonitor()
+        self.search = SimpleNamespace(statistics=lambda: dict.fromkeys(SEARCH, 0))
         self.inspector = SimpleNamespace(own_problems=list)
         self.ring = FakeRing()
         self.repairs = FakeRepairs()

@@ -26,8 +26,9 @@ CLUSTER_WIDE: Final = ("partitions", "replication_factor", "placement", "pinned_
 NODES_PER_HOST_MAX: Final = 21
 # Between the ports of two nodes of one host.
 PORT_STEP: Final = 10
-# The node's own default is a share of the whole host's memory.
+# The node's own defaults are shares of the whole host's memory.
 SHARED_HOST_BLOCK_CACHE_BYTES: Final = 256 << 20
+SHARED_HOST_INDEX_BYTES: Final = 512 << 20
 
 _PORTS: Final = ("redis_port", "http_port", "peer_port")
 _ALL_PORTS: Final = (*_PORTS, "redis_cluster_port", "sentinel_port")
@@ -217,7 +218,8 @@ def _nodes_of_host(host: Member, count: int) -> Iterator[Member]:
     if "data" not in host.setting("roles"):
         yield host
         return
-    shared = {"block_cache_bytes": SHARED_HOST_BLOCK_CACHE_BYTES} if count > 1 else {}
+    shared = {"block_cache_bytes": SHARED_HOST_BLOCK_CACHE_BYTES, "index_bytes": SHARED_HOST_INDEX_BYTES}
+    shared = shared if count > 1 else {}
     first = replace(host, settings={**shared, **host.settings, "rack": host.setting("rack") or host.name})
     yield first
     for number in range(2, count + 1):

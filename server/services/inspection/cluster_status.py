@@ -77,6 +77,8 @@ class Margins(msgspec.Struct, frozen=True, kw_only=True):
     clock_refuses_writes: bool = False
     clocks_ahead_ms: dict[str, int] = {}  # by peer
     clock_drift_ms_max: int = 0
+    search: dict[str, int] = {}  # `Search.statistics`
+    failed_indexes: list[tuple[int, str, str]] = []  # the first of `Search.failures`
 
 
 class RingSummary(msgspec.Struct, frozen=True, kw_only=True):

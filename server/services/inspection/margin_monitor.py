@@ -40,11 +40,13 @@ if TYPE_CHECKING:
     from everwrite.server.replication.replicator.replication import Replicator
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.search.service import Search
     from everwrite.server.services.inspection.monitor import Monitor
 
 __all__ = ["MarginMonitor"]
 
 MINUTES_KEPT: Final = max(RECENT_MINUTES, LEASES_MINUTES, COLLECTION_MINUTES_MAX)
+FAILED_INDEXES_MAX: Final = 10
 
 
 class MeasuredParts(Protocol):
@@ -66,6 +68,8 @@ class MeasuredParts(Protocol):
     def health(self) -> HealthAgent: ...
     @property
     def monitor(self) -> Monitor: ...
+    @property
+    def search(self) -> Search: ...
     @property
     def status(self) -> Callable[[], Mapping[str, Any]]: ...
 
@@ -175,6 +179,8 @@ class MarginMonitor:
             clock_refuses_writes=bool(self._clock.write_refusal()),
             clocks_ahead_ms=self._clock.peers_ahead_ms(),
             clock_drift_ms_max=config.max_clock_drift_ms,
+            search=node.search.statistics(),
+            failed_indexes=node.search.failures()[:FAILED_INDEXES_MAX],
         )
 
     def _minutes_ago(self, minutes: int) -> _Totals:

@@ -21,6 +21,7 @@ LEASES_MINUTES: Final = 15
 CONNECTIONS_RATIO_MAX: Final = 0.9
 DESCRIPTORS_RATIO_MAX: Final = 0.9
 MEMORY_RATIO_MAX: Final = 0.9
+INDEX_RATIO_MAX: Final = 0.8
 LOOP_RATIO_MAX: Final = 0.9
 # A start or a burst is no shortage.
 CPU_SECONDS_MIN: Final = 50
@@ -211,6 +212,32 @@ def memory(status: Any) -> Iterator[Finding]:
             largest = sorted(vitals.get("memory_uses", {}).items(), key=lambda use: -use[1])[:3]
             named = "".join(f", {size / limit:.0%} for {name}" for name, size in largest)
             yield Finding(f"node {node} uses {used / limit:.0%} of its memory limit{named}", node=node)
+
+
+def indexes_building(status: Any) -> Iterator[Finding]:
+    """Nodes that cannot answer some queries yet."""
+    for node, margins in each_node(status, "margins"):
+        if count := margins.get("search", {}).get("search_indexes_building"):
+            yield Finding(f"node {node} is building {plural(count, 'search index', 'search indexes')}")
+
+
+def indexes_failed(status: Any) -> Iterator[Finding]:
+    """Search indexes that a node has unloaded, or cannot update."""
+    for node, margins in each_node(status, "margins"):
+        for database, name, error in margins.get("failed_indexes", ()):
+            code, _, reason = error.partition(" ")
+            advice = "" if code == "OOM" else f"remove the cause that the log of {node} names; the node keeps retrying"
+            cause = f"node {node} cannot query the search index {name!r} of database {database}: {reason}"
+            yield Finding(cause, advice, node=node)
+
+
+def index_memory(status: Any) -> Iterator[Finding]:
+    """Nodes that will soon unload a search index."""
+    for node, margins in each_node(status, "margins"):
+        search = margins.get("search", {})
+        if (ratio := search.get("search_index_bytes", 0) / search.get("search_index_bytes_max", 1)) > INDEX_RATIO_MAX:
+            cause = f"the search indexes of node {node} take {ratio:.0%} of index_bytes, beyond which one is unloaded"
+            yield Finding(cause, node=node)
 
 
 def peer_certificate(status: Any) -> Iterator[Finding]:

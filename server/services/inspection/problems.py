@@ -76,6 +76,7 @@ _PERCENT: Final = "{{ $value | humanizePercentage }}"
 _DURATION: Final = "{{ $value | humanizeDuration }}"
 _WAIT: Final = "wait with `everwrite status --wait 1h`"
 _FREE: Final = "delete keys or other files on {node}, or enlarge the volume"
+_INDEX_ROOM: Final = "raise index_bytes on {node} and restart it, or drop indexes or documents"
 
 PROBLEMS: Final = (
     # -- availability
@@ -284,6 +285,19 @@ PROBLEMS: Final = (
             "MemoryHigh", "5m", f"everwrite_memory_bytes / everwrite_memory_limit_bytes > {node.MEMORY_RATIO_MAX}",
             f"{_AT} uses {_PERCENT} of its memory limit.",
         ),),
+    ),
+    Problem(
+        "index-building", "indexing", node.indexes_building, "a node builds search indexes, and their queries wait",
+        f"{_WAIT} before you stop another node", (Alert("IndexBuilding", "1h"),), blocks=True,
+    ),
+    Problem(
+        "index-failed", "search", node.indexes_failed, "a node has unloaded a search index, or cannot update it",
+        _INDEX_ROOM, (Alert("IndexFailed", "1m"),), critical=True, blocks=True,
+    ),
+    Problem(
+        "index-memory", "search", node.index_memory,
+        f"a node's search indexes take {node.INDEX_RATIO_MAX:.0%} of `index_bytes`", _INDEX_ROOM,
+        (Alert("IndexMemoryHigh", "5m"),),
     ),
     Problem(
         "cpu", "load", node.cpu,

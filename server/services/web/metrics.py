@@ -118,6 +118,12 @@ class MeasuredSharing(Protocol):
     def active(self) -> list[Sharing]: ...
 
 
+class MeasuredSearch(Protocol):
+    """The part of `Search` that is measured."""
+
+    def statistics(self) -> Mapping[str, int]: ...
+
+
 class MeasuredNode(Protocol):
     """The part of a node that is measured."""
 
@@ -146,6 +152,8 @@ class MeasuredNode(Protocol):
     def ring(self) -> MeasuredRing: ...
     @property
     def monitor(self) -> MeasuredMonitor: ...
+    @property
+    def search(self) -> MeasuredSearch: ...
     @property
     def inspector(self) -> Inspector: ...
     @property
@@ -228,6 +236,20 @@ VITALS: Final[Mapping[str, Family]] = {
     "scrubbed_bytes": _counter("scrub_bytes", "Bytes whose checksums scrubs have verified."),
     "repaired_files": _counter("repaired_files", "Damaged files that the node has rebuilt."),
     "damage": _gauge("storage_damaged", "1 while the node has damage that is not repaired, else 0."),
+}
+
+SEARCH: Final[Mapping[str, Family]] = {
+    name: _gauge(name, text)
+    for name, text in {
+        "search_indexes": "Search indexes of this node.",
+        "search_indexes_building": "Search indexes that are being built; their queries wait.",
+        "search_indexes_failed": "Search indexes that are unloaded or cannot be updated; their queries fail.",
+        "search_documents": "Documents in all search indexes.",
+        "search_documents_rejected": "Documents that match no query, because a value does not suit its field.",
+        "search_documents_queued": "Changed documents that wait to be indexed.",
+        "search_index_bytes": "Estimated memory of all search indexes.",
+        "search_index_bytes_max": "The setting `index_bytes`.",
+    }.items()
 }
 
 # What `Store.statistics()` calls a figure.
@@ -558,6 +580,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     ERRORS,
     PROBLEM,
     *VITALS.values(),
+    *SEARCH.values(),
     *FRONTEND.values(),
     *CACHE.values(),
     HOT_RATIO,
@@ -602,6 +625,7 @@ class _NodeCollector(Collector):
         yield from _node(status)
         yield from _frontend(self.node.frontend)
         yield from _monitor(self.node.monitor)
+        yield from _plain(SEARCH, self.node.search.statistics())
         found = {each.problem.name for each in self.node.inspector.own_problems()}
         yield from _labelled(PROBLEM, (((each.name,), each.name in found) for each in PROBLEMS if each.is_exported))
         yield from _labelled(FORWARDED, (((name,), count) for name, count in self.node.forwarded.items()))

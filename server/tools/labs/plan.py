@@ -47,6 +47,7 @@ NODES_MAX = 9
 # All nodes are on one machine: several in a region get less memory each than a node that has a machine of its own.
 SHARED_MEMTABLE_BYTES = 64 << 20
 SHARED_BLOCK_CACHE_BYTES = 64 << 20
+SHARED_INDEX_BYTES_MIN = 16 << 20
 
 
 def round_trip_ms(one: str, other: str) -> int:
@@ -177,6 +178,8 @@ class Plan:
             certs=Certs(certs / "ca.pem", certs / f"{place.node}.pem", certs / f"{place.node}.key"),
             token_keys=certs / "tokens.key",
         )
+        index_bytes = max(config.index_bytes // (len(self.regions) * self.nodes), SHARED_INDEX_BYTES_MIN)
+        config = msgspec.structs.replace(config, index_bytes=index_bytes)
         if self.nodes == 1:
             return config
         return msgspec.structs.replace(

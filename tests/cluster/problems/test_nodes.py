@@ -16,6 +16,7 @@ from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.node_config import Tls
 from everwrite.server.common.util import fair_shares
 from everwrite.server.requests.conflicts import journal
+from everwrite.server.requests.search.indexes import Indexes
 from everwrite.server.services.inspection import cluster_checks, node_checks
 from everwrite.util.resources import private_memory
 from tests.cluster.problems.site import clears
@@ -36,6 +37,42 @@ def repeat(site, count, *command):
 
 def exported(site, name):
     return f'everwrite_problem{{problem="{name}"}} 1.0'.encode() in site[NODE].http("GET", "/metrics")[1]
+
+
+@clears("index-building", "index-failed", "index-memory")
+def test_search_indexes(site, monkeypatch):
+    def restart(**settings):
+        site.stop(NODE)
+        site.settings[NODE] |= settings
+        site.start(NODE)
+
+    site.build(NODE, index_bytes=1 << 20)
+    site.ask(
+        NODE,
+        "FT.CREATE",
+        "a\x1b[2J",
+        *["SCHEMA", "v", "VECTOR", "FLAT", "6", "TYPE", "FLOAT32", "DIM", "16384", "DISTANCE_METRIC", "L2"],
+    )
+    for number in range(20):
+        site.ask(NODE, "HSET", number, "v", bytes(1 << 16))
+    problem = site.see("index-failed", "index_bytes")
+    assert exported(site, "index-failed")
+    assert b"everwrite_search_indexes_failed 1.0" in site[NODE].http("GET", "/metrics")[1]
+    assert "\x1b" not in problem["cause"]
+
+    with monkeypatch.context() as stalled:
+        stalled.setattr(Indexes, "update", lambda *_, **__: False)
+        site.follow(problem, {"raise index_bytes": lambda: restart(index_bytes=64 << 20)})
+        site.see_end("index-failed")
+        problem = site.see("index-building", "1 search index")
+        eventually(lambda: site.run("status", "--wait=0", "--ignore=indexing").exit_code == 0)
+        assert site.run("status", "--wait=0").exit_code == 1
+    site.follow(problem)
+    site.see_end("index-building")
+
+    assert not site.named("index-memory")
+    monkeypatch.setattr(node_checks, "INDEX_RATIO_MAX", 1 / 64)
+    site.solve("index-memory", by_hand={"drop indexes": lambda: site.ask(NODE, "FLUSHALL")})
 
 
 @clears("paused", "errors", "overuse", "connections")

@@ -271,6 +271,7 @@ def test_one_line_runs_several_groups_on_the_same_hosts(ew):
     assert (config.redis_port, config.http_port, config.peer_address) == (7389, 7390, "10.0.1.1:7391")
     assert (config.client_address, config.data) == ("a.example:6389", Path("/var/lib/everwrite-2"))
     assert config.block_cache_bytes == config_of("a").block_cache_bytes == 256 << 20
+    assert config.index_bytes == config_of("a").index_bytes == 512 << 20
     assert "StateDirectory=everwrite-2\n" in Path("shop/nodes/a-2/everwrite-2.service").read_text()
     ring = grouped_ring(ring_setup(config, None).initial)
     assert {frozenset(each.current) for each in ring.assignments} == {
