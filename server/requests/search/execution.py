@@ -49,7 +49,7 @@ class Execution:
         try:
             self._matcher = matcher = Matcher(index, docs, options.parameters, self._memory)
             if options.in_keys is not None:
-                docs = docs & BitMap([index.ids[key] for key in options.in_keys if key in index.ids])
+                docs = docs & BitMap([doc for doc in map(index.ids.get, options.in_keys) if doc is not None])
             scored = options.with_scores or not (options.aggregates or options.sort_by or not options.count)
             docs = yield from matcher.match(query.filter, docs, float(scored))
             if subset is not None:
@@ -113,7 +113,7 @@ class Execution:
             return (yield from self._ranked(docs, count))
         ordering = Ordering(Stage(order=[(b"value", options.descending), (KEY, False)], count=count), self._memory)
         for batch in batches(docs):
-            values = zip(batch, (yield from self._sort_keys(batch)), strict=True)
+            values = ordering.contenders(zip(batch, (yield from self._sort_keys(batch)), strict=True))
             yield from ordering.add(
                 [{b"value": value, KEY: self._index.keys[doc], b"id": doc} for doc, value in values]
             )
@@ -148,7 +148,7 @@ class Execution:
         if index.fields[name].field.type == "NUMERIC":
             return [None if math.isnan(each) else each for each in map(index.numbers[name].first.values.item, docs)]
         if name in index.terms and (kept := index.terms[name].sort_keys) is not None:
-            return list(map(kept.get, docs))
+            return [kept[doc] for doc in docs]
         values: list[Any] = []
         projection = Projection(index.definition, [(name, name)], whole=False)
         while keys := [index.keys[doc] for doc in docs[len(values) :]]:

@@ -16,6 +16,7 @@ import Stemmer
 from pyroaring import BitMap
 
 from everwrite.server.requests.search.columns import Array, Column, bitmap_of, ids_in, slices_of
+from everwrite.server.requests.search.containers import untracked_list
 from everwrite.server.requests.search.definitions import Definition, Field
 from everwrite.server.requests.search.steps import Steps
 from everwrite.server.requests.search.terms import Terms
@@ -28,7 +29,7 @@ __all__ = ["FieldIndex", "NumberField", "Raw", "TermField", "VectorField", "fiel
 Raw = bytes | list[Any]
 EARTH_RADIUS_METERS: Final = 6372797.560856  # as in GEODIST
 STEMMED_BYTES_MAX: Final = 64
-_ENTRY_BYTES: Final = 120
+_ENTRY_BYTES: Final = 56
 
 
 def _scalars(matches: list[Any]) -> list[Any]:
@@ -58,13 +59,17 @@ class TermField:
         self.field, self.present, self._stop_words = field, BitMap(), definition.stop_words
         stems = field.type == "TEXT" and b"NOSTEM" not in field.flags
         self.terms = Terms(partial(_stem, Stemmer.Stemmer(definition.language, 0).stemWord) if stems else None)
-        self.sort_keys: dict[int, bytes] | None = {} if b"SORTABLE" in field.flags else None
+        self.sort_keys: list[bytes | None] | None = untracked_list() if b"SORTABLE" in field.flags else None
         self._sort_bytes = 0
 
     @property
     def size_bytes(self) -> int:
         """An estimate of the memory in use."""
         return self.terms.size_bytes + self._sort_bytes
+
+    def containers(self) -> list[Any]:
+        """See `Index.dismantle`."""
+        return [*self.terms.containers(), self.sort_keys]
 
     def parse(self, raw: Raw) -> tuple[list[bytes | None], bytes] | None:
         """The terms, and the first value."""
@@ -84,11 +89,14 @@ class TermField:
 
     def put(self, doc: int, value: tuple[list[bytes | None], bytes] | None) -> None:
         """Replace a document's value."""
+        while self.sort_keys is not None and len(self.sort_keys) <= doc:
+            self.sort_keys.append(None)
         if doc in self.present:
             self.present.remove(doc)
             self.terms.remove(doc)
             if self.sort_keys is not None:
-                self._sort_bytes -= _ENTRY_BYTES + len(self.sort_keys.pop(doc))
+                self._sort_bytes -= _ENTRY_BYTES + len(self.sort_keys[doc] or b"")
+                self.sort_keys[doc] = None
         if value is not None:
             self.present.add(doc)
             self.terms.add(doc, value[0])
@@ -119,13 +127,17 @@ class NumberField:
     def __init__(self, field: Field) -> None:
         self.field, self.present = field, BitMap()
         self.first = Column(np.complex128 if field.type == "GEO" else np.float64, math.nan)
-        self._further: dict[int, bytes] = {}
+        self._further: list[bytes] = untracked_list()
         self._has_further, self._further_bytes = BitMap(), 0
 
     @property
     def size_bytes(self) -> int:
         """An estimate of the memory in use."""
         return self.first.values.nbytes + self._further_bytes
+
+    def containers(self) -> list[Any]:
+        """See `Index.dismantle`."""
+        return [self._further]
 
     def parse(self, raw: Raw) -> list[Any] | None:
         """The numbers or points."""
@@ -140,12 +152,14 @@ class NumberField:
 
     def put(self, doc: int, value: list[Any] | None) -> None:
         """Replace a document's value."""
-        if doc in self._further:
-            self._further_bytes -= _ENTRY_BYTES + len(self._further.pop(doc))
+        if doc in self._has_further:
+            self._further_bytes -= _ENTRY_BYTES + len(self._further[doc])
+            self._further[doc] = b""
             self._has_further.remove(doc)
         self.first[doc] = value[0] if value else math.nan
         (self.present.add if value else self.present.discard)(doc)
         if value and len(value) > 1:
+            self._further += [b""] * (doc + 1 - len(self._further))
             self._further[doc] = packed = np.array(value[1:], self.first.values.dtype).tobytes()
             self._further_bytes += _ENTRY_BYTES + len(packed)
             self._has_further.add(doc)
@@ -174,6 +188,10 @@ class VectorField:
     def size_bytes(self) -> int:
         """An estimate of the memory in use."""
         return self.vectors.size_bytes
+
+    def containers(self) -> list[Any]:
+        """See `Index.dismantle`."""
+        return [self.vectors.segments]
 
     def parse(self, raw: Raw) -> Array | None:
         """The vector."""

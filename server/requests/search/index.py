@@ -17,9 +17,10 @@ from pyroaring import BitMap
 
 from everwrite.server.commands.resp.arguments import shown
 from everwrite.server.requests.search.columns import Column, slices_of
+from everwrite.server.requests.search.containers import SplitDict, untracked_list
 from everwrite.server.requests.search.definitions import Definition
 from everwrite.server.requests.search.fields import NumberField, Raw, TermField, VectorField, field_index
-from everwrite.server.requests.search.steps import Steps
+from everwrite.server.requests.search.steps import WAIT, Steps
 
 __all__ = ["Index", "Values"]
 
@@ -55,8 +56,8 @@ class Index:
         self.terms = {name: each for name, each in self.fields.items() if isinstance(each, TermField)}
         self.numbers = {name: each for name, each in self.fields.items() if isinstance(each, NumberField)}
         self.vectors = {name: each for name, each in self.fields.items() if isinstance(each, VectorField)}
-        self.keys: list[bytes] = []
-        self.ids: dict[bytes, int] = {}
+        self.keys: list[bytes] = untracked_list()
+        self.ids = SplitDict()
         self.live, self.failed, self._free = BitMap(), BitMap(), BitMap()
         self.last_failure: tuple[bytes, str] | None = None
         self.lengths, self.total_length = Column(np.float64), 0.0
@@ -101,7 +102,7 @@ class Index:
 
     def remove(self, key: bytes) -> None:
         """Remove a document, if it is there."""
-        if (doc := self.ids.pop(key, None)) is not None:
+        if (doc := self.ids.pop(key)) is not None:
             self._hide(doc)
             self._expiries[doc] = math.inf
             self._retired.append((self._last_snapshot, doc))
@@ -112,6 +113,17 @@ class Index:
     def optimize(self) -> bool:
         """Do one step of work that no query waits for. Returns False if there is none."""
         return self._release() or any(each.vectors.optimize() for each in self.vectors.values())
+
+    def dismantle(self) -> Steps[None]:
+        """Free its memory in steps, once its snapshots are closed. It cannot be used afterwards."""
+        while self._snapshots:
+            yield WAIT
+        for items in (self.keys, *self.ids.parts, *[x for each in self.fields.values() for x in each.containers()]):
+            while items:
+                # The items of a short list may be large.
+                for _ in range(min(len(items) // 64 + 1, 1024)):
+                    (items.popitem if isinstance(items, dict) else items.pop)()
+                yield None
 
     def take_expired(self, now_ms: int) -> list[bytes]:
         """Some of the keys whose expiry time has come. More may follow while `next_expiry_ms` has passed."""

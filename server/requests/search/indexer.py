@@ -100,8 +100,8 @@ class Indexer:
 
     def _refresh(self, key: bytes) -> None:
         found = self.source.read(key)
-        if self.is_scanning and key in self.index.ids:
-            self._unseen.discard(self.index.ids[key])
+        if self.is_scanning and (doc := self.index.ids.get(key)) is not None:
+            self._unseen.discard(doc)
         if found is None:
             self.index.remove(key)
         else:

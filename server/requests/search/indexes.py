@@ -62,6 +62,7 @@ class Indexes:
         self.changes: ChangedKeys | None = None
         self.size_bytes = 0
         self._indexers: list[Indexer] = []
+        self._unloading: list[Steps[None]] = []
         self._prefixes: tuple[bytes, ...] = ()
 
     # -- definitions
@@ -155,7 +156,7 @@ class Indexes:
 
     def update(self, until: float, *, optimize: bool = False) -> bool:
         """Index changes, or `optimize`, until a time of the clock. Returns whether work may be left."""
-        while self.read_changes():
+        while self.read_changes() or self._free_some():
             if self.clock() >= until:
                 return True
         now_ms = self.store.wall_ms()
@@ -209,6 +210,15 @@ class Indexes:
             logger.error("%s [event=index_unloaded]", problem)
             self._suspend(largest, f"OOM {problem}")
 
+    def _free_some(self) -> bool:
+        """Take a step in freeing an unloaded index. Returns False if none can be taken."""
+        for steps in self._unloading:
+            if (waits := next(steps, False)) is False:
+                self._unloading.remove(steps)
+            if not waits:
+                return True
+        return False
+
     def _suspend(self, entry: Entry, error: str) -> None:
         self._unload(entry, error)
         entry.retry_at = self.clock() + entry.backoff_seconds
@@ -216,5 +226,7 @@ class Indexes:
         self._subscribe()
 
     def _unload(self, entry: Entry, error: str) -> None:
+        if entry.indexer is not None:
+            self._unloading.append(entry.indexer.index.dismantle())
         self.size_bytes -= entry.size_bytes
         entry.indexer, entry.error, entry.size_bytes = None, error, 0

@@ -6,6 +6,7 @@ exported and merged, so each shard runs the first stage, and the client's node t
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Any
@@ -67,6 +68,13 @@ class Ordering:
             self._bound = self._items[-1][0]
         yield None
 
+    def contenders(self, pairs: Iterable[tuple[int, Any]]) -> Iterable[tuple[int, Any]]:
+        """Of (document, value of the first sort key), those that `add` may still keep."""
+        if self._bound is None:
+            return pairs
+        bound, descending = self._bound[0], self.stage.order[0][1]
+        return [pair for pair in pairs if order_of(pair[1], descending) <= bound]
+
     def _trim(self) -> Steps[None]:
         self._items = yield from sorted_in_steps(self._items, itemgetter(0), self._most)
         before, self._size = self._size, sum(map(itemgetter(2), self._items))
@@ -107,8 +115,11 @@ class Grouping:
 
     def export(self) -> Steps[list[Any]]:
         """Its state, for `merge`."""
-        yield None
-        return list(self._groups.states.items())
+        items = []
+        for some in batches(self._groups.states.items(), 4096):
+            items += some
+            yield None
+        return items
 
     def merge(self, exported: list[Any], _total: int) -> Steps[None]:
         """Take over another shard's state."""

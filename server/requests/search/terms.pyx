@@ -11,6 +11,7 @@ from libc.stdint cimport uint32_t, uint64_t
 from libc.string cimport memcmp
 
 from everwrite.server.commands.resp.glob cimport glob_match
+from everwrite.server.requests.search.containers cimport SplitDict, untracked_list
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.prefetch cimport prefetch_line
 
@@ -108,21 +109,27 @@ cdef class Terms:
     amount of work, and return how many documents they have handled.
     """
 
-    cdef dict ids           # by term
+    cdef SplitDict ids      # by term
     cdef list names         # by id; None: the id is free
     cdef list postings      # by id: a document, or a bitmap of them
     cdef list free_ids
     cdef list sequences     # by document: packed ids, or None
-    cdef dict forms         # by stem: the ids of the terms that differ from it
+    cdef SplitDict forms    # by stem: the packed ids of the terms that differ from it
     cdef object stem, bitmap
     cdef readonly Py_ssize_t size_bytes, occurrences
 
     def __cinit__(self, stem=None):
-        self.ids, self.forms, self.stem, self.bitmap = {}, {}, stem, _roaring.BitMap
-        self.names, self.postings, self.free_ids, self.sequences = [None], [None], [], []
+        self.ids, self.forms, self.stem, self.bitmap = SplitDict(), SplitDict(), stem, _roaring.BitMap
+        self.names, self.postings, self.free_ids, self.sequences = [untracked_list() for _ in range(4)]
+        self.names.append(None)
+        self.postings.append(None)
 
     def __len__(self):
         return len(self.ids)
+
+    def containers(self):
+        """The lists and dicts that grow with it. Once they are changed, it must not be used."""
+        return [self.names, self.postings, self.free_ids, self.sequences, *self.ids.parts, *self.forms.parts]
 
     def add(self, doc, list terms not None):
         """Index the terms of a document that has none. None among them separates two values."""
@@ -176,7 +183,7 @@ cdef class Terms:
         self.ids[name], self.names[term], self.postings[term] = term, name, doc
         self.size_bytes += TERM_BYTES + len(name)
         if self.stem is not None and (stem := self.stem(name)) != name:
-            self.forms[stem] = (*self.forms.get(stem, ()), term)
+            self.forms[stem] = (self.forms.get(stem) or b"") + array("I", [term]).tobytes()
             self.size_bytes += TERM_BYTES
         return term
 
@@ -187,17 +194,17 @@ cdef class Terms:
         self.size_bytes -= TERM_BYTES + len(name)
         if self.stem is not None and (stem := self.stem(name)) != name:
             self.size_bytes -= TERM_BYTES
-            if others := [each for each in self.forms.pop(stem) if each != term]:
-                self.forms[stem] = tuple(others)
+            if others := [each for each in array("I", self.forms.pop(stem)) if each != term]:
+                self.forms[stem] = array("I", others).tobytes()
 
     def find(self, bytes word not None, bint stemmed):
         """The ids of a word and, if `stemmed`, of the words with the same stem."""
         found = set()
         if stemmed and self.stem is not None:
             word = self.stem(word)
-            found.update(self.forms.get(word, ()))
-        if word in self.ids:
-            found.add(self.ids[word])
+            found.update(array("I", self.forms.get(word) or b""))
+        if (term := self.ids.get(word)) is not None:
+            found.add(term)
         return sorted(found)
 
     def expand(self, bytes text not None, int distance, Py_ssize_t start):

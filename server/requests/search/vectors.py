@@ -147,13 +147,13 @@ class Vectors:
         faiss.omp_set_num_threads(1)  # for the calling thread
         self._field = field
         self._step = min(FLAT_BYTES // (4 * field.dimensions), DOCS_PER_STEP)
-        self._segments: list[_Flat | _Graph] = []
+        self.segments: list[_Flat | _Graph] = []
         self._rows = Column(np.int64)
 
     @property
     def size_bytes(self) -> int:
         """The memory in use."""
-        return self._rows.values.nbytes + sum(each.size_bytes for each in self._segments)
+        return self._rows.values.nbytes + sum(each.size_bytes for each in self.segments)
 
     @property
     def backlog(self) -> int:
@@ -162,7 +162,7 @@ class Vectors:
 
     def put(self, doc: int, vector: Array | None) -> None:
         """Set or remove a document's vector. An unchanged one keeps its place in a graph."""
-        for segment in self._segments:
+        for segment in self.segments:
             if doc in segment.docs:
                 if vector is not None and np.array_equal(segment.rows[self._rows.values[doc]], vector):
                     return
@@ -185,15 +185,15 @@ class Vectors:
     def _sources(self) -> list[_Flat | _Graph]:
         if self._field.algorithm != "HNSW":
             return []
-        large = sum(each.count for each in self._segments) >= GRAPH_VECTORS_MIN
-        return [each for each in self._segments if (large and isinstance(each, _Flat)) or not each.capacity]
+        large = sum(each.count for each in self.segments) >= GRAPH_VECTORS_MIN
+        return [each for each in self.segments if (large and isinstance(each, _Flat)) or not each.capacity]
 
     def _add(self, kind: type[_Flat | _Graph], doc: int, vector: Array) -> None:
-        for segment in reversed(self._segments):
+        for segment in reversed(self.segments):
             if type(segment) is kind and segment.count < segment.capacity:
                 break
         else:
-            self._segments.append(segment := _Flat(self._field, self._step) if kind is _Flat else _Graph(self._field))
+            self.segments.append(segment := _Flat(self._field, self._step) if kind is _Flat else _Graph(self._field))
         segment.append(vector)
         self._rows[doc], segment.owners[segment.count] = segment.count, doc
         segment.docs.add(doc)
@@ -203,14 +203,14 @@ class Vectors:
         segment.docs.remove(doc)
         segment.vacate(int(self._rows.values[doc]), self._rows)
         if not segment.docs:
-            self._segments.remove(segment)
+            self.segments.remove(segment)
 
     def distances(
         self, vector: Array, docs: BitMap, take: Callable[[Array, Array], object], k: int = 0, ef: int = 0
     ) -> Steps[None]:
         """Call `take(ids, distances)` for all `docs`, which have vectors. With `ef`, graphs give only `k` each."""
         # Vectors can move to another segment between two steps.
-        while segment := next((each for each in self._segments if each.docs.intersect(docs)), None):
+        while segment := next((each for each in self.segments if each.docs.intersect(docs)), None):
             some = docs & segment.docs
             found = segment.search(vector, some, k, ef) if ef and isinstance(segment, _Graph) else None
             docs = docs - some

@@ -144,6 +144,22 @@ def test_the_largest_index_is_unloaded_beyond_the_budget_and_returns(searcher):
     assert (searcher.indexes.size_bytes, searcher.indexes.changes) == (0, None)
 
 
+def test_a_dropped_index_is_freed_in_steps_after_its_last_query(searcher):
+    searcher.create("SCHEMA g TAG SORTABLE")
+    fill(searcher, 5000)
+    assert searcher.keys("@g:{tag0|tag4999}") == ["k0000", "k4999"]
+    dropped = searcher.indexes.find(0, b"i").indexer.index
+    snapshot, _ = dropped.open_snapshot()
+    searcher.indexes.follow({})
+    searcher.settle()
+    assert len(dropped.keys) == len(dropped.ids) == 5000
+    dropped.close_snapshot(snapshot)
+    assert searcher.indexes.update(searcher.now)
+    assert 4000 < len(dropped.keys) < 5000
+    searcher.settle()
+    assert not any([dropped.keys, dropped.ids, *dropped.fields[b"g"].containers()])
+
+
 def test_an_unreadable_key_fails_queries_until_its_repair(searcher, monkeypatch):
     def damaged(*_):
         raise CorruptionError("a damaged block")
