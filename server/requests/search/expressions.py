@@ -8,6 +8,8 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NoReturn
 
+import numpy as np
+
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.requests.search.query_parser import parameter_of
 from everwrite.server.requests.search.tokens import unescape
@@ -42,6 +44,11 @@ def _numeric(function: Callable[..., float]) -> Callable[..., float | None]:
     return apply
 
 
+def _ieee(function: np.ufunc) -> Callable[..., float | None]:
+    """For functions that `math` refuses where the argument or the result is infinite."""
+    return _numeric(np.errstate(all="ignore")(function))
+
+
 def _textual(function: Callable[..., str | int]) -> Callable[..., bytes | float | None]:
     def apply(*values: Any) -> bytes | float | None:
         if not all(isinstance(each, bytes | float) for each in values):
@@ -57,6 +64,8 @@ def _textual(function: Callable[..., str | int]) -> Callable[..., bytes | float 
 
 def _comparison(function: Callable[[Any, Any], bool]) -> Callable[[Any, Any], float]:
     def compare(one: Any, other: Any) -> float:
+        if one is None and other is None:
+            return float(function is operator.eq)
         if isinstance(one, float) or isinstance(other, float):
             one, other = as_number(one), as_number(other)
         comparable = type(one) is type(other) and isinstance(one, bytes | float)
@@ -66,7 +75,7 @@ def _comparison(function: Callable[[Any, Any], bool]) -> Callable[[Any, Any], fl
 
 
 def _substring(text: str, start: str, length: str) -> str:
-    return text[int(start) :][: int(length) if int(length) >= 0 else None]
+    return text[int(start) :][: int(length)]
 
 
 def _rounding(seconds: int) -> Callable[..., float | None]:
@@ -81,16 +90,16 @@ _OPERATORS: Final[dict[bytes, tuple[int, Callable[..., Any]]]] = {
     b">": (3, _comparison(operator.gt)), b">=": (3, _comparison(operator.ge)),
     b"+": (4, _numeric(operator.add)), b"-": (4, _numeric(operator.sub)),
     b"*": (5, _numeric(operator.mul)), b"/": (5, _numeric(operator.truediv)), b"%": (5, _numeric(math.fmod)),
-    b"^": (6, _numeric(math.pow)),
+    b"^": (6, _ieee(np.power)),
 }  # fmt: skip
 _PREFIXES: Final[dict[bytes, Callable[..., Any]]] = {
     b"!": lambda value: float(not value), b"-": _numeric(operator.neg), b"+": _numeric(operator.pos),
 }  # fmt: skip
 # By name: the number of arguments, and the function.
 _FUNCTIONS: Final[dict[bytes, tuple[int, Callable[..., Any]]]] = {
-    b"abs": (1, _numeric(abs)), b"ceil": (1, _numeric(math.ceil)), b"floor": (1, _numeric(math.floor)),
-    b"sqrt": (1, _numeric(math.sqrt)), b"exp": (1, _numeric(math.exp)),
-    b"log": (1, _numeric(math.log)), b"log2": (1, _numeric(math.log2)),
+    b"abs": (1, _numeric(abs)), b"ceil": (1, _ieee(np.ceil)), b"floor": (1, _ieee(np.floor)),
+    b"sqrt": (1, _numeric(math.sqrt)), b"exp": (1, _ieee(np.exp)),
+    b"log": (1, _ieee(np.log)), b"log2": (1, _ieee(np.log2)),
     b"minute": (1, _rounding(60)), b"hour": (1, _rounding(3600)), b"day": (1, _rounding(86400)),
     b"to_number": (1, _numeric(float)), b"to_str": (1, _textual(str)),
     b"upper": (1, _textual(str.upper)), b"lower": (1, _textual(str.lower)), b"strlen": (1, _textual(len)),
@@ -145,7 +154,7 @@ class Expression:
             self._expect(b")")
             return inner
         if token in _PREFIXES:
-            inner = self._operand(depth + 1)
+            inner = self._chain(_OPERATORS[b"=="][0], depth) if token == b"!" else self._operand(depth + 1)
             return lambda row: _PREFIXES[token](inner(row))
         if token.startswith(b"@"):
             self.names.append(name := unescape(token[1:]))
@@ -155,6 +164,8 @@ class Expression:
         constant: bytes | float | None
         if token.startswith(b"$"):
             constant = parameter_of(self._parameters, token[1:])
+        elif token == b"NULL":
+            constant = None
         elif (constant := unescape(token[1:-1]) if _STRING.fullmatch(token) else as_number(token)) is None:
             self._fail(token)
         return lambda _row: constant

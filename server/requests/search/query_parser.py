@@ -32,13 +32,17 @@ _BLANKS: Final = re.compile(rb"(?:[\x00-\x20!#&'+,./;<>?^`\x7f]++|=(?!>)|-(?=\d)
 _SPACE: Final = re.compile(rb"\s*+")
 _NAME: Final = re.compile(_CHARACTERS, re.DOTALL)
 _WORD: Final = re.compile(rb"(%{1,3}|\*|)(\$?" + _CHARACTERS + rb")(\*?)", re.DOTALL)
+_PLAIN_WORD: Final = re.compile(rb"(?!w'|ismissing\()()(\$?" + _CHARACTERS + rb")()(?!\*)", re.DOTALL)
 _QUOTED: Final = re.compile(rb'"((?:[^"\\]++|\\.)*+)"', re.DOTALL)
+_SINGLE_QUOTED_TAG: Final = re.compile(rb"'((?:[^'\\|}]++|\\.)*+)'(?=\s*+[|}])", re.DOTALL)
 _WILDCARD: Final = re.compile(rb"w'((?:[^'\\]++|\\.)*+)'", re.DOTALL)
 _TAG: Final = re.compile(rb"(\*?)((?:[^\\|{}*\s]++|\\.|\s++(?![|}])|\*(?!\s*+[|}]))++)(\*?)", re.DOTALL)
 _BRACKETS: Final = re.compile(rb"\[([^\]]*+)\]")
 _COMPARISON: Final = re.compile(rb"\s*+(==|!=|<=|>=|<|>)\s*+([-+$\w.]++)")
 _ATTRIBUTES: Final = re.compile(rb"\s*+=>\s*+\{([^}]*+)\}")
 _GLOB_CHARACTER: Final = re.compile(rb"[*?\[\\]")
+# In dialect 1, the tokens that end the operand of a prefix operator.
+_ENDS: Final = {b"-": (b"-", b"~", b'"'), b"~": (b"~",)}
 _METERS: Final = {"M": 1.0, "KM": 1000.0, "MI": 1609.34, "FT": 0.3048}
 
 
@@ -89,6 +93,7 @@ class QueryParser:
         self._legacy, self._verbatim = dialect == 1, verbatim
         self._at = self._depth = self._terms = 0
         self._fields: tuple[bytes, ...] = ()
+        self._in_fields: frozenset[bytes] = frozenset()
         self._aliases: list[bytes] = []
         self.used_parameters = False
 
@@ -96,6 +101,7 @@ class QueryParser:
         """The tree, with words searched `in_fields`, by default in all. Raises `CommandError`."""
         if len(self._text) > QUERY_BYTES_MAX:
             raise CommandError(f"ERR a query may have {QUERY_BYTES_MAX} bytes")
+        self._in_fields = frozenset(in_fields)
         self._fields = self._text_fields(in_fields) or tuple(
             name
             for name, each in self._definition.fields.items()
@@ -141,6 +147,14 @@ class QueryParser:
         self.used_parameters = True
         return parameter_of(self._parameters, text[1:])
 
+    def _bound(self, text: bytes) -> bytes:
+        """As `_value`, but `(` and a sign may precede a parameter."""
+        opening, text = b"(" * text.startswith(b"("), text.removeprefix(b"(")
+        if text.startswith(b"-$"):
+            value = self._value(text[1:])
+            return opening + (value[1:] if value.startswith(b"-") else b"-" + value.removeprefix(b"+"))
+        return opening + self._value(text[text.startswith(b"+$") :])
+
     def _count(self, terms: int = 1) -> None:
         self._terms += terms
         if self._terms > TERMS_MAX:
@@ -159,10 +173,10 @@ class QueryParser:
             nodes.append(operand())
         return _joined(q.Or, nodes)
 
-    def _intersection(self) -> q.Node | None:
+    def _intersection(self, ends: tuple[bytes, ...] = ()) -> q.Node | None:
         operand = self._union if self._legacy else self._operand
         nodes = [operand()]
-        while self._peek() not in (b"", b")", b"|", b"="):
+        while self._peek() not in (b"", b")", b"|", b"=", *ends):
             nodes.append(operand())
         return _joined(q.And, nodes)
 
@@ -175,7 +189,7 @@ class QueryParser:
         first = self._peek()
         self._at += first in (b"-", b"~", b"(", b"@")
         if first in (b"-", b"~"):
-            child = self._intersection() if self._legacy else self._operand()
+            child = self._intersection(_ENDS[first]) if self._legacy else self._operand()
             node = child and (q.Not(child) if first == b"-" else q.Optional(child))
         elif first == b"(":
             node = self._expression()
@@ -212,7 +226,8 @@ class QueryParser:
     # -- text
 
     def _text_fields(self, names: Sequence[bytes]) -> tuple[bytes, ...]:
-        return tuple({indexed_field(self._definition, name, "TEXT").name: None for name in names})
+        named = {indexed_field(self._definition, name, "TEXT").name: None for name in names}
+        return tuple(name for name in named if name in self._in_fields or not self._in_fields)
 
     def _unqualified(self) -> q.Node | None:
         if self._accept(b"ismissing("):
@@ -229,9 +244,8 @@ class QueryParser:
         if not (found := self._match(_WORD)):
             return q.EVERYTHING if self._accept(b"*") else self._fail("a word, a field or a bracket")
         nodes = [self._word(found)]
-        while self._legacy and self._peek() and not self._text.startswith((b"w'", b"ismissing("), self._at):
-            if not (found := self._match(_WORD)):
-                break
+        joins = self._legacy and not (found[1] or found[3])
+        while joins and self._peek() and (found := self._match(_PLAIN_WORD)):
             self._count()
             nodes.append(self._word(found))
         return _joined(q.And, nodes)
@@ -267,7 +281,7 @@ class QueryParser:
     def _field_filter(self) -> q.Node | None:
         names = [self._name()]
         if found := self._match(_COMPARISON):
-            return self._comparison(names[0], found[1], self._value(found[2]))
+            return self._comparison(names[0], found[1], self._bound(found[2]))
         while self._accept(b"|"):
             self._count()
             names.append(self._name())
@@ -292,7 +306,7 @@ class QueryParser:
         while not terms or self._accept(b"|"):
             self._count()
             self._match(_SPACE)
-            if found := self._match(_QUOTED):
+            if found := self._match(_QUOTED) or self._match(_SINGLE_QUOTED_TAG):
                 term = self._affixed(b"", unescape(found[1]), b"*" * self._accept(b"*"))
             elif found := self._match(_WILDCARD):
                 term = self._wildcard(self._pattern_text(found[1]))
@@ -314,7 +328,7 @@ class QueryParser:
         if len(items) == 3 and items[0].upper() == b"VECTOR_RANGE" and items[2].startswith(b"$"):
             radius = Words([self._value(items[1])], b"VECTOR_RANGE").number(0, math.inf)
             return q.VectorRange(indexed_field(self._definition, name, "VECTOR").name, radius, items[2][1:])
-        items = [b"(" * item.startswith(b"(") + self._value(item.removeprefix(b"(")) for item in items]
+        items = [self._bound(item) for item in items]
         if len(items) == 4:
             words = Words(items, b"@" + indexed_field(self._definition, name, "GEO").name)
             point = words.number(-180, 180), words.number(-90, 90)
