@@ -19,6 +19,8 @@ from tests.support import ROOT
 PROGRAMS = Path(__file__).parent / "programs"
 HANG_SECONDS = 120.0
 PYTHON_WORKERS = {"celery": "celery -A celery_app worker --concurrency=2", "rq": "rq.cli worker --config=rq_app"}
+# LangChain and LangGraph would upload traces if the developer's environment enables that.
+NO_TELEMETRY = {"LANGSMITH_TRACING_V2": "false"}
 
 Command = Sequence[str | Path]
 
@@ -85,7 +87,7 @@ def running(
         process = subprocess.Popen(
             command,
             cwd=PROGRAMS,
-            env=environment() | {"REDIS_URLS": " ".join(urls)} | (variables or {}),
+            env=environment() | NO_TELEMETRY | {"REDIS_URLS": " ".join(urls)} | (variables or {}),
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

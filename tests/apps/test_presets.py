@@ -46,12 +46,21 @@ class Site:
             each.incr("barrier")
             eventually(lambda each=each: each.execute_command("WAIT", 2, 1000) == 2)
 
+    def kill(self):
+        self.clients[-1].close()
+        self.lab.control("kill", REGIONS[-1])
+
+    def restart(self):
+        self.lab.control("start", REGIONS[-1])
+        self.lab.background.wait_ready([self.lab.port(REGIONS[-1], "http")])
+        self.heal()
+
     def play(self, *command):
         """Run a scenario, and serve its calls of `network`."""
         with running(command, *self.urls, variables={"REQUESTS": str(self.folder)}) as process:
 
             def has_ended():
-                for action in (self.cut, self.heal):
+                for action in (self.cut, self.heal, self.kill, self.restart):
                     if (request := self.folder / action.__name__).exists():
                         action()
                         request.unlink()
@@ -198,3 +207,9 @@ def test_a_rate_limit_is_not_multiplied(site, name):
     site.apply(name)
     site.play(installed("limits/bin/python"), "rate_limits_regions.py", *name.split("-"))
     site.assert_recognised("limits")
+
+
+def test_a_langgraph_conversation_outlives_its_region(site):
+    site.apply("langgraph")
+    site.play(installed("redisvl/bin/python"), "langgraph_regions.py")
+    site.assert_recognised("langgraph")

@@ -18,7 +18,7 @@ def wait_for(condition):
 
 
 def network(action):
-    """Have the test `cut` the last region off, or `heal` the links and wait until the regions have converged."""
+    """Have the test `cut` off or `kill` the last region, or `heal` or `restart` it and wait for convergence."""
     request = Path(os.environ["REQUESTS"], action)
     request.touch()
     wait_for(lambda: not request.exists())
