@@ -369,12 +369,13 @@ class Node:
             self.routing.pace, partial(memtable_entries, self.store), REAP_KEYS_MIN, REAP_KEYS_MAX, lead=1
         )
         until = trio.current_time() + IDLE_SECONDS
-        while self._remove_some(limit := throttle.begin_step(began := trio.current_time())):
-            await trio.sleep_until(throttle.end_step(began, limit))
+        while self._remove_some(limit := throttle.begin_step(trio.current_time())):
+            # From the step's end, because one that reads from the disk can take longer than its pause.
+            await trio.sleep_until(throttle.end_step(now := trio.current_time(), limit))
             self.core.clock.check()
-            if began >= until:
+            if now >= until:
                 self._check_parts()
-                until = began + IDLE_SECONDS
+                until = now + IDLE_SECONDS
 
     def _remove_some(self, limit: int) -> bool:
         """One step of `_remove_dead`. Returns whether more is left."""

@@ -60,7 +60,7 @@ class BackgroundPace:
         return self._slowdown
 
     def reserve(self, now: float, steps: float) -> float:
-        """Charge for steps of a backlog that began at `now`, and return when it may go on. Backlogs take turns."""
+        """Charge for steps of a backlog, and return when it may go on. Backlogs take turns."""
         slowdown = min(max(self.slowdown(now), 1), BACKLOG_SLOWDOWN_MAX)
         self._reserved_until = max(now, self._reserved_until) + steps * STEP_INTERVAL * slowdown
         return self._reserved_until
@@ -90,12 +90,12 @@ class Throttle:
             return self._step_max
         return min(self._step_min + self._credit // CREDIT_STEPS, self._step_max)
 
-    def end_step(self, began: float, done: int) -> float:
+    def end_step(self, now: float, done: int) -> float:
         """Charge for the units that the step has done, and return when the next one may begin."""
         self._counted = self._inflow()  # the step's own writes earn nothing
         done = min(done, self._step_max)
         unpaid, self._credit = done - self._credit, max(self._credit - done, 0)
-        return began if unpaid <= 0 or self._is_idle(began) else self._pace.reserve(began, unpaid / self._step_min)
+        return now if unpaid <= 0 or self._is_idle(now) else self._pace.reserve(now, unpaid / self._step_min)
 
     def _is_idle(self, now: float) -> bool:
         return self._pace.slowdown(now) < 1 and now - self._written_at > WRITING_SECONDS
