@@ -72,6 +72,7 @@ class Coordination:
         self._transport = outbound.transport
         self._ring: Ring | None = None
         self._filled: frozenset[int] = frozenset()
+        self._served = -1
         # The members by their bits in masks: those of the region, and whom the ring names besides.
         self.members = outbound.members
         self.name_of = self.members.name_of
@@ -123,7 +124,7 @@ class Coordination:
 
     def without_ring(self, partitions: int) -> None:
         """This node knows no ring yet: until it does nothing is served, at any level. Before clients come."""
-        nobody = [0] * partitions
+        nobody, self._served = [0] * partitions, 0
         self._frontend.set_ring(1, partitions.bit_length() - 1, bitmap_of((), partitions), nobody, nobody, nobody)
         self._frontend.set_routes([[]] * partitions)
         self._count()
@@ -161,6 +162,7 @@ class Coordination:
             ),
             ring.partitions,
         )
+        self._served = int.from_bytes(serving, "little")
         self._frontend.set_ring(
             ring.epoch,
             ring.bits,
@@ -254,6 +256,10 @@ class Coordination:
     def serves(self, key: bytes) -> bool:
         """Whether this node answers for a key."""
         return self._frontend.quorums.serves(key)
+
+    def serves_partitions(self, bitmap: bytes) -> bool:
+        """Whether this node answers for these partitions; empty: for all."""
+        return not int.from_bytes(bitmap, "little") & ~self._served if bitmap else self.holds_all_keys
 
     def executes(self, key: bytes, level: Level) -> bool:
         """Whether this node runs commands on a key at a level now."""

@@ -76,16 +76,16 @@ class Commands:
             definition = parse_definition(arguments_in(record))
             check_keys(self._host.directory.users, user, command, database, definition, READ | WRITE)
             # The documents go first, so that an interrupted command can be repeated.
-            while deletes and await self._delete_page(client, command[1], user) == DELETED_PER_PAGE:
+            while deletes and await self._delete_page(client, command[1]):
                 pass
             record = await drop(record)
         return encode(OK)
 
-    async def _delete_page(self, client: Client, name: bytes, user: bytes) -> int:
-        """Delete some documents. Returns `DELETED_PER_PAGE` if there may be more."""
+    async def _delete_page(self, client: Client, name: bytes) -> bool:
+        """Delete some documents. Returns whether there may be more."""
         search = [b"FT.SEARCH", name, b"*", b"NOCONTENT", b"LIMIT", b"0", b"%d" % DELETED_PER_PAGE]
         reader = hiredis.Reader(replyError=CommandError)
-        reader.feed(await self._router.gather(client, search, Context(user, 3, TIMEOUT_MS_MAX / 1000), at_leaders=True))
+        reader.feed(await self._router.gather(client, search, Context(None, 3, TIMEOUT_MS_MAX / 1000), at_leaders=True))
         if isinstance(page := reader.gets(), CommandError):
             raise page
         if page[b"warning"]:
@@ -93,4 +93,4 @@ class Commands:
         if client.closed:
             raise CommandError("ERR the client has gone, and with it the selected database")
         await self._host.sweeps.delete(client, [each[b"id"] for each in page[b"results"]])
-        return min(int(page[b"total_results"]), DELETED_PER_PAGE)
+        return len(page[b"results"]) == DELETED_PER_PAGE

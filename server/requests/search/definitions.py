@@ -14,13 +14,14 @@ from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.requests.search.tokens import fold_case
 from everwrite.server.requests.search.words import Words, unsupported
 
-__all__ = ["EF_MAX", "WEIGHT_MAX", "Definition", "Field", "json_path", "parse_definition"]
+__all__ = ["EF_MAX", "EF_RUNTIME", "WEIGHT_MAX", "Definition", "Field", "json_path", "parse_definition"]
 
 FIELDS_MAX: Final = 1024
 PREFIXES_MAX: Final = 64
 DEFINITION_BYTES_MAX: Final = 64 << 10
 DIMENSIONS_MAX: Final = 32768
 EF_MAX: Final = 4096
+EF_RUNTIME: Final = 64
 WEIGHT_MAX: Final = 1e9
 _STOP_WORDS: Final = frozenset(
     b"a an and are as at be but by for if in into is it no not of on or such that the their then there these they "
@@ -53,7 +54,7 @@ class Field:
     metric: str = ""
     links: int = 16
     ef_construction: int = 200
-    ef_runtime: int = 64
+    ef_runtime: int = EF_RUNTIME
 
 
 @dataclass(slots=True, eq=False)

@@ -56,9 +56,9 @@ cdef class ChangedKeys:
         return self.cursor.lags()
 
     def take(self, tuple prefixes not None):
-        """Of the next changes, the stored keys with one of the prefixes. None: any key may have changed."""
+        """Of the next changes, the stored keys by each prefix that they have. None: any key may have changed."""
         cdef const KeyChange* change
-        cdef list found = []
+        cdef dict found = {}
         cdef int _
         self.keys.lock()
         try:
@@ -66,14 +66,13 @@ cdef class ChangedKeys:
                 self.cursor.restart()
                 self.position = self.keys.log.wal.end
                 return None
-            for _ in range(CHANGES_PER_STEP):
+            for _ in range(CHANGES_PER_STEP // (1 + len(prefixes) // 64) + 1):
                 if (change := self.cursor.take()) == NULL:
                     break
                 for prefix in prefixes:
                     if _has_prefix(changed_key(change), prefix):
-                        found.append(slice_bytes(changed_key(change)))
+                        found.setdefault(prefix, []).append(slice_bytes(changed_key(change)))
                         self.position = min(change.position + 1, self.keys.log.wal.end)
-                        break
         finally:
             self.keys.unlock()
         return found

@@ -8,6 +8,7 @@ from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, buffer_free, buffer_init, buffer_slice
 
 from everwrite.server.commands.resp.resp import encode, format_float
+from everwrite.server.requests.search.values import TIE_BREAK
 
 __all__ = ["encode_results"]
 
@@ -24,10 +25,11 @@ cdef int _put_value(Reply* reply, value) except -1:
     elif value is None:
         reply_null(reply)
     elif type(value) is dict:
-        reply_map(reply, len(value))
+        reply_map(reply, len(value) - (TIE_BREAK in value))
         for name, each in (<dict>value).items():
-            _put_value(reply, name)
-            _put_value(reply, each)
+            if type(name) is bytes:
+                _put_value(reply, name)
+                _put_value(reply, each)
     else:
         reply_array(reply, len(value))
         for each in value:

@@ -24,7 +24,7 @@ from everwrite.server.requests.search.pipeline import Ordering, Stage, collector
 from everwrite.server.requests.search.ranking import Ranking
 from everwrite.server.requests.search.source import Projection
 from everwrite.server.requests.search.steps import RESULTS_MAX, Allowance, Steps, batches, too_many_results
-from everwrite.server.requests.search.values import Row, as_number, size_of
+from everwrite.server.requests.search.values import TIE_BREAK, Row, as_number, size_of
 
 __all__ = ["Execution", "Subset"]
 
@@ -55,72 +55,90 @@ class Execution:
             if subset is not None:
                 docs = yield from index.subset(docs, *subset)
             if query.knn is not None:
-                chosen = yield from matcher.nearest(query.knn, docs)
-                total, scores = len(chosen), None
-            elif options.aggregates:
+                hits, _ = yield from self._page(docs, query.knn.k, 0)
+                return Partial(self._entry.record, len(hits), hits)
+            if options.aggregates:
                 return (yield from self._aggregate(docs))
-            else:
-                best = (yield from self._best(docs))[skipped:]
-                total, chosen = len(docs), [doc for doc, _ in best]
-                scores = None if options.sort_by else {doc: -rank for doc, rank in best}
-            if scores is None:
-                scores = (yield from self._scores(BitMap(chosen))) if scored else {}
-            hits, distances = [], matcher.distances[query.knn.alias] if query.knn else {}
-            for batch in batches(chosen):
-                while batch:
-                    rows = yield from self._load(batch, scores)
-                    self._memory.add(size_of(rows))
-                    hits += [
-                        Hit(index.keys[doc], scores.get(doc, 0.0), distances.get(doc, 0.0), sort_key, row)
-                        for (doc, row), sort_key in zip(
-                            rows.items(), (yield from self._sort_keys([*rows])), strict=True
-                        )
-                    ]
-            return Partial(self._entry.record, total - len(chosen) + len(hits), hits)
+            hits, gone = yield from self._page(docs, options.count and options.offset + options.count, skipped)
+            return Partial(self._entry.record, len(docs) - gone, hits)
         finally:
             index.close_snapshot(snapshot)
 
+    def _page(self, docs: BitMap, count: int, skipped: int) -> Steps[tuple[list[Hit], int]]:
+        """The first `count` hits but for the `skipped` ones, and how many documents turned out not to match any more.
+
+        The next documents take their places, since clients take a short page for the last one.
+        """
+        options, knn, keys = self._options, self._plan.query.knn, self._index.keys
+        hits: list[Hit] = []
+        wanted, tried = count - skipped, 0
+        while len(hits) < wanted or knn:  # even KNN 0 checks its vector
+            best = yield from (self._matcher.nearest(knn, docs, count) if knn else self._best(docs, count))
+            ranks = dict(best[skipped:])
+            if knn or options.sort_by or options.aggregates:
+                scores = yield from self._scores(ranks)
+            else:
+                scores = {doc: -rank for doc, rank in ranks.items()}
+            for batch in batches(ranks):
+                while batch and len(hits) < wanted:
+                    rows, taken = yield from self._load(batch[: wanted - len(hits)], scores)
+                    batch, tried = batch[taken:], tried + taken
+                    self._memory.add(size_of(rows))
+                    sort_keys = yield from self._sort_keys([*rows])
+                    hits += [
+                        Hit(keys[doc], scores[doc], ranks[doc] if knn else 0.0, sort_key, row)
+                        for (doc, row), sort_key in zip(rows.items(), sort_keys, strict=True)
+                    ]
+            if len(best) < count or len(hits) == wanted:
+                break
+            docs, count, skipped = docs - BitMap([doc for doc, _ in best]), min(4 * (tried - len(hits)), RESULTS_MAX), 0
+        return hits, tried - len(hits)
+
     def _aggregate(self, docs: BitMap) -> Steps[Partial]:
-        stage, unread = self._plan.stages[0], 0
-        chosen: Iterable[int] = docs
+        stage = self._plan.stages[0]
         if not (stage.expressions or stage.order) and stage.group_by is None:
-            # Any rows will do, but the same ones at each node, so that pages do not overlap.
-            first = yield from self._ranked(docs, stage.offset + stage.count)
-            unread, chosen = len(docs) - len(first), [doc for doc, _ in first]
+            hits, gone = yield from self._page(docs, stage.offset + stage.count, 0)
+            for hit in hits:
+                hit.fields[TIE_BREAK] = hit.key
+            return Partial(self._entry.record, len(docs) - gone, state=[hit.fields for hit in hits])
         collector = collector_of(stage, self._memory)
-        for batch in batches(chosen):
-            scores = (yield from self._scores(BitMap(batch))) if self._options.with_scores else {}
+        for batch in batches(docs):
+            scores = (yield from self._scores(batch)) if self._options.with_scores else {}
             while batch:
-                yield from feed(collector, [*(yield from self._load(batch, scores)).values()])
-        return Partial(self._entry.record, collector.total + unread, state=(yield from collector.export()))
+                rows, taken = yield from self._load(batch, scores)
+                del batch[:taken]
+                for doc, row in rows.items():
+                    row[TIE_BREAK] = self._index.keys[doc]
+                yield from feed(collector, [*rows.values()], self._memory)
+        return Partial(self._entry.record, collector.total, state=(yield from collector.export()))
 
     # -- ranking
 
-    def _scores(self, docs: BitMap) -> Steps[dict[int, float]]:
+    def _scores(self, docs: Iterable[int]) -> Steps[dict[int, float]]:
+        if not (self._matcher.has_scores or self._options.with_scores):
+            return dict.fromkeys(docs, 0.0)
         scores: dict[int, float] = {}
-        for some in slices_of(docs, 4096):
+        for some in slices_of(BitMap(docs), 4096):
             scores.update(
                 zip(some, (yield from self._matcher.scores(some, self._options.scorer)).tolist(), strict=True)
             )
         return scores
 
-    def _best(self, docs: BitMap) -> Steps[list[tuple[int, float]]]:
+    def _best(self, docs: BitMap, count: int) -> Steps[list[tuple[int, float]]]:
         options = self._options
-        if not options.count or not docs:
-            return []
-        count, field = min(options.offset + options.count, len(docs)), self._index.fields.get(options.sort_by or b"")
+        count, field = min(count, len(docs)), self._index.fields.get(options.sort_by or b"")
         if field is None or field.field.type == "NUMERIC":
             return (yield from self._ranked(docs, count))
-        ordering = Ordering(Stage(order=[(b"value", options.descending), (KEY, False)], count=count), self._memory)
+        ordering = Ordering(Stage(order=[(b"value", options.descending)], count=count), self._memory)
         for batch in batches(docs):
             values = ordering.contenders(zip(batch, (yield from self._sort_keys(batch)), strict=True))
             yield from ordering.add(
-                [{b"value": value, KEY: self._index.keys[doc], b"id": doc} for doc, value in values]
+                [{b"value": value, TIE_BREAK: self._index.keys[doc], b"id": doc} for doc, value in values]
             )
         return [(row[b"id"], 0.0) for row in (yield from ordering.rows())]
 
     def _ranked(self, docs: BitMap, count: int) -> Steps[list[tuple[int, float]]]:
-        """The first documents by a number, by a distance, or by their negated score."""
+        """The first documents by a number, by a distance, by their negated score, or in an aggregate by key."""
         if (count := min(count, len(docs))) > RESULTS_MAX:
             raise too_many_results()
         self._memory.add(_RANKED_BYTES * count)
@@ -128,7 +146,9 @@ class Execution:
         values: Array
         for some in slices_of(docs):
             ids = ids_in(some)
-            if options.sort_by is None:
+            if options.aggregates:
+                values = np.zeros(len(ids))
+            elif options.sort_by is None:
                 values = yield from self._matcher.scores(some, options.scorer)
             elif options.sort_by in self._index.numbers:
                 values = self._index.numbers[options.sort_by].first.values.take(ids)
@@ -158,8 +178,8 @@ class Execution:
 
     # -- loading
 
-    def _load(self, docs: list[int], scores: dict[int, float]) -> Steps[dict[int, Row]]:
-        """Remove the first of `docs`, and return the fields of those that still match."""
+    def _load(self, docs: list[int], scores: dict[int, float]) -> Steps[tuple[dict[int, Row], int]]:
+        """Load the first of `docs`. Returns the fields of those that still match, and how many it has tried."""
         yield None
         while self._indexes.read_changes():
             yield None
@@ -169,7 +189,6 @@ class Execution:
         keys = list(map(index.keys.__getitem__, docs))
         loaded = indexer.source.load(keys, plan.projection)
         rows = {doc: row for doc, row in zip(docs, loaded, strict=False) if row is not None}
-        del docs[: len(loaded)]
         # They are all read in the step that has loaded them.
         changed = {
             doc: indexer.source.read(index.keys[doc])
@@ -189,7 +208,7 @@ class Execution:
             if source == KEY:
                 values = {doc: index.keys[doc] for doc in rows}
             rows = {doc: {name: values[doc], **row} if doc in values else row for doc, row in rows.items()}
-        return rows
+        return rows, len(loaded)
 
     def _still_matches(self, doc: int, values: Values) -> Steps[bool]:
         if self._index.holds(doc, values):
@@ -197,5 +216,7 @@ class Execution:
         self.is_stale = True
         alone = Index(self._index.definition)
         alone.put(b"", values)
+        if (knn := self._plan.query.knn) is not None and not alone.fields[knn.field].present:
+            return False
         matcher = Matcher(alone, alone.live, self._options.parameters, Allowance())
         return bool((yield from matcher.match(self._plan.query.filter, alone.live, 0.0)))

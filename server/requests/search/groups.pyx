@@ -4,6 +4,10 @@ cimport cython
 
 from everwrite.server.requests.search.values cimport size_of
 
+from msgspec.msgpack import encode as encode_key
+
+from everwrite.server.requests.search.values import TIE_BREAK
+
 __all__ = ["Groups"]
 
 
@@ -53,5 +57,6 @@ cdef class Groups:
             row = {self.names[at]: key[at] for at in range(len(self.names))}
             for at, reducer in enumerate(self.reducers):
                 row[self.aliases[at]] = reducer.empty if states[at] is None else reducer.result(states[at])
+            row[TIE_BREAK] = encode_key(key)
             rows.append(row)
         return rows

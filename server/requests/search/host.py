@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
     from everwrite.api.database import Database
     from everwrite.server.commands.auth.directory import Directory
+    from everwrite.server.replication.replicator.background_pace import BackgroundPace
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.homes.residency_gate import ResidencyGate
     from everwrite.server.requests.quorum.coordinator import Coordination
@@ -35,6 +36,7 @@ class SearchHost:
     sweeps: Sweeps
     sessions: Sessions
     residency: ResidencyGate
+    pace: BackgroundPace
     is_upgraded: Callable[[], bool]
     index_bytes: int
     timeout_seconds: float

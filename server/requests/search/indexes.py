@@ -45,7 +45,7 @@ class Entry:
     error: str = ""
     queries: dict[object, Query] = field(default_factory=dict)
     size_bytes: int = 0
-    steps: int = 0
+    unmeasured_steps: int = 0
     retry_at: float = 0.0
     backoff_seconds: float = REBUILD_SECONDS[0]
 
@@ -61,7 +61,7 @@ class Indexes:
         self.entries: dict[tuple[int, bytes], Entry] = {}
         self.changes: ChangedKeys | None = None
         self.size_bytes = 0
-        self._indexers: list[Indexer] = []
+        self._by_prefix: dict[bytes, list[Indexer]] = {}
         self._unloading: list[Steps[None]] = []
         self._prefixes: tuple[bytes, ...] = ()
 
@@ -96,6 +96,7 @@ class Indexes:
             except CommandError:
                 continue  # `find` reports it
         for entry in self.entries.values():
+            entry.queries.clear()  # the node calls this regularly, so searched terms do not outlive an erasure
             if entry.indexer is not None and before != self.key_map:
                 self._remap(entry.indexer)
             elif entry.indexer is None and (dropped or self.clock() >= entry.retry_at):
@@ -114,11 +115,14 @@ class Indexes:
             indexer.rescan()
 
     def _subscribe(self) -> None:
-        self._indexers = [each.indexer for each in self.entries.values() if each.indexer is not None]
-        self._prefixes = tuple({prefix for each in self._indexers for prefix in each.source.prefixes})
-        if self._indexers and self.changes is None:
+        self._by_prefix = {}
+        for indexer in filter(None, (each.indexer for each in self.entries.values())):
+            for prefix in indexer.source.prefixes:
+                self._by_prefix.setdefault(prefix, []).append(indexer)
+        self._prefixes = tuple(self._by_prefix)
+        if self._prefixes and self.changes is None:
             self.changes = ChangedKeys(self.store)
-        elif not self._indexers and self.changes is not None:
+        elif not self._prefixes and self.changes is not None:
             self.changes.close()
             self.changes = None
 
@@ -129,11 +133,12 @@ class Indexes:
         if self.changes is None or not self.changes.lags:
             return False
         stored = self.changes.take(self._prefixes)
-        for indexer in self._indexers:
-            if stored is None:
-                indexer.rescan()
-            elif stored:
-                indexer.enqueue(indexer.source.keys_among(stored))
+        for entry in self.entries.values() if stored is None else ():
+            if entry.indexer is not None:
+                entry.indexer.rescan()
+        for prefix, keys in (stored or {}).items():
+            for indexer in self._by_prefix[prefix]:
+                indexer.enqueue(indexer.source.keys_among(keys))
         return self.changes.lags
 
     def catch_up(self, entry: Entry, deadline: float) -> Steps[bool]:
@@ -163,7 +168,7 @@ class Indexes:
         for index, entry in list(self.entries.items()):
             if (indexer := entry.indexer) is None or self.clock() < entry.retry_at:
                 continue
-            work, steps = indexer.index.optimize if optimize else indexer.step, entry.steps
+            work = indexer.index.optimize if optimize else indexer.step
             try:
                 while entry.indexer and (self._step(entry, work) or (not optimize and indexer.expire(now_ms))):
                     if self.clock() >= until:
@@ -174,7 +179,7 @@ class Indexes:
             except EverwriteError as error:
                 entry.error, entry.retry_at = f"ERR {error}", self.clock() + READ_RETRY_SECONDS
             finally:
-                if entry.steps != steps:
+                if entry.unmeasured_steps:
                     self.measure(entry)
         return False
 
@@ -189,8 +194,8 @@ class Indexes:
             code = "OOM" if isinstance(error, MemoryError) else "ERR"
             self._suspend(entry, f"{code} the index '{shown(entry.name)}' has failed: see the node's log")
             return False
-        entry.steps += worked
-        if worked and entry.steps % STEPS_PER_MEASUREMENT == 0:
+        entry.unmeasured_steps += worked
+        if entry.unmeasured_steps >= STEPS_PER_MEASUREMENT:
             self.measure(entry)
         return worked
 
@@ -200,7 +205,7 @@ class Indexes:
         """Update `size_bytes` after changes of an index. Beyond the budget, the largest index is unloaded."""
         size = 0 if entry.indexer is None else entry.indexer.size_bytes
         self.size_bytes += size - entry.size_bytes
-        entry.size_bytes = size
+        entry.size_bytes, entry.unmeasured_steps = size, 0
         while self.size_bytes > self._bytes_max:
             largest = max(self.entries.values(), key=lambda each: each.size_bytes)
             problem = (

@@ -7,7 +7,7 @@ from typing import Any
 
 from everwrite.bindings.access import key_count
 from everwrite.server.commands.resp.resp import encode
-from everwrite.server.requests.search.definitions import Definition, Field
+from everwrite.server.requests.search.definitions import EF_RUNTIME, Definition, Field
 from everwrite.server.requests.search.execution import Subset
 from everwrite.server.requests.search.indexes import Entry
 from everwrite.server.requests.search.messages import Partial
@@ -58,6 +58,9 @@ def _attribute(field: Field, protocol: int) -> object:
         shown["distance_metric"] = field.metric
         if field.algorithm == "HNSW":
             shown |= {"M": field.links, "ef_construction": field.ef_construction}
+            # Redis omits it, but an export rebuilds the definition from this reply.
+            if field.ef_runtime != EF_RUNTIME:
+                shown["ef_runtime"] = field.ef_runtime
     if protocol == 3:
         return shown | {"flags": field.flags}
     return [*(item for pair in shown.items() for item in pair), *field.flags]

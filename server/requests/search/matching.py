@@ -194,9 +194,9 @@ class Matcher:
         yield from self._index.vectors[node.field].vectors.distances(self._vector(node), docs, take)
         return found
 
-    def nearest(self, knn: q.Knn, docs: BitMap) -> Steps[list[int]]:
-        """The nearest of `docs`, in that order. Raises `CommandError`."""
-        vector, count = self._vector(knn), min(knn.k, len(docs))
+    def nearest(self, knn: q.Knn, docs: BitMap, count: int) -> Steps[list[tuple[int, float]]]:
+        """The nearest of `docs`, in that order and with their distances. Raises `CommandError`."""
+        vector, count = self._vector(knn), min(count, len(docs))
         self._memory.add(_DISTANCE_BYTES * count)
         ranking = Ranking(self._index.keys, count)
 
@@ -206,5 +206,6 @@ class Matcher:
         if count:
             vectors = self._index.vectors[knn.field].vectors
             yield from vectors.distances(vector, docs, take, count, 0 if knn.exact else knn.ef_runtime)
-        self.distances[knn.alias] = found = dict((yield from ranked(ranking)))
-        return list(found)
+        found = yield from ranked(ranking)
+        self.distances[knn.alias] = dict(found)
+        return found

@@ -12,10 +12,10 @@ __all__ = ["Answer", "Context", "Hit", "Partial"]
 class Context(msgspec.Struct, array_like=True):
     """How to run a command. `partitions` is a bitmap of those to search; empty for all, which gives the final reply.
 
-    `positions` are those of a causal session.
+    `positions` are those of a causal session. Without a `user`, the sender has checked the key ACLs.
     """
 
-    user: bytes
+    user: bytes | None
     protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
     seconds: Annotated[float, msgspec.Meta(ge=0, le=3600)]
     partitions: bytes = b""
@@ -29,7 +29,7 @@ class Hit(msgspec.Struct, array_like=True, gc=False):
     score: float
     distance: float
     sort_key: float | bytes | None
-    fields: dict[bytes, Any]
+    fields: dict[Any, Any]
 
 
 class Partial(msgspec.Struct, array_like=True):

@@ -21,6 +21,8 @@ __all__ = ["KEY", "SCORE", "Options", "Plan", "parse_options", "plan_of"]
 KEY: Final = b"__key"
 SCORE: Final = b"__score"
 DEFAULT_COUNT: Final = 10
+ARGUMENTS_MAX: Final = 16384
+FIELDS_MAX: Final = 1024
 PIPELINE_STEPS_MAX: Final = 128
 EXPRESSION_BYTES_MAX: Final = 64 << 10
 TIMEOUT_MS_MAX: Final = 60_000
@@ -62,6 +64,8 @@ class Options:
 def parse_options(command: Sequence[bytes]) -> Options:
     """Parse a whole FT.SEARCH or FT.AGGREGATE. Raises `CommandError`."""
     aggregates = command[0].upper() == b"FT.AGGREGATE"
+    if len(command) > ARGUMENTS_MAX:
+        raise CommandError(f"ERR a query may have {ARGUMENTS_MAX} arguments")
     options, words = Options(aggregates, command[2], whole=not aggregates), Words(command[3:])
     while words:
         match option := words.option():
@@ -81,6 +85,8 @@ def parse_options(command: Sequence[bytes]) -> Options:
                 options.timeout_ms = min(words.integer(0, _COUNT_MAX) or TIMEOUT_MS_MAX, TIMEOUT_MS_MAX)
             case _:
                 (_aggregate_option if aggregates else _search_option)(options, option, words)
+        if len(options.fields) > FIELDS_MAX:
+            raise CommandError(f"ERR a query may name {FIELDS_MAX} fields to load")
         if len(options.steps) + len(options.filters) > PIPELINE_STEPS_MAX:
             raise CommandError(f"ERR a query may have {PIPELINE_STEPS_MAX} steps or filters")
     return options
@@ -111,7 +117,7 @@ def _search_option(options: Options, option: bytes, words: Words) -> None:
         case b"WITHSORTKEYS":
             options.with_sort_keys = True
         case b"INKEYS":
-            options.in_keys = words.counted(1 << 16)
+            options.in_keys = words.counted(ARGUMENTS_MAX)
         case b"INFIELDS":
             options.in_fields = tuple(words.counted())
         case b"FILTER":

@@ -22,9 +22,9 @@ from everwrite.server.requests.search.steps import (
     sorted_in_steps,
     too_many_results,
 )
-from everwrite.server.requests.search.values import Row, order_of, size_of
+from everwrite.server.requests.search.values import TIE_BREAK, Row, order_of, size_of
 
-__all__ = ["Collector", "Grouping", "Ordering", "Stage", "collector_of", "feed"]
+__all__ = ["Collector", "Grouping", "Ordering", "Stage", "collector_of", "feed", "numbered"]
 
 
 @dataclass(slots=True)
@@ -40,6 +40,13 @@ class Stage:
     order: list[tuple[bytes, bool]] = field(default_factory=list)
     offset: int = 0
     count: int = RESULTS_MAX + 1
+
+
+def numbered(rows: list[Row]) -> list[Row]:
+    """Make later stages keep the order of these rows."""
+    for position, row in enumerate(rows):
+        row[TIE_BREAK] = position
+    return rows
 
 
 class Ordering:
@@ -58,7 +65,7 @@ class Ordering:
             raise too_many_results()
         before, order = self._size, self.stage.order
         for row in rows if self._most else ():
-            key = tuple([order_of(row.get(name), descending) for name, descending in order])
+            key = (*[order_of(row.get(name), descending) for name, descending in order], row[TIE_BREAK])
             if self._bound is None or key < self._bound:
                 self._items.append((key, row, size := size_of(row) + size_of(key)))
                 self._size += size
@@ -93,7 +100,7 @@ class Ordering:
 
     def rows(self) -> Steps[list[Row]]:
         """The result."""
-        return (yield from self.export())[self.stage.offset :]
+        return numbered((yield from self.export())[self.stage.offset :])
 
 
 class Grouping:
@@ -144,16 +151,21 @@ def collector_of(stage: Stage, memory: Allowance) -> Collector:
     return Ordering(stage, memory) if stage.group_by is None else Grouping(stage, memory)
 
 
-def feed(collector: Collector, rows: list[Row]) -> Steps[None]:
+def feed(collector: Collector, rows: list[Row], memory: Allowance) -> Steps[None]:
     """Pass a batch of rows through a stage. Raises `CommandError`."""
+    computed_bytes = 0
     for name, expression in collector.stage.expressions:
         kept = []
         for row in rows:
             value = expression.evaluate(row)
             if name is not None:
                 row[name] = value
+                if type(value) is bytes:
+                    computed_bytes += len(value)
+                    memory.add(len(value))
             if name is not None or value:
                 kept.append(row)
             yield None
         rows = kept
+    memory.add(-computed_bytes)  # the collector counts what it keeps
     yield from collector.add(rows)

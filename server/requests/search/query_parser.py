@@ -92,6 +92,7 @@ class QueryParser:
         self._definition, self._text, self._parameters = definition, text, parameters
         self._legacy, self._verbatim = dialect == 1, verbatim
         self._at = self._depth = self._terms = 0
+        self._size = len(text)
         self._fields: tuple[bytes, ...] = ()
         self._in_fields: frozenset[bytes] = frozenset()
         self._aliases: list[bytes] = []
@@ -145,7 +146,10 @@ class QueryParser:
         if not text.startswith(b"$"):
             return unescape(text)
         self.used_parameters = True
-        return parameter_of(self._parameters, text[1:])
+        self._size += len(value := parameter_of(self._parameters, text[1:]))
+        if self._size > QUERY_BYTES_MAX:
+            raise CommandError(f"ERR a query may have {QUERY_BYTES_MAX} bytes, with its parameters in place")
+        return value
 
     def _bound(self, text: bytes) -> bytes:
         """As `_value`, but `(` and a sign may precede a parameter."""

@@ -10,7 +10,7 @@ from everwrite.server.commands.resp.resp import Simple, encode
 from everwrite.server.requests.search.encoding import encode_results
 from everwrite.server.requests.search.messages import Hit, Partial
 from everwrite.server.requests.search.options import Options, Plan
-from everwrite.server.requests.search.pipeline import collector_of, feed
+from everwrite.server.requests.search.pipeline import collector_of, feed, numbered
 from everwrite.server.requests.search.steps import Allowance, Steps, batches, sorted_in_steps
 from everwrite.server.requests.search.values import Row, order_of
 
@@ -55,13 +55,14 @@ def _aggregated(
     plan: Plan, partials: Sequence[Partial], hits: list[Hit], memory: Allowance
 ) -> Steps[tuple[int, list[Row]]]:
     memory.add(-memory.used)  # the first stage counts the same rows again
-    total, rows = 0, [hit.fields for hit in hits]
+    total, rows = 0, numbered([hit.fields for hit in hits])
     for stage in plan.stages:
         collector = collector_of(stage, memory)
         for each in partials if stage is plan.stages[0] and plan.query.knn is None else ():
             yield from collector.merge(each.state, each.total)
         for some in batches(rows):
-            yield from feed(collector, some)
+            # Copies, or `rows` would keep all that APPLY computes.
+            yield from feed(collector, list(map(dict.copy, some)), memory)
         # A LIMIT does not lower the total.
         if stage is plan.stages[0] or stage.group_by is not None or collector.total < len(rows):
             total = collector.total

@@ -15,7 +15,7 @@ from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.requests.search.messages import Answer, Context, Partial
+from everwrite.server.requests.search.messages import Answer, Context
 from everwrite.server.requests.search.options import Options, parse_options
 from everwrite.server.requests.search.scheduler import UNCOMMITTED, Scheduler, Work
 from everwrite.server.requests.search.shard import Shard, merged_reply
@@ -32,6 +32,7 @@ Outcome = bytes | Callable[[], Awaitable[bytes]] | None
 # A call lasts longer than its query, so that the client gets the query's own error.
 CALL_FACTOR: Final = 1.25
 _READS: Final = ("ft.search", "ft.aggregate", "ft.info")
+_UNSERVED: Final = b"-UNSERVED this node does not have all keys of these partitions\r\n"
 _CONTEXT: Final = msgspec.msgpack.Decoder(Context)
 _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
@@ -80,6 +81,8 @@ class Router:
         before = commits.upto({}, 0) if at_leader else None
         reply, _ = yield from self._shard.answer(database, command, options, context, memory)
         assert isinstance(reply, bytes)
+        if not self._host.coordination.holds_all_keys:
+            raise CommandError("UNAVAILABLE the ring has changed during the query; try again (required 1, alive 0)")
         awaited = before and self._host.listings.shown_writes(before)
         while (committed := commits.poll(awaited)) is None:
             yield WAIT
@@ -98,8 +101,14 @@ class Router:
 
         seconds = max(context.seconds * CALL_FACTOR, host.timeout_seconds)
         replies = await host.listings.gather(request, seconds, at_leaders=at_leaders, database=client.database)
-        partials: list[Partial] = []
+        return await self._scheduler.result(partial(self._merge, client, command, context, replies), seconds)
+
+    def _merge(
+        self, client: Client, command: list[bytes], context: Context, replies: list[bytes], memory: Allowance
+    ) -> Steps[bytes]:
+        host, partials = self._host, []
         for reply in replies:
+            memory.add(len(reply))
             if reply.startswith(b"-"):
                 return reply
             answer = _ANSWER.decode(memoryview(reply)[reply.index(b"\n") + 1 : -2])
@@ -108,8 +117,8 @@ class Router:
             if isinstance(answer.result, bytes):
                 return answer.result
             partials.append(answer.result)
-        work = partial(merged_reply, command, _options_of(command), partials, context.protocol)
-        return await self._scheduler.result(work, context.seconds)
+            yield None
+        return (yield from merged_reply(command, _options_of(command), partials, context.protocol, memory))
 
     def serve(self, client: Client, words: list[bytes]) -> Outcome:
         """Begin EW.QUERY context command [argument ...]. `FreshListings` has checked the lease, and awaits commits."""
@@ -131,7 +140,13 @@ class Router:
         return await self._scheduler.result(work, deadline - trio.current_time())
 
     def _answer(self, database: int, command: list[bytes], context: Context, memory: Allowance) -> Steps[bytes]:
+        serves = partial(self._host.coordination.serves_partitions, context.partitions)
+        if not serves():
+            return _UNSERVED
         result, hits = yield from self._shard.answer(database, command, _options_of(command), context, memory)
+        # A rebalance may have purged keys meanwhile.
+        if not serves():
+            return _UNSERVED
         if (positions := context.positions) is not None:
             for start in range(0, len(hits), 128):
                 keys = [self._host.frontend.key_map.stored(database, hit.key) for hit in hits[start : start + 128]]

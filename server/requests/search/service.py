@@ -36,7 +36,7 @@ __all__ = ["Search"]
 
 # While keys change, they are indexed this often, and so while they are still in the memtable.
 BUSY_SECONDS: Final = 0.01
-# Above this many queued keys the slices grow, which slows writers down to the rate of indexing.
+# Above this many queued keys the slices grow and have no pauses, which slows writers down to the rate of indexing.
 BACKLOG_KEYS: Final = 2000
 SLICE_SECONDS_MAX: Final = 0.02
 QUERY_BYTES_MIN: Final = 64 << 20
@@ -55,7 +55,7 @@ class Search:
         self._host = host
         self._scheduler = Scheduler(max(host.index_bytes // 4, QUERY_BYTES_MIN))
         self._commands: Commands | None = None
-        self._loaded = trio.Event()
+        self._loaded, self._load_error = trio.Event(), ""
         self._send, self._receive = trio.open_memory_channel[tuple[int, _Task, bytes]](math.inf)
         self.handlers = {row.name: self._handle for row, group in GROUP_OF.items() if group == "search" and not row.run}
         self.handlers["ft._list"] = self._list
@@ -66,22 +66,28 @@ class Search:
     def _entries(self) -> list[Entry]:
         return list(self._commands.indexes.entries.values()) if self._commands else []
 
+    def _unstarted(self) -> list[tuple[int, bytes]]:
+        """The database number and the name of each index that is defined, but has no entry yet."""
+        started = {(database_number(each.database), each.name) for each in self._entries}
+        selectable = {*map(database_number, self._host.frontend.databases)}
+        with suppress(EverwriteError):  # the status must still answer
+            return [each for each in index_records(self._host.store) if each[0] in selectable and each not in started]
+        return []
+
     def memory_bytes(self) -> int:
         """The estimated memory of indexes and running queries."""
         return self._scheduler.memory.used + (self._commands.indexes.size_bytes if self._commands else 0)
 
     def failures(self) -> list[tuple[int, str, str]]:
         """The indexes that this node cannot keep up to date: the database number, the name and the error reply."""
+        if self._load_error:
+            return [(number, shown(name), self._load_error) for number, name in self._unstarted()]
         return [(database_number(each.database), shown(each.name), each.error) for each in self._entries if each.error]
 
     def statistics(self) -> dict[str, int]:
         """Gauges of this node's indexes."""
         indexers = [each.indexer for each in self._entries if each.indexer is not None]
-        unstarted = 0
-        with suppress(EverwriteError):  # the status must still answer
-            started = {(database_number(each.database), each.name) for each in self._entries}
-            selectable = {*map(database_number, self._host.frontend.databases)}
-            unstarted = sum(number in selectable for number, _ in index_records(self._host.store).keys() - started)
+        unstarted = len(self._unstarted())
         return {
             "search_indexes": len(self._entries) + unstarted,
             "search_indexes_building": unstarted + sum(each.is_scanning for each in indexers),
@@ -145,15 +151,21 @@ class Search:
 
     async def _load(self) -> Commands:
         logging.getLogger("faiss").setLevel(logging.WARNING)  # it logs each CPU variant that it tries
-        module = await trio.to_thread.run_sync(importlib.import_module, "everwrite.server.requests.search.commands")
+        try:
+            module = await trio.to_thread.run_sync(importlib.import_module, "everwrite.server.requests.search.commands")
+        except Exception as error:
+            # Definitions replicate, so a broken library must not end the node at each start.
+            self._load_error = f"ERR the libraries of search cannot be loaded: {error}; reinstall them, and restart"
+            raise CommandError(self._load_error) from None
+        self._load_error = ""
         self._commands = commands = self._commands or module.Commands(self._host, self._scheduler)
         self._loaded.set()
         return commands
 
     async def _follow_definitions(self) -> None:
         while True:
-            with suppress(EverwriteError):  # the node reports a store that cannot be read
-                if self._commands is None and index_records(self._host.store):
+            with suppress(EverwriteError, CommandError):  # the status reports both
+                if self._commands is None and not self._load_error and index_records(self._host.store):
                     await self._load()
                 if self._commands is not None:
                     self._commands.indexes.follow(index_records(self._host.store))
@@ -164,10 +176,12 @@ class Search:
         assert self._commands is not None
         indexes, changes = self._commands.indexes, -1
         while True:
-            if indexes.update(time.monotonic() + _slice_seconds(indexes)):
-                await trio.lowlevel.checkpoint()
+            seconds = _slice_seconds(indexes)
+            pause = SLICE_SECONDS / 2 * max(self._host.pace.slowdown(trio.current_time()), 1)
+            if indexes.update(time.monotonic() + seconds):
+                await trio.sleep(pause if seconds == SLICE_SECONDS else 0)
             elif indexes.update(time.monotonic() + SLICE_SECONDS, optimize=True):
-                await trio.sleep(SLICE_SECONDS / 2)
+                await trio.sleep(pause)
             elif indexes.entries and changes != (changes := self._host.store.user_changes):
                 await next_beat(BUSY_SECONDS)
             else:

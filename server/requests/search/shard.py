@@ -26,7 +26,7 @@ __all__ = ["Gate", "Shard", "merged_reply"]
 # Of a query's time, the part that it waits for its index. FT.INFO reports the progress instead.
 CATCH_UP_PART: Final = 0.8
 INFO_CATCH_UP_PART: Final = 0.25
-# A query with few results is repeated if one of them has changed meanwhile, so that its page is full and in order.
+# A query with few results is repeated if one of them has changed meanwhile, so that its page is in order.
 ATTEMPTS: Final = 3
 REPEATED_HITS_MAX: Final = 100
 PARTLY_ELSEWHERE: Final = "residency rules keep some of the index's keys out of this region"
@@ -55,8 +55,9 @@ class Shard:
         indexes, whole, began = self._indexes, not context.partitions, self._indexes.clock()
         if (entry := indexes.find(database, command[1])) is None:
             raise CommandError(f"No such index {shown(command[1])}" if options else "Unknown index name")
-        check_keys(self._users(), context.user, command, database, entry.definition, READ)
-        subset = self._subset(database, context.partitions)
+        if context.user is not None:
+            check_keys(self._users(), context.user, command, database, entry.definition, READ)
+        subset, barred = self._subset(database, context.partitions), self._gate.barred
         if options is None:
             is_current = yield from indexes.catch_up(entry, began + context.seconds * INFO_CATCH_UP_PART)
             found = yield from statistics_of(entry, subset, is_current=is_current)
@@ -64,6 +65,9 @@ class Shard:
         plan, warnings = plan_of(options, entry.definition, entry.queries), self._check_residency(entry)
         found = yield from self._search(entry, options, plan, context, subset, memory)
         found.warnings = warnings
+        now = self._gate.barred
+        if (now and now.encode()) != (barred and barred.encode()) and (warnings or self._check_residency(entry)):
+            raise CommandError("LOADING the residency rules have changed during the query; try again")
         if (changes := indexes.changes) is not None:
             position = changes.position
             while not changes.is_durable(position):

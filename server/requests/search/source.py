@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["Projection", "Source"]
 
 _JSON_BYTES_PER_STEP: Final = 32 << 10
+_JSON_BYTES_MAX: Final = 64 << 20
 # The cost of evaluating a path.
 _PATH_BYTES: Final = 256
 
@@ -73,9 +74,9 @@ class Source:
         self._schema = Projection(definition, [(name, name) for name in definition.fields], whole=False)
 
     def keys_among(self, stored: Iterable[bytes]) -> list[bytes]:
-        """The client's keys for those stored keys that the index covers."""
+        """The client's keys for those stored keys under `prefixes` that the database shows."""
         lists, database = self.key_map.lists, self.database
-        return [client_key(each) for each in stored if each.startswith(self.prefixes) and lists(database, each)]
+        return [client_key(each) for each in stored if lists(database, each)]
 
     def page(self, prefix: bytes, start: bytes) -> tuple[list[bytes], bytes | None]:
         """Some keys under one of `prefixes`, and the next `start`; None at the end."""
@@ -127,4 +128,9 @@ class Source:
     def _matches(self, stored: bytes, paths: Sequence[Path]) -> list[list[Any]]:
         with Documents(self.store) as documents:
             document = documents.open(stored)
-            return [[document.value(node) for node in path.query.find(document)] for path in paths]
+            found, size = [], 0
+            for path in paths:
+                found.append([document.value(node) for node in path.query.find(document)])
+                if (size := size + size_of(found[-1])) > _JSON_BYTES_MAX:
+                    raise TooLargeError("the values at the paths of a document are too large to load")
+            return found

@@ -1,8 +1,9 @@
 from typing import Any, TypeAlias
 
-__all__ = ["Row", "as_number", "as_text", "order_of", "size_of"]
+__all__ = ["TIE_BREAK", "Row", "as_number", "as_text", "order_of", "size_of"]
 
-Row: TypeAlias = dict[bytes, Any]
+Row: TypeAlias = dict[Any, Any]
+TIE_BREAK: int
 
 def as_number(value: object) -> float | None: ...
 def as_text(value: Any) -> Any: ...

@@ -8,9 +8,11 @@ from typing import Any
 
 from everwrite.server.commands.resp.resp import parse_float
 
-__all__ = ["Row", "as_number", "as_text", "order_of", "size_of"]
+__all__ = ["TIE_BREAK", "Row", "as_number", "as_text", "order_of", "size_of"]
 
-Row = dict[bytes, Any]
+Row = dict[Any, Any]
+# The hidden property by which equal rows are ordered, so that pages agree at all nodes. The others have bytes as names.
+TIE_BREAK = 0
 cdef bytes _INVERTED = bytes(range(255, -1, -1))
 
 
@@ -44,8 +46,8 @@ def order_of(value, bint descending):
 cpdef Py_ssize_t size_of(value) except -1:
     """An estimate of the memory that a value takes, or a row, or a sequence of them."""
     cdef Py_ssize_t size = 48
-    if type(value) is bytes:
-        return size + len(<bytes>value)
+    if type(value) is bytes or type(value) is str:
+        return size + len(value)
     if type(value) is dict:
         for name, each in (<dict>value).items():
             size += size_of(name) + size_of(each)

@@ -80,6 +80,7 @@ class _Flat:
     def vacate(self, row: int, rows_of_docs: Column) -> None:
         self.count -= 1
         self._matrix[row] = self._matrix[self.count]
+        self._matrix[self.count] = 0
         self.owners[row] = moved = int(self.owners.values[self.count])
         rows_of_docs[moved] = row
         if 0 < 4 * self.count < len(self._matrix):

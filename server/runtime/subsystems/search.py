@@ -21,7 +21,8 @@ def assemble_search(
     first = Release(0, 5)
     host = SearchHost(
         core.store, redis.frontend, redis.access.directory, routing.coordination, routing.remote, scattering.listings,
-        scattering.sweeps, sessions, routing.residency, lambda: core.replicator.version.current.release >= first,
+        scattering.sweeps, sessions, routing.residency, routing.pace,
+        lambda: core.replicator.version.current.release >= first,
         core.config.index_bytes, core.config.request_timeout_ms / 1000,
     )  # fmt: skip
     search = Search(host)

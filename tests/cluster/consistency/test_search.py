@@ -4,6 +4,7 @@ import signal
 from contextlib import ExitStack, suppress
 from functools import partial
 
+import msgpack
 import pytest
 import redis
 
@@ -94,6 +95,20 @@ def test_one_node(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_broken_library_fails_only_search(tmp_path, monkeypatch):
+    with running_node(tmp_path) as node, node.client() as admin:
+        send(admin, CREATE)
+    (broken := tmp_path / "broken").mkdir()
+    (broken / "faiss.py").write_text("raise ImportError('no such symbol')")
+    monkeypatch.setenv("PYTHONPATH", str(broken), prepend=":")
+    with running_node(tmp_path) as node, node.client() as admin:
+        eventually(lambda: admin.info("modules")["search_indexes_failed"] == 1)
+        with pytest.raises(redis.ResponseError, match="cannot be loaded: no such symbol"):
+            send(admin, "FT.SEARCH i *")
+        assert admin.set("k", 1)
+
+
+@pytest.mark.slow
 def test_failovers_and_a_restart(tmp_path):
     with linked_region(tmp_path, 3) as region, ExitStack() as stack:
         old = leader_of(region, "d:0")
@@ -138,6 +153,8 @@ def test_a_sharded_region(tmp_path):
                 assert (send(each, "FT.INFO i")[b"num_docs"], send(each, "FT._LIST")) == (200, [b"i"])
                 groups = send(each, "FT.AGGREGATE i * GROUPBY 1 @g REDUCE COUNT 0 AS c SORTBY 1 @g")[b"results"]
                 assert [row[b"extra_attributes"][b"c"] for row in groups] == [b"67", b"67", b"66"]
+        with pytest.raises(redis.ResponseError, match="UNSERVED"):
+            one.execute_command("EW.QUERY", msgpack.packb([b"", 2, 1.0, b"\xff" * 32]), "FT.SEARCH", "i", "*")
         region.nodes[0].background.stop(signal.SIGKILL)
         assert_next_answer(one, [*range(200)])
         send(one, "FT.DROPINDEX i DD")

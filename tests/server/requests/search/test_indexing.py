@@ -144,6 +144,14 @@ def test_the_largest_index_is_unloaded_beyond_the_budget_and_returns(searcher):
     assert (searcher.indexes.size_bytes, searcher.indexes.changes) == (0, None)
 
 
+def test_what_a_query_has_indexed_counts_in_the_budget(searcher):
+    searcher.create("SCHEMA g TAG")
+    searcher.hset("k", g="x" * 50_000)
+    searcher.keys()
+    searcher.settle()
+    assert searcher.indexes.size_bytes > 50_000
+
+
 def test_a_dropped_index_is_freed_in_steps_after_its_last_query(searcher):
     searcher.create("SCHEMA g TAG SORTABLE")
     fill(searcher, 5000)

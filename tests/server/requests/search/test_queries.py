@@ -12,7 +12,7 @@ from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.requests.search import execution
 from everwrite.server.requests.search.scheduler import TIMED_OUT, Scheduler
 from everwrite.server.requests.search.steps import WAIT, Allowance
-from tests.support.search import finish, keys_in
+from tests.support.search import Searcher, finish, keys_in
 
 
 @pytest.mark.parametrize("indexed", [False, True])
@@ -33,6 +33,54 @@ def test_a_write_between_any_two_steps_gives_the_answer_before_or_after_it(searc
             searcher.settle()
         answers.add(" ".join(each["id"] + each["extra_attributes"]["g"] for each in finish(query)["results"]))
     assert answers == {"ax bx cy", "cx dx ex"}
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("FT.SEARCH", "i", "@g:{x}", "LIMIT", 0, 150),
+        ("FT.AGGREGATE", "i", "@g:{x}", "LOAD", 1, "g", "LIMIT", 0, 150),
+        ("FT.SEARCH", "i", "@g:{x}=>[KNN 150 @v $q]", "LIMIT", 0, 150, "PARAMS", 2, "q", b"\0"),
+    ],
+)
+def test_a_page_stays_full_when_its_documents_stop_matching(searcher, command):
+    searcher.create("SCHEMA g TAG v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2")
+    for number in range(250):
+        searcher.hset(f"{number:03}", g="x", v=bytes([number]))
+    searcher.keys()
+    next(query := searcher.steps(*command))
+    for number in range(0, 180, 2):
+        searcher.hset(f"{number:03}", g="y")
+    assert [each["extra_attributes"]["g"] for each in finish(query)["results"]] == ["x"] * 150
+
+
+@pytest.mark.parametrize("steps", ["", "SORTBY 1 @g", "FILTER @g<2", "GROUPBY 2 @g @__key SORTBY 1 @g"])
+def test_the_pages_of_an_aggregate_depend_on_neither_shards_nor_document_ids(searcher, steps):
+    searcher.create("SCHEMA g NUMERIC")
+    for number in range(40, 0, -1):
+        searcher.hset(number, g=number % 2)
+        searcher.keys()
+    command = "FT.AGGREGATE", "i", "*", "LOAD", 1, "@__key", *steps.split(), "LIMIT"
+    whole = searcher.run(*command, 0, 40)["results"]
+    rebuilt = Searcher(searcher.store)
+    assert len(whole) == 40
+    assert whole == [row for at in range(0, 40, 8) for row in rebuilt.run(*command, at, 8, sharded=True)["results"]]
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["$p $p $p"], "with its parameters in place"),
+        (["*", *[x for n in range(20) for x in ("APPLY", "$p", "AS", n)], "GROUPBY", 0], "needs more than"),
+        (["*", *["LOAD", 1, "t"] * 2000], "1024 fields"),
+    ],
+)
+def test_a_query_cannot_multiply_its_size(searcher, words, error):
+    searcher.create("SCHEMA t TEXT")
+    for number in range(128):
+        searcher.hset(number, t="x")
+    with pytest.raises(CommandError, match=error):
+        searcher.run("FT.AGGREGATE", "i", *words, "PARAMS", 2, "p", "x" * 100_000)
 
 
 def test_a_query_fails_if_its_index_is_dropped(searcher):
@@ -93,7 +141,10 @@ def test_barred_keys_are_never_found(searcher):
         reply = searcher.run("FT.SEARCH", "i", "*")
         return keys_in(reply), searcher.run("FT.INFO", "i")["num_docs"], len(reply["warning"])
 
+    next(running := searcher.steps("FT.SEARCH", "i", "*"))
     assert bar(b"d:eu:") == (["d:us:1"], 1, 1)
+    with pytest.raises(CommandError, match="rules have changed"):
+        finish(running)
     assert bar(b"e") == (["d:eu:1", "d:us:1"], 2, 0)
     with pytest.raises(CommandError, match="RESIDENCY"):
         bar(b"d")
