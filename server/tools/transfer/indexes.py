@@ -97,6 +97,7 @@ class IndexTransfer:
                     for target in self._holders(index):
                         target.drop(index)
                     own.remove(index)
+                    self._report.notify(f"dropped the search index {index}, which the source no longer has")
                 elif described := wanted[index]:
                     for target in self._holders(index):
                         if _put(target, index, described.arguments, replace=index in own) or exclusive:

@@ -27,7 +27,7 @@ from tests.support.differential import redis_server
 RICH = (
     "PREFIX 2 a: b: LANGUAGE german SCORE 0.5 NOOFFSETS STOPWORDS 2 x y SCHEMA t AS T TEXT WEIGHT 2 NOSTEM SORTABLE "
     "g TAG SEPARATOR ; CASESENSITIVE INDEXEMPTY SORTABLE n NUMERIC SORTABLE NOINDEX p GEO "
-    "v VECTOR HNSW 8 TYPE FLOAT32 DIM 4 DISTANCE_METRIC L2 M 8"
+    "v VECTOR HNSW 10 TYPE FLOAT32 DIM 4 DISTANCE_METRIC L2 M 8 EF_RUNTIME 33"
 )
 JSON = "ON JSON STOPWORDS 0 SCHEMA $.t AS t TAG $.v AS v VECTOR FLAT 6 TYPE FLOAT64 DIM 2 DISTANCE_METRIC COSINE"
 
@@ -82,11 +82,12 @@ both_tools = pytest.mark.parametrize("tool", [import_server, export_server])
 
 
 @both_tools
-def test_definitions_are_copied_followed_and_verified(tool, source, target):
+def test_definitions_are_copied_followed_and_verified(tool, source, target, capsys):
     report = copy(tool, source, target, follow=True)
     assert (report.ok, report.indexes) == (True, 2)
     assert target.has("rich", RICH)
     assert target.has("json", JSON, 2)
+    assert "b'ef_runtime', 33" in repr(target.run("FT.INFO rich"))
     assert target.run("FT.SEARCH rich hunde NOCONTENT") == [1, b"a:1"]
 
     source.run("FT.DROPINDEX rich", "FT.CREATE rich SCHEMA t TAG")
@@ -95,6 +96,7 @@ def test_definitions_are_copied_followed_and_verified(tool, source, target):
     assert copy(tool, source, target).ok
     assert target.has("rich", "SCHEMA t TAG")
     assert target.run("FT._LIST", database=2) == []
+    assert "dropped the search index 'json' of database 2" in capsys.readouterr().out
 
 
 @both_tools
