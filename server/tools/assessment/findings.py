@@ -26,6 +26,8 @@ _OWN_REPLICATION: Final = ("psync", "sync", "replconf", "replicaof", "slaveof")
 _BUILT_IN_MODULES: Final = ("ReJSON", "json", "search", "searchlight")
 # The shards of RediSearch send these to each other, and its primaries to their replicas.
 _SEARCH_INTERNALS: Final = ("_ft.", "search.cluster", "ft._create", "ft._drop")
+# The command table's texts are Markdown, for the reference.
+_LINK: Final = re.compile(r"\[([^]]+)\]\(([^)]+)\)")
 # By parameter: the node setting, Redis's default, and the highest value.
 _NUMBERS: Final = {
     "timeout": ("idle_timeout_seconds", 0, (1 << 31) - 1),
@@ -81,7 +83,7 @@ def of_commands(usage: Usage) -> Iterator[Finding]:
             yield Finding("command", "missing", shown, f"{row.summary} ({counted}).")
         else:
             if row.differs:
-                yield Finding("command", "differs", shown, row.differs)
+                yield Finding("command", "differs", shown, _LINK.sub(r"\1 (docs/reference/\2)", row.differs))
             if not (merge := row.merge):
                 continue
             if merge.outcome is Outcome.RACE or any(claim.kind == "id" for claim in CLAIMS.get(name, ())):

@@ -194,6 +194,9 @@ def test_an_assessment_counts_the_memory_of_indexes(source):
     indexed = assess()
     source.run("FLUSHALL")
     assert indexed.sizes.index_bytes > 0
+    assert "Search (docs/reference/search.md)" in next(
+        each.text for each in indexed.findings if each.name == "FT.SEARCH"
+    )
     assert indexed.machines.memory_bytes - assess().machines.memory_bytes == indexed.machines.index_bytes == 1 << 30
 
 
