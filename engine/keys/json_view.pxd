@@ -87,7 +87,5 @@ cdef bint json_has_dot(bytes dots, const ElementDot* write) noexcept
 cdef tuple json_counted(const Element* element, bytes text)
 # The value that rewrites an element, as `elements.put_written` has it.
 cdef int put_json_written(const Element* element, Buffer* into) noexcept with gil
-# (name, encoded element) of all that the loaded document shows, each with one write at most, and no runs.
-cdef list json_shown_entries(Keyspace keys)
 # As `elements.kind_content`: the root's location and the text of the loaded document, or with `only` of those writes.
 cdef int json_content(Keyspace keys, const Replacement* only, size_t limit, Buffer* into) noexcept with gil

@@ -11,8 +11,8 @@ from everwrite.crdt.json_format cimport (
     json_text_of,
 )
 from everwrite.crdt.state cimport (
-    KIND_JSON, SPACE_USER, Element, ElementDot, Replacement, Row, element_add_dot, element_encode,
-    element_has_increments, element_live, head_count, head_kind, row_fraction, row_live,
+    KIND_JSON, SPACE_USER, Element, ElementDot, Replacement, Row, element_add_dot, element_has_increments,
+    element_live, head_count, head_kind, row_fraction, row_live,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.json_runs cimport JsonRun, json_implied_write, json_run_of, json_run_write
@@ -658,26 +658,6 @@ cdef int put_json_written(const Element* element, Buffer* into) noexcept with gi
     except MemoryError:
         return Status.ERR_MEMORY
     return put_slice(into, bytes_slice(value))
-
-
-cdef list json_shown_entries(Keyspace keys):
-    cdef JsonView view = JsonView.__new__(JsonView)
-    cdef const ElementDot* write
-    cdef JsonNode node
-    view.keys = keys
-    cdef list nodes = [view.load_root()], entries = []
-    for node in nodes:
-        view.load_writes(node.name)
-        write = view.winner(b"" if node.parent is None else node.parent.hidden)
-        keys.element.size = write != NULL
-        if write != NULL:
-            keys.element.dots[0] = write[0]
-        keys.encoded.size = 0
-        view.check(element_encode(&keys.element, &keys.encoded))
-        entries.append((node.name, slice_bytes(buffer_slice(&keys.encoded))))
-        if node.container:
-            nodes += view.load_children(node, INT64_MAX, False)
-    return entries
 
 
 cdef int json_content(Keyspace keys, const Replacement* only, size_t limit, Buffer* into) noexcept with gil:
