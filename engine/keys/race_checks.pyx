@@ -11,11 +11,11 @@ from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.field_expiry cimport field_deadline
 from everwrite.crdt.join cimport Seen, seen_covers
-from everwrite.crdt.json_format cimport JSON_ARRAY, JSON_MASK, JSON_RUN, json_is_trace, json_tag_of
+from everwrite.crdt.json_format cimport JSON_ARRAY, JSON_MASK, JSON_RUN, json_container_of, json_is_trace, json_tag_of
 from everwrite.crdt.state cimport (
     IF_GREATER, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET,
-    KIND_STREAM, KIND_STRING, Element, Head, Row, element_live, head_context, head_count, head_deadline, head_expired,
-    head_kind, head_ttl_dot, row_live, rows_find,
+    KIND_STREAM, KIND_STRING, Element, ElementDot, Head, Row, element_live, head_context, head_count, head_deadline,
+    head_expired, head_kind, head_ttl_dot, row_live, rows_find,
 )
 from everwrite.crdt.stream_format cimport (
     STREAM_ENTRY, STREAM_GROUP, STREAM_PENDING, StreamId, id_less, load_id, stream_id,
@@ -53,6 +53,8 @@ cdef void check_races(Keyspace keys, const Change* change) noexcept nogil:
             _report_race(keys, _check_survivors(keys, change), keys.loaded_key(), change.dot)
         elif head_count(&keys.head, KIND_JSON) and (seen := _cleared_upto(keys, change)) != UINT64_MAX:
             _report_race(keys, _check_new_document(keys, seen), keys.loaded_key(), change.dot)
+        elif head_count(&keys.head, KIND_JSON) and _replaces_edited_container(keys, change):
+            _report_race(keys, _check_new_container(keys, change), keys.loaded_key(), change.dot)
 
 
 cdef void _check_defeated(Keyspace keys, const Change* change) noexcept nogil:
@@ -130,6 +132,69 @@ cdef int _check_new_document(Keyspace keys, uint64_t seen) noexcept nogil:
         orphaned |= keys.claims.get(CLAIM_UPDATE, element_cell(key, name)) > seen
     walk_free(&walk, keys.lsm)
     return CLAIM_UPDATE * orphaned
+
+
+cdef bint _shows_own_edit(Keyspace keys, const Part* part, Dot write) noexcept nogil:
+    """Whether a joined part has written a container that shows, with a surviving edit of this store in it."""
+    cdef int container = json_container_of(part.value)
+    cdef bint edited = False
+    cdef ElementDot each
+    if not container or keys.load_element(KIND_JSON, part.name) <= 0:
+        return False
+    for each in keys.element.dots[: keys.element.size]:
+        if json_is_trace(each.value):
+            edited |= each.dot.origin == keys.own_origin and json_tag_of(each.value) == container
+        elif dot_compare(each.dot, write) > 0:
+            return False
+    return edited
+
+
+cdef bint _replaces_edited_container(Keyspace keys, const Change* change) noexcept nogil:
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    while head_context(&keys.head, keys.own_origin) and part_next(&r, &part) == 1:
+        if part.tag == PART_ELEMENT and part.kind == KIND_JSON and part.flags & ELEMENT_WRITE and _changes_value(&part):
+            return part.dot_count != 0 and _shows_own_edit(keys, &part, change.dot)
+    return False
+
+
+cdef int _check_new_container(Keyspace keys, const Change* change) noexcept nogil:
+    """As `_check_new_document`, below the root. The change removes the old values, and writes the new in preorder."""
+    cdef Reader r = reader_of(change.parts)
+    cdef int item_depth = -1
+    cdef Part part
+    while part_next(&r, &part) == 1:
+        if part.tag != PART_ELEMENT or part.kind != KIND_JSON:
+            continue
+        if not part.flags:
+            if _outlives_its_value(keys, part.name):
+                return CLAIM_UPDATE
+        elif part.flags & ELEMENT_WRITE and _changes_value(&part):
+            if part.name.data[0] == item_depth:
+                return CLAIM_UPDATE     # this store's items were placed among the old ones
+            item_depth = -1
+            if json_tag_of(part.value) == JSON_ARRAY and _shows_own_edit(keys, &part, change.dot):
+                item_depth = part.name.data[0] + 1
+    return 0
+
+
+cdef bint _outlives_its_value(Keyspace keys, Slice name) noexcept nogil:
+    """Whether a removed element keeps an edit of this store that has no value to apply to."""
+    if keys.load_element(KIND_JSON, name) <= 0:
+        return False
+    cdef const Row* own = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
+    cdef uint64_t cell = element_cell(key_cell(keys.loaded_key()), name)
+    cdef uint64_t claimed = max(keys.claims.get(CLAIM_UPDATE, cell), keys.claims.get(CLAIM_PRESENT, cell))
+    cdef bint needs_value = own != NULL and row_live(own), written = False
+    cdef ElementDot each
+    for each in keys.element.dots[: keys.element.size]:
+        if each.dot.origin != keys.own_origin:
+            written |= not json_is_trace(each.value)
+        elif json_is_trace(each.value) or claimed == each.dot.timestamp:
+            needs_value = True
+        else:
+            written = True
+    return needs_value and not written
 
 
 cdef bint _cannot_be_recreated(const Part* part) noexcept nogil:

@@ -40,6 +40,11 @@ COMMANDS = {
         json.set k $.l[0] 9 / json.numincrby k $.l[0] 5 / json.del k $.l / json.clear k $.l / json.arrappend k $.l 4
         json.arrpop k $.l 0 / json.arrtrim k $.l 1 -1 / json.set k $ {} / del k
     """,
+    """json.set k $ '{"o":{"n":2,"l":[1,2],"p":{}}}'""": """
+        json.set k $.o.l [7,8] / json.set k $.o.l [] / json.set k $.o {} / json.merge k $.o '{"l":[9]}'
+        json.set k $.o '{"n":5,"l":[6],"p":{}}' / json.arrappend k $.o.l 4 / json.arrinsert k $.o.l 0 3
+        json.numincrby k $.o.n 1 / json.nummultby k $.o.n 3 / json.set k $.o.p.x 1 / json.set k $.o.y 1
+    """,
     "xadd k 1 f x / xadd k 2 f y / xadd k 3 f z / xgroup create k g 0 / xreadgroup group g c count 1 streams k >": """
         xadd k nomkstream 4 f a / xtrim k maxlen 1 / xdel k 2 / xgroup create k h 0 / xgroup setid k g 0 / xack k g 1
         xgroup destroy k g / xgroup delconsumer k g c / xreadgroup group g a streams k > / xclaim k g b 5 1
@@ -51,6 +56,8 @@ INDISTINGUISHABLE = {
     ("set k b nx", "set k a"),
     ("setrange k 0 2", "append k 1"),
     *permutations(("ltrim k 0 1", "rpop k")),
+    *permutations(("json.set k $.o.l [7,8]", "json.arrinsert k $.o.l 0 3")),
+    ("json.set k $.o.l [7,8]", "json.arrappend k $.o.l 4"),
     # Or one of its commands that changed nothing could have ruled that order out.
     *((first, "smove k j x") for first in ("del k", "sadd k x", "rename k j")),
     *((first, "sunionstore j k") for first in ("rename k j", "smove k j x")),

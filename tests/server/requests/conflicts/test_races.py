@@ -14,6 +14,7 @@ from tests.support.stores import exchange
 
 GROUP = "xadd k 1-1 f v / xadd k 1-2 f v / xgroup create k g 0"
 DOCUMENT = 'json.set k $ {"a":true,"b":true,"s":"x","n":2,"l":[1,2]}'
+NESTED = 'json.set k $ {"o":{"n":2,"l":[1,2],"p":{}}}'
 RUN = f"json.set k $ [[{'2,' * 63}2]]"
 ORDERS = " / ".join(f"incr k / hset j:{number}:items f v" for number in (1, 2, 3))
 
@@ -63,6 +64,14 @@ CASES = [
     ("pop", "sadd k a", "smove k j a"),
     ("pop", DOCUMENT, "json.arrpop k $.l"),
     ("pop", RUN, "json.arrpop k $[0]"),
+    ("update", DOCUMENT, "json.set k $.l [7,8]", "json.arrappend k $.l 3"),
+    ("update", DOCUMENT, "json.arrinsert k $.l 1 3", "json.set k $.l [7,8]"),
+    ("update", RUN, f"json.set k $[0] [{'3,' * 63}3]", "json.arrappend k $[0] 4"),
+    ("update", NESTED, 'json.set k $.o {"l":[7]}', "json.arrappend k $.o.l 3"),
+    ("update", NESTED, "json.set k $.o {}", "json.set k $.o.p.x 1"),
+    ("update", NESTED, "json.set k $.o {}", "json.numincrby k $.o.n 1"),
+    ("update", NESTED, "json.set k $.o {}", "json.nummultby k $.o.n 3"),
+    ("update", NESTED, "json.set k $.o {}", "json.set k $.o.n 3 xx"),
     ("update", RUN, "json.nummultby k $[0][1] 3"),
     ("pop", GROUP, "xreadgroup group g c count 1 streams k >"),
     ("pop", f"{GROUP} / xreadgroup group g c streams k >", "xclaim k g d 0 1-1"),
@@ -140,6 +149,10 @@ CASES = [
     (None, "", "[hget k a, hset k a 1]", "[hget k b, hset k b 1]"),
     (None, "set k 1", "watch k / multi / get k / exec", "set k 2"),
     (None, DOCUMENT, "json.toggle k $.a", "json.toggle k $.b"),
+    (None, DOCUMENT, "json.set k $.l []", "json.arrappend k $.l 3"),
+    (None, DOCUMENT, "json.set k $.l null", "json.arrappend k $.l 3"),
+    (None, NESTED, "json.set k $.o {}", "json.set k $.o.n 3"),
+    (None, NESTED, 'json.set k $.o {"p":{},"l":[7]}', "json.set k $.o.p.x 1"),
     (None, RUN, "json.nummultby k $[0][1] 3", "json.nummultby k $[0][2] 3"),
     (None, f"{GROUP} / xgroup create k h 0", "xreadgroup group g c streams k >", "xreadgroup group h c streams k >"),
     (None, "", "xadd k * f v"),
