@@ -50,12 +50,17 @@ class ResyncCursor:
         self._positions: deque[ResyncPosition] = deque()
         self._marks: deque[ResyncPosition] = deque(maxlen=MARKS_MAX)
 
-    def encode(self) -> bytes:
-        """What a later process needs to continue: the plan, and marks at doubling distances from the newest."""
+    def encode(self, omits: Callable[[bytes], bool]) -> bytes:
+        """What a later process needs to continue: the plan, and marks at doubling distances from the newest.
+
+        A mark has the name of a stored key. It is left out if `omits(key)`, which only makes more keys go twice.
+        """
         newest = len(self._marks) - 1
         kept = sorted({0, newest, *(newest - (1 << bit) for bit in range(newest.bit_length()))})
+        marks = [self._marks[at] for at in kept if self._marks]
+        saved = [each[:3] for each in marks if not (each.start and each.start[1:] and omits(each.start[1:]))]
         plan = self.plan if self.plan is None or isinstance(self.plan, bytes) else self.plan.encode()
-        data: bytes = msgpack.packb([self.id, plan, [self._marks[at][:3] for at in kept]])
+        data: bytes = msgpack.packb([self.id, plan, saved])
         return data
 
     @classmethod

@@ -6,7 +6,7 @@ Invariant: the file never has a mark that a cursor has given up. After a rewind,
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -39,7 +39,11 @@ class SavedResyncs:
         self._expires_at = math.inf
         self._is_stale = False
         self.waiting: dict[str, ResyncCursor] = {}
+        self._dropped: list[Callable[[bytes], bool]] = []
         try:
+            # A crash during a save leaves this copy, which no erasure would find.
+            if store is not None and store.files.exists(leftover := Path(store.path, "resyncs.tmp")):
+                store.files.remove(leftover)
             if self._file is not None and (data := self._file.load()):
                 self._saved = msgspec.msgpack.decode(data, type=dict[str, bytes])
                 self.waiting = {peer: ResyncCursor.decode(each) for peer, each in self._saved.items()}
@@ -49,14 +53,25 @@ class SavedResyncs:
 
     def save(self, peer: str, cursor: ResyncCursor) -> bool:
         """Record a cursor durably. Returns False if the file may still have an older one."""
-        self._saved[peer] = cursor.encode()
+        self._saved[peer] = cursor.encode(self._is_dropped)
         return self._write()
+
+    def forget(self, chosen: Callable[[bytes], bool]) -> None:
+        """Keep the names of the `chosen` keys, which the store has erased or purged, out of the file."""
+        self._dropped.append(chosen)  # running cursors still have them
+        self._saved = {peer: ResyncCursor.decode(each).encode(chosen) for peer, each in self._saved.items()}
+        self._write()
+
+    def _is_dropped(self, key: bytes) -> bool:
+        return any(chosen(key) for chosen in self._dropped)
 
     def retain(self, now: float, running: Collection[str]) -> None:
         """Drop the cursors that are neither `running` nor `waiting`."""
         self._expires_at = min(self._expires_at, now + SUSPENDED_SECONDS_MAX)
         if self._expires_at <= now:
             self.waiting.clear()
+        if not running and not self.waiting:
+            self._dropped.clear()
         kept = {peer: each for peer, each in self._saved.items() if peer in running or peer in self.waiting}
         if self._is_stale or len(kept) < len(self._saved):
             self._saved = kept

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import trio
 
@@ -175,7 +175,11 @@ class Regions:
             messaging.transport.local_write()
             messaging.transport.perform(replicator.part_changed(trio.current_time()))
 
-        shredding = Shredding(core.store, replicated, messaging.arrivals.next_progress)
+        async def forget_positions(chosen: Callable[[bytes], bool]) -> None:
+            replicator.links.resyncs.forget(chosen)
+            await trio.lowlevel.checkpoint()
+
+        shredding = Shredding(core.store, replicated, messaging.arrivals.next_progress, [forget_positions])
         agent = ResidencyAgent(replicator, routing.residency, shredding, configuration, flush, self.rights.release)
         routing.residency.follow(configuration.document.settings)
         configuration.followers.extend([routing.residency.follow, agent.wake])

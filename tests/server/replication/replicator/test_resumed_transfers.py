@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import random
+import shutil
+from itertools import islice
 
 import pytest
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
+from everwrite.replica.resync_cursor import ResyncCursor
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.replication.protocol.large_answers import WINDOW_PARTS
@@ -158,6 +161,42 @@ def test_a_saved_resync_that_is_no_longer_valid_starts_again(fault):
     network.run_until(lambda: eu.store.unfinished_transfers().keys() - {peer.transfers.resync.id})
     assert len(eu.store) < 200
     network.run_until(lambda: is_level(us, eu) and eu.keys() == us.keys())
+
+
+def test_a_saved_resync_names_no_erased_key():
+    network, [us, eu] = regions("us", "eu")
+    fall_behind(network, us, eu)
+    write_large(us, b"0050 erased")
+    network.bytes_per_second = 1_000_000
+    network.run_until(lambda: len(eu.store) > 50)
+    saved = us.files.read_file("/data/resyncs")
+    assert b"erased" in saved
+    us.replicator.links.resyncs.forget(lambda key: key == b"0050 erased")
+    while len(eu.store) < 150:
+        assert b"erased" not in us.files.read_file("/data/resyncs")
+        network.run(0.02)
+    us.halt()
+    us.files.replace_file("/data/resyncs.tmp", saved)
+    us.boot()
+    assert not us.files.exists("/data/resyncs.tmp")
+    resets = Resets(eu, 10**9)
+    network.run_until(lambda: is_level(us, eu) and eu.store.digest() == us.store.digest())
+    assert resets.bytes < 200 * VALUE_BYTES
+
+
+@pytest.mark.parametrize("directory", ["same", "older"])
+def test_a_saved_resync_needs_a_store_that_has_all_it_claims(tmp_path, directory):
+    with everwrite.open(tmp_path / "same", "os") as db:
+        db.put_many({b"%04d" % number: bytes(VALUE_BYTES) for number in range(100)})
+    shutil.copytree(tmp_path / "same", tmp_path / "older")
+    with everwrite.open(tmp_path / "same", "os") as db:
+        db[b"last"], first = b"", ResyncCursor()
+        assert len([*islice(db.resync_batches({}, cursor=first), 20)]) == 20
+    resumed = ResyncCursor.decode(first.encode(lambda _: False))
+    assert resumed.rewind(20)
+    with everwrite.open(tmp_path / directory, "os") as db:
+        next(db.resync_batches({}, cursor=resumed))
+    assert (resumed.id == first.id) == (directory == "same")
 
 
 @pytest.mark.parametrize("changes", [False, True])
