@@ -3,9 +3,9 @@
 from libc.stdint cimport UINT32_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcpy, memset
-from posix.mman cimport munmap
 
 from everwrite.fs.files cimport PosixFiles
+from everwrite.fs.mapping cimport mapping_unmap
 from everwrite.storage.lsm_files cimport LsmFiles
 from everwrite.storage.spool cimport map_nameless, scratch_path
 from everwrite.util.coding cimport Slice
@@ -54,7 +54,7 @@ cdef void _free_block(TableMemory* memory, void* data) noexcept nogil:
         return
     cdef BlockHeader* block = <BlockHeader*>data - 1
     if block.is_mapped:
-        munmap(block, block.size)   # not through the store's `Files`, which may be gone by now
+        mapping_unmap(<uint8_t*>block, block.size)   # not through the store's `Files`, which may be gone by now
     else:
         memory.heap_bytes -= block.size
         free(block)

@@ -10,6 +10,7 @@ import pytest
 import everwrite
 from everwrite.server.commands.handlers.loading import commands_for
 from everwrite.util.resources import private_memory, release_free_memory
+from tests.support.mappings import require_mapped_files
 from tests.support.sampling import sized
 from tests.support.stores import stream_changes
 
@@ -21,10 +22,6 @@ NAME_BYTES = 10_000
 COUNT = sized(6000, 40_000)
 HEAP_BYTES_MAX = 40 * MIB
 
-pytestmark = pytest.mark.skipif(
-    private_memory() is None or "asan" in os.environ.get("LD_PRELOAD", ""), reason="needs /proc and glibc's allocator"
-)
-
 
 def heap_bytes():
     release_free_memory()
@@ -34,6 +31,9 @@ def heap_bytes():
 @contextmanager
 def bounded_heap():
     """Checks the peak of Python's objects, and what is still allocated at the end."""
+    if private_memory() is None or "asan" in os.environ.get("LD_PRELOAD", ""):
+        yield  # measuring needs /proc and glibc's allocator
+        return
     before = heap_bytes()
     tracemalloc.start()
     try:
@@ -49,6 +49,7 @@ def open_at(path):
 
 @pytest.fixture
 def pair(tmp_path):
+    require_mapped_files(tmp_path)
     with open_at(tmp_path / "a") as a, open_at(tmp_path / "b") as b:
         yield a, b
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import mmap
 import random
+from pathlib import Path
 
 from tests.server.requests.eviction.conftest import (
     KEY_BYTES,
@@ -18,6 +20,8 @@ from tests.server.requests.eviction.conftest import (
 )
 from tests.support import eventually
 from tests.support.differential import random_commands
+from tests.support.forking import forked
+from tests.support.mappings import require_mapped_files
 from tests.support.regions import Region
 
 TEMPLATES = """
@@ -119,7 +123,8 @@ def test_documents_are_counted_and_evicted(node: Region) -> None:
     assert node("json.get", "doc") is None
 
 
-def test_the_table_of_keys_stays_within_its_share_of_memory(node: Region) -> None:
+def test_the_table_of_keys_stays_within_its_share_of_memory(node: Region, tmp_path: Path) -> None:
+    require_mapped_files(tmp_path)
     node.host.eviction.evictor.limit_table_memory(1 << 20)
     limit(node, "1gb", "allkeys-lru")
     keys = [key.ljust(4008) for key in names("k", 2000)]
@@ -131,3 +136,17 @@ def test_the_table_of_keys_stays_within_its_share_of_memory(node: Region) -> Non
     limit(node, 500 * (KEY_BYTES + 4000), "allkeys-lru")
     eventually(lambda: settled_size(node) <= 500)
     assert used(node) == measured(node) > 0
+
+
+def test_a_forked_child_keeps_the_memory_where_a_table_was_mapped(node: Region, tmp_path: Path) -> None:
+    require_mapped_files(tmp_path)
+    node.host.eviction.evictor.limit_table_memory(0)
+    limit(node, "1gb", "allkeys-lru")
+    fill(node, [key.ljust(4008) for key in names("k", 1000)])
+    node("flushall")
+    eventually(lambda: used(node) == 0)
+    pages = [mmap.mmap(-1, mmap.PAGESIZE) for _ in range(2000)]
+    for page in pages:
+        page[0] = 1
+    with forked(lambda: all(page[0] for page in pages)) as result:
+        assert result()
