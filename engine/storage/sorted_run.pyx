@@ -11,8 +11,11 @@ cdef int run_find(Slice run, size_t* before, Slice name, RunRecord* record) noex
     cdef int order, status
     found.end = before[0]
     while (status := run_read(run, found.end, &found)) > 0:
-        order = <int>found.name.data[0] - name.data[0] if found.name.size and name.size else 0
-        order = order or slice_compare(found.name, name)
+        if found.name.size and name.size:
+            order = <int>found.name.data[0] - name.data[0] or slice_compare(found.name, name)
+        else:
+            # An empty name may be NULL, which memcmp does not take.
+            order = -1 if name.size else <int>(found.name.size != 0)
         if order > 0:
             found.end, status = found.start, 0
         if order >= 0:
