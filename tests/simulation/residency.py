@@ -16,6 +16,7 @@ from everwrite.server.common.placement.residency import Phase
 from everwrite.server.common.settings.global_settings import parse_pairs
 from everwrite.server.common.util.cadence import IDLE_SECONDS
 from everwrite.server.control.config_sync.config_agent import Wish
+from everwrite.server.replication.protocol.saved_resyncs import SUSPENDED_SECONDS_MAX
 from tests.simulation.cluster import ClusterNode, ClusterScenario
 from tests.simulation.disks import DATA
 from tests.support.markers import Frames, contains
@@ -197,6 +198,12 @@ class ResidencyScenario(ClusterScenario):
                 assert not (found and marker in node.forbidden()), f"{node} has {marker} in {found}"
                 self.world.count("markers in allowed regions" if found else "clean disks")
 
+    def collection_deadline(self, seconds):
+        """When garbage collection counts as stuck. It waits for a suspended resync until that expires."""
+        peers = [peer for node in self.nodes if node.up for peer in node.replicator.peers]
+        is_held = any(peer.transfers.resync is not None for peer in peers)
+        return self.world.now + seconds + SUSPENDED_SECONDS_MAX * is_held
+
     def _check_collection(self):
         """The horizon passes a write that some regions get only as a placeholder."""
         self.wait(3.0)
@@ -205,7 +212,8 @@ class ResidencyScenario(ClusterScenario):
         self.ask(node, b"SADD", KEYS[0], b"last")
         self.present[KEYS[0]].add(b"last")
         self.wait(1.0)
-        written, end = max((each.store.kept_context(KEYS[0]) for each in self.nodes), key=len), self.world.now + 60
+        written = max((each.store.kept_context(KEYS[0]) for each in self.nodes), key=len)
+        end = self.collection_deadline(60.0)
         while not all(covers(each.store.horizon, written) for each in self.nodes):
             assert self.world.now < end, "garbage collection is stuck"
             self.wait(0.5)

@@ -103,7 +103,7 @@ class OutageScenario(ResidencyScenario):
         return self.deleted.intersection(stored_names(node.store.database, b""))
 
     def wait_for_collection(self, seconds=150.0):
-        end = self.world.now + seconds
+        end = self.collection_deadline(seconds)
         while kept := {node: keys for node in self.inside if node.up and (keys := self.tombstones(node))}:
             assert self.world.now < end, f"garbage collection is stuck: {kept}"
             self.wait(2.0)
@@ -116,7 +116,7 @@ class OutageScenario(ResidencyScenario):
         self.world.after(0.2, self._watch)
 
     def wait_for_one_horizon(self):
-        end = self.world.now + 60.0
+        end = self.collection_deadline(60.0)
         while any(node.store.key_horizons().scopes for node in self.nodes):
             assert self.world.now < end, "the horizon of all keys does not catch up"
             self.wait(1.0)
