@@ -349,7 +349,8 @@ def test_the_simulator_finds_a_horizon_without_reports(monkeypatch: pytest.Monke
 def test_the_simulator_finds_reports_taken_out_of_the_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     steps = [collect_by_watermarks if step is DirectScenario.collect else step for step in direct.STEPS]
     monkeypatch.setattr(direct, "STEPS", tuple(steps))
-    with pytest.raises(SeedFailed, match=r"must (show|have)"):
+    # A deleted key that returns is also a change that no stream announces.
+    with pytest.raises(SeedFailed, match=r"must (show|have)|missed a change"):
         run_seeds("direct", "engine", range(1000))
 
 
