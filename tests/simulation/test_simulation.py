@@ -16,6 +16,7 @@ from everwrite.bindings import siblings
 from everwrite.bindings.siblings import resolve
 from everwrite.crdt.stability import Stability
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.replicator.backfills import Backfills
 from everwrite.server.replication.replicator.expiry import Expiry
 from everwrite.server.replication.replicator.region import Completeness
 from tests.reference.history import History, Pulled
@@ -157,7 +158,6 @@ def test_runs_meet_what_they_are_for() -> None:
         "horizons",
         "log clock_drift",
         "lost effects",
-        "pulls",
         "resyncs",
         "stops",
     ):
@@ -165,6 +165,12 @@ def test_runs_meet_what_they_are_for() -> None:
     counts = run_seeds("direct", "engine", range(60))
     for what in ("GapError", "crashes", "horizons", "log cuts", "reaped"):
         assert counts[what], f"no run had any {what}"
+
+
+@pytest.mark.soak
+def test_links_pull_states_where_backfills_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Backfills, "_relayable", lambda *_: frozenset())
+    assert run_seeds("sessions", "engine", range(200))["pulls"]
 
 
 def test_a_seed_is_one_run_in_any_process() -> None:

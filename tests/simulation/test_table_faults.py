@@ -3,10 +3,12 @@
 import pytest
 
 from everwrite.bindings.access import keep_system_resident
+from everwrite.crdt.clock import covers
 from everwrite.server.replication.protocol.protocol import State
+from tests.simulation.disks import DATA
 from tests.simulation.lease_region import KEY, Region
 from tests.simulation.runner import run_seeds
-from tests.simulation.storage_faults import FAULTS
+from tests.simulation.storage_faults import FAULTS, table_paths
 from tests.simulation.table_faults import TableScenario
 from tests.support.sampling import seed_range
 from tests.support.small_parts import use_small_parts
@@ -47,9 +49,13 @@ def test_a_closed_store_is_repaired_while_the_surveys_of_its_peers_wait_for_it()
     assert region.incr(region.leader) == 1
     region.wait(1.0)
     node = region.leader
+    # Otherwise the lost tables would have the only copy of the node's last report.
+    while not all(covers(peer.store.applied, node.store.applied) for peer in node.peers):
+        region.wait(0.01)
     node.store.compact(keep_log=False)
     node.crash()
-    node.damage_table("missing file")
+    for path in table_paths(node.disk.files, DATA):
+        node.disk.files.remove(path)
     for peer in node.peers:
         peer.replicator.membership.unverified = peer.replicator.membership.filled
     away = next(each for each in region.scenario.holders(KEY) if each is not node)
