@@ -50,6 +50,7 @@ cdef class Sender:
     cdef int64_t _batch_bytes, _counted, _resync_keys
     cdef double _acked_at, _ack_seconds, _flushed_at, _weigh_at, _paced_until, _relaxed_until, _relaxed_seconds
     cdef double _waiting_since          # infinite: nothing waits
+    cdef double _throttled_until
     cdef bint _awaited, _relayed, _eager, _rerouted, _log_may_do
     cdef object _store, _stream, _resync, _streamed, _selection, _backlog, _relay_stalls, _unconfirmed, _reroutes
     cdef object _transfers, _pulls, _asks, _substituted

@@ -144,6 +144,7 @@ cdef class Sender:
         self._weigh_at = -INFINITY  # whether what is left of the log is worth sending
         self._paced_until = -INFINITY  # what was sent is as much as may be by then
         self._waiting_since = INFINITY
+        self._throttled_until = -INFINITY  # a backlog yields to clients until then
         self._awaited = False  # a quorum waits for something that is not sent yet
         self._relaxed_until = -INFINITY
         # What is left to answer of questions whose answers are large.
@@ -262,7 +263,7 @@ cdef class Sender:
     cdef void hurry(self) noexcept:
         """A quorum waits for this peer to acknowledge what the log has now."""
         self._awaited = True
-        self._relaxed_until = -INFINITY
+        self._relaxed_until = self._throttled_until = -INFINITY
 
     cdef void relax(self, double now, int links) noexcept:
         """Other peers make up the quorums: for a while, send a batch only every `relaxed_interval` times `links`."""
@@ -293,7 +294,7 @@ cdef class Sender:
             return False
         else:
             due = max(_next_flush_at(self), now + limits.flush_delay)
-        due = max(due, self._paced_until)
+        due = max(due, self._paced_until, self._throttled_until)
         if due < self.flush_at:
             # Shut window: the acknowledgement that reopens it sends what waits.
             if self.unacked_bytes >= limits.window_bytes:
@@ -316,8 +317,8 @@ cdef class Sender:
         self.flush_at = INFINITY
         if self.unacked_bytes >= limits.window_bytes:
             return []
-        if self._paced_until > now:
-            self.flush_at = self._paced_until
+        if self._paced_until > now or self._throttled_until > now:
+            self.flush_at = max(self._paced_until, self._throttled_until)
             return []
         if self.throttle is not None and not self._awaited and (
             self._resync is not None
@@ -332,8 +333,8 @@ cdef class Sender:
         cdef list frames = self._flush_step(now, min(size, self._batch_bytes), SCANNED_PER_SENT * size)
         # The step may have scanned much and sent little. A resync's batch, or one atomic group, may exceed the size.
         done = max(size, self.body_bytes - before, <int64_t>sum(map(len, frames)))
-        self._paced_until = max(self._paced_until, <double>self.throttle.end_step(now, done))
-        self.flush_at = max(self.flush_at, self._paced_until)
+        self._throttled_until = self.throttle.end_step(now, done)
+        self.flush_at = max(self.flush_at, self._paced_until, self._throttled_until)
         return frames
 
     cdef list _flush_step(self, double now, int64_t batch_bytes, int64_t log_bytes):

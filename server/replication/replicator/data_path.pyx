@@ -229,7 +229,20 @@ cdef class DataPath:
             return False
         if session.state is not State.STREAMING or (<Receiver>link)._divides:
             return False
+        # A quorum and the lease must not queue behind the disk reads of another region's backlog.
+        for other in self._decodings if session.identity.region == self._region else ():
+            if _session_of(other).identity.region != self._region:
+                return False
         self._decodings[link] = self.decoder.submit(session.connection, message)
+        return True
+
+    def skip_decoder(self, connection):
+        """Let the next `received` apply the batch that is with the decoder. Returns False if there is none."""
+        cdef Decoding plain = Decoding(), pending = self._decodings.get(link := self.links.get(connection))
+        if pending is None or self.failed:
+            return False
+        plain.message, plain.is_done = pending.message, True
+        self._decodings[link] = plain
         return True
 
     cdef bint _handle_decoded(self, double now, Receiver link) except -1:

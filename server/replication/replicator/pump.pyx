@@ -227,6 +227,15 @@ cdef class Pump(Service):
             self.stop_reading(connection)
             connection.end_input(error)
 
+    cdef _next_input(self, PeerConnection connection):
+        """As `TlsSocket.read_now`. While a batch is with the decoder, a reset counts as the end of the input."""
+        try:
+            return (<TlsSocket>connection.tls).read_now(READ_BYTES)
+        except ConnectionResetError:
+            if self._path.skip_decoder(connection.number):
+                return b""
+            raise
+
     cdef _read(self, PeerConnection connection):
         cdef double until = self._now() + self.turn_seconds
         cdef TlsSocket tls = connection.tls
@@ -237,8 +246,10 @@ cdef class Pump(Service):
                 return
             if connection.resume:
                 connection.resume, data = False, None
-            elif (data := tls.read_now(READ_BYTES)) is None:
+            elif (data := self._next_input(connection)) is None:
                 return
+            elif not data and self._path.skip_decoder(connection.number):
+                data = None     # the peer's last messages are behind that batch
             elif not data:
                 self.stop_reading(connection)
                 connection.end_input()

@@ -77,3 +77,21 @@ def test_a_busy_node_sends_its_backlog_in_small_steps_unless_a_quorum_waits(
     network.run_until(lambda: other.store.key_count() == 1000)
     assert (link := sender()) is not None
     assert (link.batches > 70) == paced, link.batches
+
+
+def test_a_quorum_ends_the_pause_of_a_backlog() -> None:
+    network, pace = FillingNetwork(2, 2), slow_pace()
+    one, other = network.alive()
+    pace.reserve(0, 1e12)
+    one.replicator.set_pace(pace)
+    other.halt()
+    network.run(1)
+    for number in range(500):
+        one.store[b"%d" % number] = random.Random(number).randbytes(6000)
+    other.boot()
+    network.run_until(lambda: other.store.key_count() > 0)
+    network.run(0.2)
+    assert other.store.key_count() < 500
+    one.call("local_write")
+    network.run(0.5)
+    assert other.store.key_count() == 500

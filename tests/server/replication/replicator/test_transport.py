@@ -181,6 +181,39 @@ def test_large_batches_are_decoded_on_a_thread_and_keep_their_order(authority: P
         run(test)
 
 
+def test_a_batch_that_is_with_the_decoder_outlives_its_connection(authority, tmp_path, monkeypatch) -> None:
+    def late(thread: threading.Thread) -> None:
+        if thread.name == "everwrite-decode":
+            submitted.set()
+            released.wait()
+        run_thread(thread)
+
+    async def test() -> None:
+        async with running(eu):
+            try:
+                async with running(us):
+                    await connected(us, eu)
+                    first[b"0"] = b""
+                    us.transport.local_write()
+                    await eventually_async(lambda: b"0" in second, what="the log is streamed")
+                    first.put_many((b"%d" % each, b"") for each in range(600))
+                    first.commit()
+                    us.transport.local_write()
+                    await eventually_async(submitted.is_set, what="the decoder has the batch")
+                    assert second.key_count() == 1
+                await eventually_async(lambda: second.key_count() >= 256, what="the batch is applied")
+            finally:
+                released.set()
+
+    submitted, released, run_thread = threading.Event(), threading.Event(), threading.Thread.run
+    monkeypatch.setattr(threading.Thread, "run", late)
+    ports = {"us": free_port(), "eu": free_port()}
+    with Database(tmp_path / "us") as first, Database(tmp_path / "eu") as second:
+        us = Shell(authority, "us", first, ports["us"], {"eu": ports["eu"]})
+        eu = Shell(authority, "eu", second, ports["eu"], {"us": ports["us"]})
+        run(test)
+
+
 def test_after_one_disk_read_batches_wait_for_their_blocks_off_the_loop(authority: Path, tmp_path: Path) -> None:
     blocking_reads = polls = 0
 
