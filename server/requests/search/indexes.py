@@ -192,7 +192,7 @@ class Indexes:
             # The index may be half updated, and must not take the node down.
             logger.exception("updating the index %r failed [event=internal]", shown(entry.name))
             code = "OOM" if isinstance(error, MemoryError) else "ERR"
-            self._suspend(entry, f"{code} the index '{shown(entry.name)}' has failed: see the node's log")
+            self._suspend(entry, f"{code} the index {shown(entry.name)!r} has failed: see the node's log")
             return False
         entry.unmeasured_steps += worked
         if entry.unmeasured_steps >= STEPS_PER_MEASUREMENT:

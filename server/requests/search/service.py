@@ -90,7 +90,8 @@ class Search:
         unstarted = len(self._unstarted())
         return {
             "search_indexes": len(self._entries) + unstarted,
-            "search_indexes_building": unstarted + sum(each.is_scanning for each in indexers),
+            "search_indexes_building": (0 if self._load_error else unstarted)
+            + sum(each.is_scanning for each in indexers),
             "search_indexes_failed": len(self.failures()),
             "search_documents": sum(len(each.index.live) for each in indexers),
             "search_documents_rejected": sum(len(each.index.failed) for each in indexers),
