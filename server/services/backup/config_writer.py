@@ -98,10 +98,10 @@ def add_indexes(image: Image, scope: Scope, cluster: IndexClient, *, dry_run: bo
             if not any(each.startswith(scope.prefix) or scope.prefix.startswith(each) for each in prefixes):
                 continue
             if (present := cluster.describe(index)) is None:
-                (added.created if dry_run or cluster.create(index, arguments) else added.kept).append(index)
-            elif not is_equivalent(present.arguments, arguments):
+                (added.created if dry_run or cluster.create(index, arguments, exact=True) else added.kept).append(index)
+            elif not is_equivalent(present.arguments, arguments, exact=True):
                 added.kept.append(index)
-        except (CommandError, IndexRefused) as error:
+        except (BackupError, CommandError, IndexRefused) as error:
             added.refused[index] = str(error)
     return added
 

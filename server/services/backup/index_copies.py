@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -33,6 +34,7 @@ _IMPLIED: Final = {
 }
 # Redis accepts them only after a field's other options, and in this order.
 _LAST_FLAGS: Final = (b"SORTABLE", b"UNF", b"NOINDEX")
+_UNKNOWN_INDEX: Final = re.compile(r"(?i)unknown index|no such index")
 _SIZES_MB: Final = (
     *(b"inverted_sz_mb", b"vector_index_sz_mb", b"offset_vectors_sz_mb"),
     *(b"doc_table_size_mb", b"sortable_values_size_mb", b"key_table_size_mb"),
@@ -63,50 +65,60 @@ class Described(NamedTuple):
 class IndexClient:
     """The indexes of one server. Its methods raise `IndexRefused`, and what `send` raises."""
 
-    def __init__(self, send: Send) -> None:
-        self._send = send
+    def __init__(self, send: Send, *, is_everwrite: bool = False) -> None:
+        self._send, self.is_everwrite = send, is_everwrite
 
     def _call(self, database: int, *words: bytes) -> Any:
-        [reply] = self._send([words], database)
-        if isinstance(reply, Exception):
-            raise IndexRefused(str(reply).partition(", with args")[0])
-        return reply
+        return _checked(self._send([words], database)[0])
 
-    def names(self, database: int) -> list[IndexName]:
-        """The indexes of a database."""
-        return sorted(IndexName(database, _word(name)) for name in self._call(database, b"FT._LIST"))
+    def names(self, first: int, *others: int) -> list[IndexName]:
+        """The indexes of these databases, in one round trip. With `others`, `send` must allow SELECT."""
+        rest = [command for number in others for command in ((b"SELECT", b"%d" % number), (b"FT._LIST",))]
+        replies = [*map(_checked, self._send([(b"FT._LIST",), *rest], first))]
+        lists = zip((first, *others), replies[::2], strict=True)
+        return sorted(IndexName(number, _word(name)) for number, names in lists for name in names)
+
+    def _is_absent(self, index: IndexName, error: IndexRefused) -> bool:
+        try:
+            return index not in self.names(index.database)
+        except IndexRefused:
+            # The text varies between servers, so it is the last resort.
+            return bool(_UNKNOWN_INDEX.search(str(error)))
 
     def describe(self, index: IndexName) -> Described | None:
         """None if there is no such index."""
+        return self.parse_info(index, self._send([(b"FT.INFO", index.name)], index.database)[0])
+
+    def parse_info(self, index: IndexName, reply: object) -> Described | None:
+        """Like `describe`, from the reply to a pipelined FT.INFO."""
         try:
-            info = _map(self._call(index.database, b"FT.INFO", index.name))
+            info = _map(_checked(reply))
             # Some releases leave the vectors out of the total.
             sizes = sum(float(info.get(each, 0)) for each in _SIZES_MB), float(info.get(b"total_index_memory_sz_mb", 0))
-            return Described(_arguments(info), round(max(sizes) * (1 << 20)))
-        except IndexRefused:
-            # The text of the error for an unknown index varies.
-            if index in self.names(index.database):
+            return Described(_arguments(info, self.is_everwrite), round(max(sizes) * (1 << 20)))
+        except IndexRefused as error:
+            if not self._is_absent(index, error):
                 raise
             return None
         except (LookupError, TypeError, ValueError, OverflowError) as error:
             raise IndexRefused(f"its FT.INFO has an unknown form ({error!r})") from None
 
-    def create(self, index: IndexName, arguments: Sequence[bytes]) -> bool:
-        """Returns False if the server has a different index of this name, which stays."""
+    def create(self, index: IndexName, arguments: Sequence[bytes], *, exact: bool) -> bool:
+        """Returns False if the server has a different index of this name, which stays. See `is_equivalent`."""
         try:
             self._call(index.database, b"FT.CREATE", index.name, *arguments)
         except IndexRefused as error:
             if "already exists" not in str(error) or (present := self.describe(index)) is None:
                 raise
-            return is_equivalent(present.arguments, arguments)
+            return is_equivalent(present.arguments, arguments, exact=exact)
         return True
 
     def drop(self, index: IndexName) -> None:
         """Drop an index if it exists. Its documents stay."""
         try:
             self._call(index.database, b"FT.DROPINDEX", index.name)
-        except IndexRefused:
-            if index in self.names(index.database):
+        except IndexRefused as error:
+            if not self._is_absent(index, error):
                 raise
 
 
@@ -121,18 +133,24 @@ def definition_of(arguments: Sequence[bytes]) -> Definition:
         raise IndexRefused(str(error)) from None
 
 
-def is_equivalent(one: Sequence[bytes], other: Sequence[bytes]) -> bool:
-    """Whether two definitions are the same, except for spelling and the tuning that FT.INFO may not show."""
+def is_equivalent(one: Sequence[bytes], other: Sequence[bytes], *, exact: bool = False) -> bool:
+    """Whether two definitions differ only in spelling. EF_RUNTIME counts only if `exact`: Redis may not show it."""
 
     def essence(arguments: Sequence[bytes]) -> object:
         definition = definition_of(arguments)
-        fields = {name: asdict(each) | {"ef_runtime": 0} for name, each in definition.fields.items()}
+        fields = {name: asdict(each) | ({} if exact else {"ef_runtime": 0}) for name, each in definition.fields.items()}
         return asdict(definition) | {"fields": fields, "hints": [], "prefixes": {*definition.prefixes}}
 
     try:
         return essence(one) == essence(other)
     except IndexRefused:
         return [*one] == [*other]
+
+
+def _checked(reply: Any) -> Any:
+    if isinstance(reply, Exception):
+        raise IndexRefused(str(reply).partition(", with args")[0])
+    return reply
 
 
 def _word(value: object) -> bytes:
@@ -156,16 +174,16 @@ def _options(shown: dict[bytes, Any]) -> list[bytes]:
     return [word for name, value in pairs if _IMPLIED.get(name) != value for word in (_RENAMED.get(name, name), value)]
 
 
-def _arguments(info: dict[bytes, Any]) -> list[bytes]:
+def _arguments(info: dict[bytes, Any], is_everwrite: bool) -> list[bytes]:
     definition = _map(info[b"index_definition"])
     prefixes = _counted(definition.pop(b"prefixes", None) or [b""])
     words = [*_options(definition), b"PREFIX", *prefixes, *map(_word, info.get(b"index_options", ()))]
     if b"stopwords_list" in info:
         words += [b"STOPWORDS", *_counted(info[b"stopwords_list"])]
-    return [*words, b"SCHEMA", *(word for each in info[b"attributes"] for word in _field(each))]
+    return [*words, b"SCHEMA", *(word for each in info[b"attributes"] for word in _field(each, is_everwrite))]
 
 
-def _field(attribute: Any) -> list[bytes]:
+def _field(attribute: Any, is_everwrite: bool) -> list[bytes]:
     if isinstance(attribute, dict):
         shown = _map(attribute)
         flags = [*map(_word, shown.pop(b"flags", ()))]
@@ -179,6 +197,11 @@ def _field(attribute: Any) -> list[bytes]:
     identifier, name, kind = (_word(shown.pop(each)) for each in (b"identifier", b"attribute", b"type"))
     if not shown.get(b"SEPARATOR"):
         shown.pop(b"SEPARATOR", None)
+    if is_everwrite and kind == b"VECTOR" and _word(shown[b"algorithm"]) == b"HNSW":
+        from everwrite.server.requests.search.definitions import EF_RUNTIME
+
+        # FT.INFO omits the default, and Redis's is lower.
+        shown.setdefault(b"ef_runtime", EF_RUNTIME)
     options = [_word(shown.pop(b"algorithm")), *_counted(_options(shown))] if kind == b"VECTOR" else _options(shown)
     flags.sort(key=lambda flag: _LAST_FLAGS.index(flag) if flag in _LAST_FLAGS else -1)
     return [identifier, b"AS", name, kind, *options, *flags]

@@ -311,7 +311,7 @@ class Restore:
                 )
             if shortage := capacity.shortage(writer.load(image, self.existing), allow_eviction=self.allow_eviction):
                 raise BackupError(f"nothing was restored: {shortage}")
-            indexes = IndexClient(partial(_send, client_of))
+            indexes = IndexClient(partial(_send, client_of), is_everwrite=True)
             if self.dry_run:
                 writer.preview(image, self.existing)
                 result.indexes = add_indexes(image, self.scope, indexes, dry_run=True)

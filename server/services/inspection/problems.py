@@ -292,7 +292,7 @@ PROBLEMS: Final = (
     ),
     Problem(
         "index-failed", "search", node.indexes_failed, "a node has unloaded a search index, or cannot update it",
-        _INDEX_ROOM, (Alert("IndexFailed", "1m"),), critical=True, blocks=True,
+        _INDEX_ROOM, (Alert("IndexFailed", "1m"),), critical=True,
     ),
     Problem(
         "index-memory", "search", node.index_memory,

@@ -67,6 +67,7 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
     """
     sample, census = Sample([], []), Census(report)
     indexes = {}
+    unreadable: list[str] = []
     if isinstance(source, Path):
         usage, libraries = Usage(), _read_file(source, options, sample, census, report)
         report.warn("commands, settings, users and channels: a file has none, so assess the running server too")
@@ -76,7 +77,8 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
             libraries = _read_libraries(servers[0], report)
             for server in servers:
                 _read_server(server, options, sample, census, report)
-            indexes = {name: each for name, each in (read_indexes(servers[0], report) or {}).items() if each}
+            listed = read_indexes(servers[0], report, unreadable.append) or {}
+            indexes = {name: each for name, each in listed.items() if each}
     if (load := _load(usage.load, options)) is None:
         report.warn("load: for CPU and traffic, give --reads and --writes")
     volumes = _complete(try_import(census, batch_changes(load), report), census, usage, options, report)
@@ -87,6 +89,7 @@ def assess(source: Endpoint | Path, options: Options, report: Report) -> Assessm
     found = [*findings.of_commands(usage), *findings.of_keys(census), *found, *findings.of_users(usage)]
     found += (Finding("data", "missing", "function library", reason) for reason in refused_code(libraries))
     found += findings.of_indexes(indexes)
+    found += (Finding("data", "missing", "search index", reason) for reason in unreadable)
     found += (Finding("data", "race", "preset", reason) for reason in suggestion.uncovered)
     if _SENTINEL_CHANNEL in sample.names:
         found.append(

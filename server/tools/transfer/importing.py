@@ -106,7 +106,6 @@ def import_server(source: Endpoint, to: Endpoint, options: Options, report: Repo
             report.begin("verifying", lambda: min(report.verified / total, 1) if total else None)
             _report_differences(server_differences(origin, target, report, scope), exclusive, report)
             verify_libraries(origin.libraries().values(), target, report)
-        if options.verify_only:  # an import has just compared them
             IndexTransfer(theirs, [ours], report).verify()
 
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import groupby
 from typing import Final
 
 from everwrite.server.services.backup.index_copies import (
@@ -50,28 +53,39 @@ def _has_search(server: Connection) -> bool:
     return not is_unknown_command(server.pipeline([(b"FT._LIST",)])[0])
 
 
-def read_indexes(server: Connection, report: Report) -> dict[IndexName, Described | None] | None:
-    """A server's indexes. None stands for the list, or for a definition, that it refuses; `report` gets the reason."""
+def _client(server: Connection) -> IndexClient:
+    return IndexClient(server.pipeline, is_everwrite=_is_everwrite(server))
+
+
+def read_indexes(
+    server: Connection, report: Report, on_unreadable: Callable[[str], None] | None = None
+) -> dict[IndexName, Described | None] | None:
+    """A server's indexes. None stands for the list, or for a definition, that it refuses.
+
+    The reason goes to `on_unreadable`, or else becomes a warning.
+    """
     if not _has_search(server):
         return {}
-    client, found = IndexClient(server.pipeline), dict[IndexName, Described | None]()
+    client, found = _client(server), dict[IndexName, Described | None]()
+    on_unreadable = on_unreadable or report.warn
     try:
         # RediSearch has indexes only in database 0, but lists them in each.
-        names = [
-            each for number in (server.databases if _is_everwrite(server) else [0]) for each in client.names(number)
-        ]
+        names = client.names(*(server.databases if client.is_everwrite else [0]))
     except IndexRefused as error:
         info = server.info(b"modules")
         if info.get("search_number_of_indexes", info.get("search_indexes")) != "0":
-            report.warn(f"any search indexes are left out, because FT._LIST was refused: {error}")
+            on_unreadable(f"any search indexes are left out, because FT._LIST was refused: {error}")
         return None
-    for index in names:
+    replies = []
+    for database, group in groupby(names, lambda each: each.database):
+        replies += server.pipeline([(b"FT.INFO", each.name) for each in group], database)
+    for index, reply in zip(names, replies, strict=True):
         try:
-            if described := client.describe(index):
+            if described := client.parse_info(index, reply):
                 found[index] = described
         except IndexRefused as error:
             found[index] = None
-            report.warn(f"the search index {index} is left out, because it cannot be read: {error}")
+            on_unreadable(f"the search index {index} is left out, because it cannot be read: {error}")
     if found and not _is_everwrite(server):
         report.warn(_NOT_SHOWN)
     return found
@@ -81,14 +95,21 @@ class IndexTransfer:
     """Each method reads the source's current definitions, so it can be repeated. `targets` all get every index."""
 
     def __init__(self, source: Connection, targets: Sequence[Connection], report: Report) -> None:
-        self._source, self._targets, self._report = source, targets, report
+        self._source, self.targets, self._report = source, targets, report
+        self._target_has_search = False
+        self._copied: dict[IndexName, list[bytes]] = {}
+        # Refused replacements are not repeated, because each attempt rebuilds the old index.
+        self._refused: dict[IndexName, tuple[list[bytes], str]] = {}
 
-    def copy(self, followed: Iterable[tuple[int, bytes]], *, exclusive: bool) -> list[tuple[int, bytes]]:
+    def copy(
+        self, followed: Iterable[tuple[int, bytes]], *, exclusive: bool, only_changes: bool = False
+    ) -> list[tuple[int, bytes]]:
         """Create the missing indexes, and replace or drop the `followed` ones. Returns those to follow from now on.
 
         These are the indexes that it has created, and in an `exclusive` target also those that were equal.
+        With `only_changes`, the targets are not asked about definitions that the last call has copied.
         """
-        own, copied = {IndexName(*each) for each in followed}, set[IndexName]()
+        own, copied = {IndexName(*each) for each in followed}, dict[IndexName, list[bytes]]()
         if (wanted := read_indexes(self._source, self._report)) is None:
             return sorted(own)
         for index in sorted(own | wanted.keys()):
@@ -99,13 +120,16 @@ class IndexTransfer:
                     own.remove(index)
                     self._report.notify(f"dropped the search index {index}, which the source no longer has")
                 elif described := wanted[index]:
-                    for target in self._holders(index):
-                        if _put(target, index, described.arguments, replace=index in own) or exclusive:
-                            own.add(index)
-                        copied.add(index)
+                    if only_changes and self._copied.get(index) == described.arguments:
+                        copied[index] = described.arguments
+                    elif holders := self._holders(index):
+                        for target in holders:
+                            if self._put(target, index, described.arguments, replace=index in own) or exclusive:
+                                own.add(index)
+                        copied[index] = described.arguments
             except IndexRefused as error:
                 self._report.skip(None, f"the search index {index}: {error}")
-        self._report.indexes = len(copied)
+        self._copied, self._report.indexes = copied, len(copied)
         return sorted(own)
 
     def rehearse(self) -> None:
@@ -114,46 +138,76 @@ class IndexTransfer:
             try:
                 definition_of(arguments)
                 for target in self._holders(index):
-                    if (present := target.describe(index)) and not is_equivalent(present.arguments, arguments):
+                    if (present := target.describe(index)) and not self._matches(present, arguments):
                         raise IndexRefused(_KEPT)
                     self._report.indexes += 1
             except IndexRefused as error:
                 self._report.skip(None, f"the search index {index}: {error}")
 
     def verify(self) -> None:
-        """Report the indexes that a target lacks, or defines in another way."""
-        for index, arguments in self._definitions():
+        """Report the indexes that a target lacks or defines in another way, and those that cannot be compared."""
+        for index, arguments in self._definitions(partial(self._report.skip, None)):
             try:
                 copies = [target.describe(index) for target in self._holders(index)]
-                if not all(each and is_equivalent(each.arguments, arguments) for each in copies):
+                if not all(each and self._matches(each, arguments) for each in copies):
                     self._report.differ(None, f"the search index {index} is missing or differs")
             except IndexRefused as error:
                 self._report.skip(None, f"the search index {index}: {error}")
 
-    def _definitions(self) -> list[tuple[IndexName, list[bytes]]]:
-        found = read_indexes(self._source, self._report) or {}
+    @property
+    def _is_exact(self) -> bool:
+        return _is_everwrite(self._source) and _is_everwrite(self.targets[0])
+
+    def _matches(self, present: Described, arguments: list[bytes]) -> bool:
+        return is_equivalent(present.arguments, arguments, exact=self._is_exact)
+
+    def _definitions(self, on_unreadable: Callable[[str], None] | None = None) -> list[tuple[IndexName, list[bytes]]]:
+        found = read_indexes(self._source, self._report, on_unreadable) or {}
         return [(index, described.arguments) for index, described in found.items() if described]
 
     def _holders(self, index: IndexName) -> list[IndexClient]:
         """The targets, unless they cannot have this index."""
-        first = self._targets[0]
-        if not _has_search(first):
+        first = self.targets[0]
+        self._target_has_search = self._target_has_search or _has_search(first)
+        if not self._target_has_search:
             reason = "the target has no search"
         elif index.database and not (_is_everwrite(first) and index.database in first.databases):
             reason = "the target cannot index that database"
         else:
-            return [IndexClient(each.pipeline) for each in self._targets]
+            return [_client(each) for each in self.targets]
         self._report.warn(f"the search index {index} is left out: {reason}")
         return []
 
-
-def _put(target: IndexClient, index: IndexName, arguments: list[bytes], *, replace: bool) -> bool:
-    """Returns False if the target already has this definition."""
-    if present := target.describe(index):
-        if is_equivalent(present.arguments, arguments):
+    def _put(self, target: IndexClient, index: IndexName, arguments: list[bytes], *, replace: bool) -> bool:
+        """Returns False if the target already has this definition."""
+        present = None
+        with suppress(IndexRefused):  # the user may still be allowed to create it
+            present = target.describe(index)
+        if present and self._matches(present, arguments):
             return False
-        if replace:
-            target.drop(index)
-    if not target.create(index, arguments):
-        raise IndexRefused(_KEPT)
-    return True
+        if present and replace:
+            self._replace(target, index, present.arguments, arguments)
+        else:
+            self._create(target, index, arguments)
+        return True
+
+    def _create(self, target: IndexClient, index: IndexName, arguments: list[bytes]) -> None:
+        if not target.create(index, arguments, exact=self._is_exact):
+            raise IndexRefused(_KEPT)
+
+    def _replace(self, target: IndexClient, index: IndexName, old: list[bytes], new: list[bytes]) -> None:
+        """A target that refuses the `new` definition keeps the `old` one."""
+        if (refused := self._refused.get(index)) and refused[0] == new:
+            raise IndexRefused(refused[1])
+        if target.is_everwrite:
+            definition_of(new)
+        target.drop(index)
+        try:
+            self._create(target, index, new)
+        except IndexRefused as error:
+            self._refused[index] = new, str(error)
+            try:
+                self._create(target, index, old)
+            except IndexRefused as second:
+                raise IndexRefused(f"{error}; its earlier definition could not be restored: {second}") from None
+            raise

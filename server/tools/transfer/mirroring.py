@@ -42,6 +42,10 @@ _WAIT_MS: Final = 200
 # Writes of this long share a transaction, which spares both servers round trips.
 _LINGER_SECONDS: Final = 0.01
 _UPKEEP_SECONDS: Final = 2.0
+# No keys are copied during a poll of the indexes, and FT.INFO waits for an index that is being built. So the pause
+# after a poll is a multiple of its duration.
+_INDEX_PAUSE_FACTOR: Final = 50
+_INDEX_PAUSE_SECONDS_MAX: Final = 60.0
 _RECOPIED_MAX: Final = 10_000
 
 
@@ -65,6 +69,8 @@ def export_server(source: Endpoint, to: Endpoint, options: Options, report: Repo
                     export.run(index)
             except sqlite3.Error as error:
                 raise StorageError(f"the temporary index: {error}; set TMPDIR to a directory with space") from None
+            if options.verify:
+                IndexTransfer(ours, target.servers(), report).verify()
 
 
 class _ServerExport:
@@ -73,6 +79,8 @@ class _ServerExport:
         self._copy = target.scanner(report)
         # The libraries that each server of the target has got, and its process at the time.
         self._copied = WeakKeyDictionary[Connection, tuple[dict[bytes, bytes], int]]()
+        self._indexes: IndexTransfer | None = None
+        self._indexes_due = 0.0
         for each in source, *self._copy.servers():
             check_readable(each)
 
@@ -125,7 +133,7 @@ class _ServerExport:
                     stop.wait(_LINGER_SECONDS)
             # The next transaction finds the new primary.
             with suppress(ConnectionLostError):
-                self._upkeep(mirror.position)
+                self._upkeep(mirror.position, periodic=True)
         source.patience_seconds = target.patience_seconds = patience_seconds
 
     def _catch_up(self, mirror: Mirror) -> None:
@@ -138,7 +146,7 @@ class _ServerExport:
             except ConnectionLostError as error:
                 self._target.connection.failure = str(error)
 
-    def _upkeep(self, position: MirrorPosition) -> None:
+    def _upkeep(self, position: MirrorPosition, *, periodic: bool = False) -> None:
         """Copy the functions and indexes, which are not in the feed, and notice evictions."""
         wanted = self._source.libraries()
         for copy in self._copy.servers():
@@ -152,13 +160,24 @@ class _ServerExport:
                 target.check_permission(target.pipeline([(b"FUNCTION", b"DELETE", name)])[0])
             Loader(target, self._report).load_code(wanted.values())
             self._copied[target] = state
+            self._indexes = None  # a new process may lack them too
         position.libraries = sorted(wanted)
-        indexes = IndexTransfer(self._source.connection, self._target.servers(), self._report)
-        position.indexes = indexes.copy(position.indexes, exclusive=True)
+        self._copy_indexes(position, periodic=periodic)
         before, position.evicted = position.evicted, self._target.count_evictions()
         # A lower count has started again from zero.
         if position.evicted not in (0, before):
             self._report.skip(None, "the target has evicted keys: raise its maxmemory, and start over with --flush")
+
+    def _copy_indexes(self, position: MirrorPosition, *, periodic: bool) -> None:
+        servers, started = [*self._target.servers()], time.monotonic()
+        if self._indexes is None or self._indexes.targets != servers:
+            self._indexes = IndexTransfer(self._source.connection, servers, self._report)
+        elif periodic and started < self._indexes_due:
+            return
+        position.indexes = self._indexes.copy(position.indexes, exclusive=True, only_changes=periodic)
+        if periodic:
+            now = time.monotonic()
+            self._indexes_due = now + min((now - started) * _INDEX_PAUSE_FACTOR, _INDEX_PAUSE_SECONDS_MAX)
 
     def verify(self, scope: Scope) -> list[bytes]:
         """Compare both sides, and return keys that differ."""

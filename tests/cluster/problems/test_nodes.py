@@ -59,6 +59,7 @@ def test_search_indexes(site, monkeypatch):
     assert exported(site, "index-failed")
     assert b"everwrite_search_indexes_failed 1.0" in site[NODE].http("GET", "/metrics")[1]
     assert "\x1b" not in problem["cause"]
+    eventually(lambda: site.run("status", "--wait=0").exit_code == 0)  # the remedy is a rolling restart
 
     with monkeypatch.context() as stalled:
         stalled.setattr(Indexes, "update", lambda *_, **__: False)

@@ -2,7 +2,9 @@
 
 import pytest
 
+from everwrite.errors import BackupError
 from everwrite.server.commands.handlers import index_catalog
+from everwrite.server.services.backup.index_copies import IndexClient
 from tests.server.services.backup.conftest import moment
 from tests.support.differential import decode
 
@@ -47,6 +49,25 @@ def test_a_different_index_is_kept_and_reported(server, ew, ask):
     result = ew.restore(server, "--existing=replace")
     assert (names(result), names(result, "indexes_kept"), names(result, "indexes_refused")) == ("", "a", "")
     assert ask(0, "FT.SEARCH a @t:{dogs} LIMIT 0 0") == [2]
+
+
+def test_another_ef_runtime_is_a_difference(server, ew, ask):
+    schema = "SCHEMA v VECTOR HNSW 8 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2 EF_RUNTIME"
+    for name in "vw":
+        ask(0, f"FT.CREATE {name} {schema} 64")
+    ew.backup(server)
+    moment()
+    ask(0, "FT.DROPINDEX v")
+    ask(0, f"FT.CREATE v {schema} 10")
+    assert names(ew.restore(server, "--existing=keep"), "indexes_kept") == "v"
+
+
+def test_unavailable_indexes_do_not_end_a_restore(server, ew, ask, monkeypatch):
+    def give_up(*_):
+        raise BackupError("UNAVAILABLE")
+
+    monkeypatch.setattr(IndexClient, "describe", give_up)
+    assert names(ew.restore(server, "--existing=keep"), "indexes_refused") == "abc"
 
 
 def test_a_refused_index_is_named(server, ew, ask, monkeypatch):

@@ -17,6 +17,7 @@ from everwrite.server.tools.transfer.connection import Connection, pack
 from everwrite.server.tools.transfer.exporting import export_file
 from everwrite.server.tools.transfer.follower import Follower
 from everwrite.server.tools.transfer.importing import Options, import_file, import_server
+from everwrite.server.tools.transfer.indexes import IndexTransfer
 from everwrite.server.tools.transfer.mirroring import export_server
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
@@ -108,6 +109,86 @@ def test_a_flush_keeps_the_indexes_of_the_target(tool, source, target):
     assert target.has("own", "SCHEMA t TAG")
 
 
+@pytest.fixture
+def intercept(monkeypatch):
+    """Records a server's pipelines, and answers the commands that have a word of `replies` in its place."""
+
+    def intercept(server, replies):
+        sent, pipeline = [], Connection.pipeline
+
+        def answer(self, commands, database=None):
+            if self.endpoint.port != server.endpoint.port:
+                return pipeline(self, commands, database)
+            sent.append(commands)
+            canned = [next((replies[word] for word in each if word in replies), None) for each in commands]
+            real = iter(pipeline(self, [each for each in commands if replies.keys().isdisjoint(each)], database))
+            return [each or next(real) for each in canned]
+
+        monkeypatch.setattr(Connection, "pipeline", answer)
+        return sent
+
+    return intercept
+
+
+@pytest.mark.parametrize(("field", "drops"), [(b"GEOSHAPE", 0), (b"TAG INDEXMISSING", 1)])
+def test_a_refused_replacement_keeps_the_old_index(source, target, intercept, field, drops):
+    transfer = IndexTransfer(source, [target], report := Report(print))
+    followed = transfer.copy([], exclusive=True)
+    intercept(source, {b"rich": info_of(b"", field)})
+    sent = intercept(target, {b"INDEXMISSING": ErrorReply("ERR no INDEXMISSING")})
+    for _ in range(2):
+        assert transfer.copy(followed, exclusive=True) == followed
+    [reason] = reasons(report)
+    assert field.split()[-1].decode() in reason
+    assert target.has("rich", RICH)
+    assert sent.count([(b"FT.DROPINDEX", b"rich")]) == drops
+
+
+def test_ef_runtime_is_sent_and_compared(source, target, intercept):
+    assert copy(export_server, source, target, follow=True).ok
+    source.run("FT.DROPINDEX rich", f"FT.CREATE rich {RICH.replace('33', '64')}")
+    assert copy(export_server, source, target, verify_only=True).different == 1
+    sent = intercept(target, {})
+    assert copy(export_server, source, target, verify=True).ok
+    assert "b'EF_RUNTIME', b'64'" in repr(sent)
+
+
+def test_unchanged_definitions_take_few_round_trips(source, target, intercept):
+    source.run("FT.CREATE more SCHEMA t TAG")
+    transfer = IndexTransfer(source, [target], report := Report(print))
+    followed = transfer.copy([], exclusive=True)
+    read, written = intercept(source, {}), intercept(target, {})
+    assert transfer.copy(followed, exclusive=True, only_changes=True) == followed
+    assert (len(read), written, report.indexes) == (4, [], 3)
+    source.run("FT.DROPINDEX more", "FT.CREATE more SCHEMA n NUMERIC")
+    transfer.copy(followed, exclusive=True, only_changes=True)
+    assert target.has("more", "SCHEMA n NUMERIC")
+
+
+@both_tools
+@pytest.mark.parametrize("word", [b"FT._LIST", b"rich"])
+def test_an_unreadable_index_fails_verification(tool, source, target, intercept, word):
+    intercept(source, {word: ErrorReply("NOPERM")})
+    for flag in "verify", "verify_only":
+        [reason] = reasons(copy(tool, source, target, **{flag: True}))
+        assert "NOPERM" in reason
+
+
+def test_an_unreadable_index_is_a_finding(source, intercept):
+    intercept(source, {b"rich": ErrorReply("NOPERM")})
+    found = assessing.assess(source.endpoint, assessing.Options(watch_seconds=0), Report(print)).findings
+    assert [each.status for each in found if "'rich'" in each.text] == ["missing"]
+
+
+def test_creating_needs_only_ft_create(source, target, intercept):
+    intercept(target, refused := {b"FT._LIST": ErrorReply("NOPERM")})
+    assert copy(import_server, source, target, dry_run=True).ok
+    refused[b"FT.INFO"] = ErrorReply("NOPERM")
+    assert copy(import_server, source, target).ok
+    refused.clear()
+    assert target.has("rich", RICH)
+
+
 def test_a_dry_run_only_counts(source, target):
     assert copy(import_server, source, target, dry_run=True).indexes == 2
     assert target.run("FT._LIST") == []
@@ -158,10 +239,13 @@ def test_files_say_what_they_leave_out(source, target, tmp_path):
     ]
 
 
-def described(options, field):
+def info_of(options, field):
     info = [b"index_definition", [b"key_type", b"HASH", b"prefixes", [b""], *options.split()]]
-    info += [b"attributes", [[b"identifier", b"f", b"attribute", b"f", b"type", *field.split()]]]
-    return IndexClient(lambda *_: [info]).describe(IndexName(0, b"i"))
+    return [*info, b"attributes", [[b"identifier", b"f", b"attribute", b"f", b"type", *field.split()]]]
+
+
+def described(options, field):
+    return IndexClient(lambda *_: [info_of(options, field)]).describe(IndexName(0, b"i"))
 
 
 @pytest.mark.parametrize(
@@ -211,9 +295,10 @@ def test_the_way_to_redisearch_and_back(source, target, tmp_path):
         assert copy(import_server, redis, target, follow=True).ok
         redis.run("FT.DROPINDEX gone", "FT.ALTER grown SCHEMA ADD n NUMERIC", "FT.CREATE shapes SCHEMA s GEOSHAPE")
         redis.run("FT.ALIASADD alias rich")
-        shapes, alias = reasons(copy(import_server, redis, target, verify=True))
+        shapes, alias, missing = reasons(copy(import_server, redis, target, verify=True))
     assert "GEOSHAPE" in shapes
     assert "ALIASADD" in alias
+    assert missing == "the search index 'shapes' is missing or differs"
     assert sorted(target.run("FT._LIST")) == [b"grown", b"rich"]
     assert target.has("rich", RICH)
     assert target.has("grown", "SCHEMA t TAG n NUMERIC")
