@@ -19,7 +19,7 @@ ROWS: tuple[Row, ...] = (
     Row("ft._list", 1, "readonly noscript", "@search", "2.0.0", "List the indexes of the selected database"),
     Row("ew.query", -3, f"{_READ} internal skip_monitor skip_slowlog", "", "0.5.0",
         "Used between nodes: run a search command on some partitions"),
-    Row("ew.putindex", 5, "noscript may_replicate routed everywhere internal skip_monitor", "", "0.5.0",
+    Row("ew.putindex", 5, "noscript may_replicate routed everywhere internal skip_monitor", "@write", "0.5.0",
         "Used between nodes: replace the definition of an index if it is the expected one", run=put_index,
         merge=merges.INDEXES),
 )  # fmt: skip

@@ -174,6 +174,7 @@ def test_regions_answer_during_a_partition_and_sessions_wait(lab):
     for number, each in enumerate(clients):
         put(each, number)
         assert found(each) == [number]
+        send(each, f"FT.CREATE raced SCHEMA f{number} TAG")
     with client(lab.port("us-east")) as first, client(lab.port("eu-west")) as second:
         send(first, "EW.TOKEN")
         assert found(first) == [0]
@@ -182,6 +183,7 @@ def test_regions_answer_during_a_partition_and_sessions_wait(lab):
             send(second, "FT.SEARCH i * TIMEOUT 100")
     lab.heal()
     eventually(lambda: all(found(each) == [0, 1, 2] for each in clients))
+    eventually(lambda: len({str(send(each, "FT.INFO raced")[b"attributes"]) for each in clients}) == 1)
     assert "has begun" in attempt(lab.folder, lab.port("us-east", "http"), "erase", "d:1", "--wait=0")[1]
     eventually(lambda: all(found(each) == [0, 2] for each in clients))
     send(west, "FT.DROPINDEX i")
