@@ -333,3 +333,9 @@ def test_the_simulator_finds(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
         seed = next((seed for seed in range(100) if finding in violations_after(ambush, seed)), None)
     assert seed is not None
     assert violations_after(ambush, seed) == ""
+
+
+def test_a_pull_that_outlasts_the_want_of_its_partition_gets_no_uncommitted_state() -> None:
+    transcript: list[str] = []
+    run_seed("leases", "engine", 930602, transcript.append)
+    assert any("rolled back the uncommitted writes" in line for line in transcript)

@@ -25,6 +25,7 @@ IDLE_SECONDS: Final = 10.0
 # A new replica pulls most keys that change, and writes wait for it if another replica fails. The log that a view has
 # to replay first is limited to this while partitions move.
 REBALANCE_REPLAY_BYTES: Final = 4 << 20
+_USER_SPACE: Final = b"\x02"
 
 
 class Substitute(NamedTuple):
@@ -64,6 +65,11 @@ class CommittedStates:
 
     def answer(self, now: float, pull: Pull, number: int, partitions: bytes) -> bytes | StateParts | None:
         """The state that the pulled update builds on; None until that is committed. Raises StorageError."""
+        if partitions and pull.key.startswith(_USER_SPACE):
+            # The peer may have stopped wanting the key since it pulled. Outside its partitions a view is not committed.
+            bits = (8 * len(partitions)).bit_length() - 1
+            mask = int.from_bytes(partitions, "little") | 1 << self._store.placement.partition_of(pull.key[1:], bits)
+            partitions = mask.to_bytes(len(partitions), "little")
         if self._view is None or self._view.partitions != partitions:
             self.close()
             self._view = self.new_view(partitions)
