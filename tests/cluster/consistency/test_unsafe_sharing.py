@@ -94,7 +94,8 @@ def test_races_are_reported_with_their_prefix_and_fix(pair: Lab, alerts: Path) -
             assert each.set("cache:1", "filled", nx=True)
             assert regional.set("lock:1", "mine", nx=True)
         pair.heal()
-        eventually(lambda: shared.incr("round") and far.get("round") == shared.get("round"))
+        shared.incr("round")
+        eventually(lambda: far.get("round") == shared.get("round"))
         replicate()
 
     expected = {
