@@ -13,7 +13,15 @@ from everwrite.errors import StorageError
 from everwrite.storage.compaction import CompactionFilter
 from everwrite.storage.lsm_files import LsmFiles
 from everwrite.storage.manifest import TableInfo
-from everwrite.storage.picker import Step, apply_step, due_steps, full_merge_step, is_oversized, rewrite_step
+from everwrite.storage.picker import (
+    Step,
+    apply_step,
+    coalescing_step,
+    due_steps,
+    full_merge_step,
+    is_oversized,
+    rewrite_step,
+)
 from everwrite.storage.table_view import TableView
 
 __all__ = ["Compactor"]
@@ -81,11 +89,7 @@ class Compactor:
         lsm = self._lsm
         with lsm.compact_lock:
             below, terms = lsm.next_number, self._terms()
-        while True:
-            with lsm.compact_lock:
-                step = full_merge_step(self.tables(), lsm.table_limit(), below)
-                if step is None or self._try(step) is None:
-                    break
+        is_merged = self._run_all(full_merge_step, below)
 
         def is_deferred(table: TableInfo) -> bool:
             return table.number in self._collected and self._collected[table.number].deferred
@@ -93,7 +97,7 @@ class Compactor:
         def has_garbage(table: TableInfo) -> bool:
             if table.run_id >= below:
                 return False
-            if step is not None or table.start or table.removed:
+            if not is_merged or table.start or table.removed:
                 return True
             if not table.bounded and (limit := lsm.table_limit()) and is_oversized(table, limit):
                 return True
@@ -102,6 +106,7 @@ class Compactor:
 
         self.rewrite_where(has_garbage)
         self.rewrite_where(is_deferred)
+        self._run_all(coalescing_step, below)
 
     def rewrite(self, number: int, garbage: float) -> bool:
         """Rewrite a table, of which about the share `garbage` is garbage. False if it is gone or does not fit."""
@@ -153,6 +158,14 @@ class Compactor:
         """The present tables, newest first. Raises `ClosedError`."""
         self._lsm.check_open()
         return self._lsm.manifest.tables
+
+    def _run_all(self, plan: Callable[[tuple[TableInfo, ...], int, int], Step | None], below: int) -> bool:
+        """Run the steps of `plan` until there is none. False if one does not fit."""
+        while True:
+            with self._lsm.compact_lock:
+                step = plan(self.tables(), self._lsm.table_limit(), below)
+                if step is None or self._try(step) is None:
+                    return step is None
 
     def _try(self, step: Step, *, essential: bool = False) -> set[int] | None:
         """As `_run`; None if the step does not fit."""

@@ -13,7 +13,7 @@ from typing import Final
 
 from everwrite.storage.manifest import TableInfo
 
-__all__ = ["Step", "apply_step", "due_steps", "full_merge_step", "is_oversized", "rewrite_step"]
+__all__ = ["Step", "apply_step", "coalescing_step", "due_steps", "full_merge_step", "is_oversized", "rewrite_step"]
 
 RUNS_MAX: Final = 8
 # A merge holds up to one partly consumed table per run.
@@ -85,6 +85,12 @@ def full_merge_step(tables: Tables, limit: int, below: int) -> Step | None:
     if len(groups) < 2:
         return None
     return _merge_step(_joined(groups[:MERGED_RUNS_MAX] if limit else groups), tables, limit)
+
+
+def coalescing_step(tables: Tables, limit: int, below: int) -> Step | None:
+    """The next step that joins small tables of a run older than the file number `below`; None if there is none."""
+    runs = (group for group in _groups(tables) if not group[0].into and group[0].run_id < below)
+    return next((step for run in runs for step in _coalescing_steps(run, limit)), None)
 
 
 def rewrite_step(table: TableInfo, limit: int, garbage: float = 0) -> Step:

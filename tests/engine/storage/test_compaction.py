@@ -96,6 +96,16 @@ def test_no_step_or_crash_changes_the_content(seed, monkeypatch):
     assert (lsm.statistics()["sorted_runs"], lsm.statistics()["table_entries"]) == (1, len(model))
 
 
+def test_a_full_compaction_leaves_no_step_due():
+    lsm = Lsm(MemoryFiles(), "lsm", table_bytes=LIMIT)
+    fill(lsm, range(300))
+    lsm.table_bytes = 100 * LIMIT
+    assert len(lsm.manifest.tables) > 1
+    Compactor(lsm).compact_all()
+    assert len(lsm.manifest.tables) == 1
+    assert not Compactor(lsm).step()
+
+
 def test_a_merge_frees_its_inputs_as_it_goes_and_survives_restarts():
     files = MemoryFiles()
     lsm = Lsm(files, "lsm", table_bytes=LIMIT)
