@@ -443,7 +443,9 @@ def test_damaged_tables_heal_from_another_region_while_running_and_at_the_start(
                     await node.core.healer.attempt()
                 assert node.web.monitor.vitals().repaired_files == 1
                 assert await execute(node, "GET", "key") == value
-                table = await only_table(node, source)
+                await only_table(node, source)
+            # Only now: a running node may still rewrite its tables.
+            [table] = (each for each in (us.data / "tables").glob("*.table") if value in each.read_bytes())
             table.unlink()
             async with serving(us) as (node,):
                 assert node.store[b"key"] == value
