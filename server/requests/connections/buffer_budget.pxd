@@ -1,4 +1,6 @@
-"""The memory of all connections' buffers, and of the batches of forwarded commands."""
+"""The memory of all connections' buffers and subscriptions, and of the batches of forwarded commands."""
+
+from libc.stdint cimport int64_t
 
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX
 from everwrite.server.requests.connections.connection cimport BufferShare, Connection, is_dead
@@ -43,5 +45,11 @@ cdef inline void budget_account(BufferBudget* budget, Connection* c) noexcept no
         + c.parser.words.capacity + c.parser.capacity * sizeof(Slice)
         + c.held.spans.capacity + c.held.repeatable.capacity + c.run.bytes + c.run.paced_bytes
         + c.transaction.commands.capacity + c.transaction.keys.capacity + c.transaction.versions.capacity
-        + c.transaction.results.capacity + c.blocking.attempt.capacity
+        + c.transaction.results.capacity + c.blocking.attempt.capacity + c.share.subscription_bytes
     ))
+
+
+cdef inline void budget_add_subscriptions(BufferBudget* budget, Connection* c, int64_t size) noexcept nogil:
+    """The subscriptions of a connection take so many bytes more, or fewer."""
+    c.share.subscription_bytes += size
+    budget_account(budget, c)

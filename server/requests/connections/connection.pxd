@@ -291,6 +291,7 @@ cdef struct OutputScan:
 cdef struct BufferShare:
     # Owner: buffer_budget.
     size_t bytes
+    size_t subscription_bytes   # the part that Python holds for the client
 
 
 cdef struct ListMembership:

@@ -14,7 +14,9 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
 from everwrite.server.commands.resp.resp cimport Reply
 from everwrite.server.common.util.poller cimport Interest, poller_add, poller_open, poller_remove
-from everwrite.server.requests.connections.buffer_budget cimport budget_exceeded, budget_init, budget_reply_room
+from everwrite.server.requests.connections.buffer_budget cimport (
+    budget_add_subscriptions, budget_exceeded, budget_init, budget_reply_room,
+)
 from everwrite.server.requests.connections.client cimport Client, session_end_skip
 from everwrite.server.requests.connections.client_eviction cimport evict_largest
 from everwrite.server.requests.connections.connection cimport (
@@ -183,6 +185,17 @@ cdef class Connections:
             self.flush(c)
         unsent = 0 if is_dead(c) else output_waiting(c) + c.pushes.size
         return -1 if unsent > KEPT_BUFFER_BYTES and not self.has_room(c) else <int64_t>unsent
+
+    def charge_subscriptions(self, Client client not None, int64_t size):
+        """See `Frontend.charge_subscriptions`."""
+        cdef Connection* c = client.connection
+        if c == NULL:
+            return True
+        budget_add_subscriptions(&self.budget, c, size)
+        if size <= 0 or self.has_room(c) or c.share.subscription_bytes <= KEPT_BUFFER_BYTES:
+            return True
+        budget_add_subscriptions(&self.budget, c, -size)
+        return False
 
     def wake_up(self):
         """Make `fileno` readable, so that there is a tick."""

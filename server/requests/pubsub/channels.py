@@ -59,6 +59,7 @@ class Channels:
             for name in names:
                 self._router.subscribe((kind, name), -1)
             self._remove(client, kind, names)
+            self._pushes.release(client, names)
         client.subscribed = False
 
     def deliver(self, messages: Iterable[Publication]) -> None:
@@ -91,7 +92,9 @@ class Channels:
     def _subscribe(self, kind: int, client: Client, args: list[bytes]) -> object:
         for name in args[1:]:
             check_length(name, pattern=kind == PATTERN)
-        names = self._by_client.setdefault(client, ({}, {}, {}))
+        names = self._by_client.get(client, ({}, {}, {}))
+        self._pushes.reserve(client, {name for name in args[1:] if name not in names[kind]})
+        self._by_client[client] = names
         client.subscribed, replies = True, []
         for name in args[1:]:
             if name not in names[kind]:
@@ -113,6 +116,7 @@ class Channels:
                 removed.append(name)
                 self._router.subscribe((kind, name), -1)
             replies.append(_confirmation(client, "unsubscribe", kind, name, names))
+        self._pushes.release(client, removed)
 
         def finish() -> bytes:
             self._remove(client, kind, removed)

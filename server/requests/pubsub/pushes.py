@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.common.util.fair_shares import OnOveruse, host_of
 
 if TYPE_CHECKING:
@@ -15,6 +17,9 @@ if TYPE_CHECKING:
 __all__ = ["OutputLimit", "Pushes", "bulk", "push_header"]
 
 logger = logging.getLogger("everwrite.pubsub")
+
+# What CPython takes for a subscription or a tracked prefix, apart from its name.
+SUBSCRIPTION_BYTES: Final = 512
 
 
 class OutputLimit(NamedTuple):
@@ -35,6 +40,10 @@ def push_header(client: Client, count: int) -> bytes:
     return b">%d\r\n" % count if client.protocol == 3 else b"*%d\r\n" % count
 
 
+def _memory_of(names: Iterable[bytes]) -> int:
+    return sum(SUBSCRIPTION_BYTES + len(name) for name in names)
+
+
 class Pushes:
     """Sends pushes to the clients of `frontend`, which keeps them behind the replies that are under way."""
 
@@ -46,6 +55,16 @@ class Pushes:
         # Of clients with unsent output: the bytes pushed since they had none, and when that passed the soft limit.
         self._slow: dict[Client, tuple[int, float | None]] = {}
         self._sweep_at = 64
+
+    def reserve(self, client: Client, names: Iterable[bytes]) -> None:
+        """Count new subscriptions or prefixes among a client's buffers. Raises `CommandError` if there is no room."""
+        if not self._frontend.charge_subscriptions(client, _memory_of(names)):
+            self._on_overuse("subscriptions were refused for lack of memory", host_of(client.address))
+            raise CommandError("ERR the node's memory for subscriptions is used up; unsubscribe, or use another node")
+
+    def release(self, client: Client, names: Iterable[bytes]) -> None:
+        """Undo `reserve`."""
+        self._frontend.charge_subscriptions(client, -_memory_of(names))
 
     def send(self, client: Client, data: bytes) -> None:
         """Queue an encoded push; it leaves at the end of the tick."""

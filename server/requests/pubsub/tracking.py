@@ -135,6 +135,7 @@ class Tracking:
         if (tracker := self._trackers.pop(client, None)) is None:
             return
         self._subscribe(tracker, -1)
+        self._pushes.release(client, tracker.prefixes)
         self._item_bytes -= tracker.item_bytes
         tables = (self._table, tracker.keys), (self._prefixes, tracker.prefixes), (self._scripts, tracker.scripts)
         for table, names in tables:
@@ -328,15 +329,17 @@ class Tracking:
             raise CommandError(SYNTAX)
         before = self._trackers.get(client)
         _check_options(wanted, before)
+        prefixes = wanted.prefixes or [b""] if "bcast" in wanted.options else []
+        added = [prefix for prefix in prefixes if before is None or prefix not in before.prefixes]
+        self._pushes.reserve(client, added)
         tracker = self._trackers.setdefault(client, _Tracker(client))
         if before is not None:
             self._subscribe(tracker, -1)
         tracker.options, tracker.redirect, tracker.redirect_broken = wanted.options, wanted.redirect, False
         self._subscribe(tracker, 1)
-        for prefix in wanted.prefixes or [b""] if "bcast" in tracker.options else ():
-            if prefix not in tracker.prefixes:
-                tracker.prefixes.append(prefix)
-                self._prefixes.setdefault(prefix, set()).add(tracker)
+        for prefix in added:
+            tracker.prefixes.append(prefix)
+            self._prefixes.setdefault(prefix, set()).add(tracker)
         client.tracking = True
         return self._confirm(client, lambda: encode(OK))
 

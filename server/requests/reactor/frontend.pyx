@@ -424,6 +424,10 @@ cdef class Frontend:
         """
         return self.connections.push(client, data)
 
+    def charge_subscriptions(self, client, size):
+        """Count `size` bytes more, or fewer, among a client's buffers. False: there is no room, and nothing changed."""
+        return self.connections.charge_subscriptions(client, size)
+
     def close_client(self, uint64_t client_id):
         """Close a connection at once. False when there is none with this id."""
         return self.connections.close_client(client_id)

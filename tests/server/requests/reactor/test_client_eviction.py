@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from everwrite.server.requests.pubsub.pushes import SUBSCRIPTION_BYTES
 from tests.support import eventually
 from tests.support.serving import Peer, Serving, request, served
 
@@ -102,3 +103,28 @@ def test_a_long_pipeline_is_not_refused_for_stalled_clients(host: Serving):
         other.sock.settimeout(30)
         other.send(request("GET", key) * 500 + request("STRLEN", key) * 7000)
         assert [other.reply() for _ in range(7500)][500:] == [b":20000\r\n"] * 7000
+
+
+def subscribe(peer: Peer, command: str, number: int) -> bytes:
+    """Ask for a subscription of 4 KiB, and return the reply."""
+    return peer.ask(*command.split(), (b"%04d" % number).ljust(4096 - SUBSCRIPTION_BYTES))
+
+
+@pytest.mark.parametrize("command", ["SUBSCRIBE", "SSUBSCRIBE", "CLIENT TRACKING ON BCAST PREFIX"])
+def test_a_client_that_leaks_subscriptions_is_refused_and_then_gives_way(tmp_path: Path, command: str):
+    with served(tmp_path, buffer_bytes_max=MIB) as host, host.connect() as leaking, host.connect() as other:
+        replies = [subscribe(leaking, command, number) for number in range(300)]
+        assert 200 < sum(not reply.startswith(b"-") for reply in replies) < 256
+        assert replies[-1].startswith(b"-ERR the node's memory for subscriptions is used up")
+        assert not any(subscribe(other, command, number).startswith(b"-") for number in range(100))
+        assert [each.address for each in host.frontend.take_evicted()] == ["{}:{}".format(*leaking.sock.getsockname())]
+        assert other.ask("RESET") == b"+RESET\r\n"
+        eventually(lambda: count(host, "buffer_bytes") < MIB // 4)
+
+
+def test_subscriptions_count_once_and_only_while_they_last(tmp_path: Path):
+    with served(tmp_path, buffer_bytes_max=MIB) as host, host.connect() as peer:
+        for number in range(300):
+            for command in ("SUBSCRIBE", "SUBSCRIBE", "UNSUBSCRIBE", "UNSUBSCRIBE"):
+                assert subscribe(peer, command, number).startswith(b"*3")
+        eventually(lambda: count(host, "buffer_bytes") < MIB // 4)
