@@ -20,5 +20,6 @@ cdef class PartStore:
 
 
 cdef list part_slices(const uint8_t* data, size_t size, bint groups)
-# Make ready for a valid part, with a spool in the folder of `lsm`. Returns the state's bytes so far; 0 for a repeat.
-cdef int64_t expect_part(PartStore store, object scope, Slice body, Lsm lsm, int64_t now_ms) except -1
+# Make ready for a valid part, with a spool in the folder of `lsm` that holds up to `memory_max` bytes without a file.
+# Returns the state's bytes so far; 0 for a repeat.
+cdef int64_t expect_part(PartStore store, scope, Slice body, Lsm lsm, size_t memory_max, int64_t now_ms) except -1

@@ -132,7 +132,7 @@ def is_shared(scope):
     return scope is not None and not isinstance(scope, int)
 
 
-cdef int64_t expect_part(PartStore store, object scope, Slice body, Lsm lsm, int64_t now_ms) except -1:
+cdef int64_t expect_part(PartStore store, scope, Slice body, Lsm lsm, size_t memory_max, int64_t now_ms) except -1:
     cdef PartialState state, other
     cdef Change change
     cdef Buffer header
@@ -155,6 +155,7 @@ cdef int64_t expect_part(PartStore store, object scope, Slice body, Lsm lsm, int
             check(state.spool.append(buffer_slice(&header)))
         finally:
             buffer_free(&header)
+    state.spool.memory_max = memory_max
     # The newest last: what has waited longest is forgotten first.
     store.waiting.pop(named, None)
     store.waiting[named], state.touched_ms = state, now_ms

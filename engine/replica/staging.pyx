@@ -19,10 +19,13 @@ from everwrite.crdt.need import Prerequisite
 from everwrite.crdt.parts import is_shared
 from everwrite.errors import ClockDriftError, ProtocolError, ReadOnlyError, StorageError, shown_key
 from everwrite.storage import spool as spools
-from everwrite.util.resources import is_disk_full
+from everwrite.util.resources import default_bytes, is_disk_full
 
 KEPT_BYTES = 1 << 30
 """States in memory that were pulled, kept until the group that needs them can be applied; the oldest go first."""
+
+SPILL_BYTES = default_bytes(KEPT_BYTES // 2, 16)
+"""Once so many bytes are kept in memory, each further state that comes in parts goes to a file."""
 
 RESYNCS_OPEN = 64
 """Resyncs whose batches are remembered until their claim; the oldest are forgotten."""
@@ -262,9 +265,10 @@ cdef object _take_part(Staging staging, object scope, Slice part):
     cdef Keyspace keys = staging.keys
     keys.errors.check_usable()
     staging.set_aside_ms = keys.clock.now_ms()
-    size = expect_part(staging.parts, scope, part, keys.lsm, staging.set_aside_ms) + part.size
+    memory_max = spools.SPOOL_MEMORY_BYTES if staging.kept_bytes < SPILL_BYTES else 0
+    size = expect_part(staging.parts, scope, part, keys.lsm, memory_max, staging.set_aside_ms) + part.size
     try:
-        if size > spools.SPOOL_MEMORY_BYTES:
+        if size > memory_max:
             keys.errors.check(keys.log.guard.admit_growth(size, True))
         return staging.parts.take(scope, part)
     except StorageError as error:

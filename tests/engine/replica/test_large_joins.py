@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import closing, suppress
 from random import Random
 
@@ -14,11 +15,13 @@ from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.need import Joining, Need
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ProtocolError, ReadOnlyError, WrongTypeError
+from everwrite.fs.files import PosixFiles
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
 from everwrite.replica.digest_rebuild import rebuild
 from everwrite.replica.exchange import join_in_steps
 from everwrite.replica.ordered_writes import OrderedWrites
+from tests.support.compiled import patch_compiled
 from tests.support.kinds import SAMPLES
 from tests.support.sampling import seeds
 from tests.support.small_parts import use_small_parts
@@ -327,3 +330,37 @@ def test_a_finished_join_is_committed_without_room_for_a_second_copy(monkeypatch
         receiver.maintain()
         finish(receiver, batch, receiver.apply_batch(batch))
         assert len(receiver.map(KEY)) == 2000
+
+
+@pytest.mark.parametrize("on_disk", [False, True])
+def test_pulled_states_that_wait_for_their_transaction_go_to_files_beyond_a_limit(tmp_path, monkeypatch, on_disk):
+    def reopen():
+        return everwrite.open(path, "os", files=files, background=False, store_id=3, now_ms=NOW_MS)
+
+    patch_compiled(monkeypatch, "everwrite.storage.spool.SPOOL_MEMORY_BYTES", 100 * PART_BYTES)
+    patch_compiled(monkeypatch, "everwrite.replica.staging.SPILL_BYTES", 10 * PART_BYTES)
+    path, files = (tmp_path / "ap", PosixFiles()) if on_disk else ("/data", MemoryFiles())
+    us, eu, keys = store(1), store(2), [b"%d" % number for number in range(12)]
+    for key in keys:
+        us.set(key).add(*members(0, 100))
+    send_changes(us, eu)
+    with eu.batch() as transaction:
+        for key in keys:
+            transaction.set(key).discard(*members(7, 1))
+    eu.commit()
+    with reopen() as ap, closing(eu.open_stream({}, {eu.store_id})) as stream:
+        join_in_steps(ap)
+        for need in ap.needs(batch := stream.next_batch(), len(keys)):
+            for part in split_state(state := eu.key_state(need.namespace_key)):
+                ap.supply_state(need, part)
+        assert 0 < ap.statistics()["pulled_bytes_kept"] < 10 * PART_BYTES + len(state)
+        while (joining := ap.apply_batch(batch)) is not None:
+            joining.step()
+        ap.commit()
+        assert (ap.digest(), ap.statistics()["pulled_bytes_kept"]) == (eu.digest(), 0)
+        if on_disk:
+            path = shutil.copytree(path, tmp_path / "crashed")
+        else:
+            files = files.copy()
+    with reopen() as ap:
+        assert (ap.digest(), ap.digest_leaves()) == (eu.digest(), rebuild(ap))
