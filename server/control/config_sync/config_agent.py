@@ -439,7 +439,11 @@ class ConfigAgent:
     # -- how it is decided ------------------------------------------------------------------------
 
     def _changeable(self) -> bool:
-        return self._council.could_settle(self._reached(), self._former_voters())
+        # Of another region only the gateways are linked, so there one reachable node stands for all.
+        living = {f"{self._region}/{node}" for node in (self._node, *self._neighbours())}
+        local = [name for name in self.document.voters if region_of(name) == self._region]
+        absent = [name for name in local if name.rpartition("/")[0] not in living]
+        return self._council.could_settle(self._reached(), [*self._former_voters(), *absent])
 
     def _former_voters(self) -> list[str]:
         """The voters whose node has another store now, or has left its ring."""

@@ -7,7 +7,7 @@ import pytest
 
 import everwrite
 from everwrite.server.services.inspection import node_checks
-from tests.cluster.problems.site import NAMES, clears
+from tests.cluster.problems.site import NAMES, SECONDS, clears
 from tests.support import eventually
 
 REGION = "eu-0", "eu-1", "eu-2"
@@ -78,6 +78,15 @@ def test_a_failed_region(site):
 def test_a_lost_majority_of_regions(site):
     site.build(*REGIONS).stop("eu-0", "us-0")
     site.solve("configuration", "too few of its voters")
+
+
+@pytest.mark.soak
+def test_a_lone_region_without_its_majority_cannot_change_the_configuration(site):
+    site.build(*REGION).must("config", "set", "regions.eu.weight=0.5")
+    site.stop("eu-1", "eu-2")
+    assert site.see("configuration", "too few of its voters")["advice"].startswith("start eu-1, eu-2")
+    site.start("eu-1")
+    eventually(lambda: not site.named("configuration"), seconds=SECONDS)
 
 
 @pytest.mark.soak

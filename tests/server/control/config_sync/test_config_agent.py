@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Self
 
@@ -258,6 +259,19 @@ def test_it_is_made_by_itself_once_everybody_is_there() -> None:
         world.away = {"ap/a"}
         assert (await world.agents["eu/b"].change(Wish(leader="eu"))).leader == "eu"
         assert (await world.agents["eu/b"].change(weight(0))).version == 1
+
+    World().run(main)
+
+
+@pytest.mark.parametrize(("away", "changeable"), [({"us/e"}, 1), ({"ap/a"}, 1), ({"ap/a", "us/e"}, 0)])
+def test_a_node_does_not_count_on_its_own_region_without_a_majority_there(away: set[str], changeable: int) -> None:
+    async def main(world: World) -> None:
+        await world.agents["us/d"].change(weight(1))
+        await trio.sleep(1)
+        world.away = away
+        assert world.agents["us/d"].statistics()["configuration_changeable"] == changeable
+        with nullcontext() if changeable else pytest.raises(WriteTimeout):
+            await world.agents["us/d"].change(weight(2))
 
     World().run(main)
 
