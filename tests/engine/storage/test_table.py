@@ -18,6 +18,7 @@ from everwrite.storage.manifest import TableDamage
 from everwrite.storage.table_verify import readable_entries, table_flushes, verify_table
 from everwrite.util.checksum import checksum
 from tests.support.compiled import patch_compiled
+from tests.support.mappings import require_nonblocking_reads
 from tests.support.sampling import sized
 
 TABLE = "lsm/0000000000000001.table"
@@ -402,6 +403,7 @@ def test_verification_holds_the_index_against_the_entries() -> None:
 
 
 def test_a_cache_with_room_for_the_table_fills_with_few_misses(tmp_path) -> None:
+    require_nonblocking_reads(tmp_path)
     entries = random_entries(20_000, 21)
     lsm = Lsm(PosixFiles(), tmp_path, mapped_reads=False)
     for key, value in entries.items():
@@ -412,10 +414,6 @@ def test_a_cache_with_room_for_the_table_fills_with_few_misses(tmp_path) -> None
     (table,) = tmp_path.glob("*.table")
     with table.open("rb") as file:
         file.read()
-        try:
-            os.preadv(file.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT)
-        except (OSError, AttributeError):
-            pytest.skip("the file system or this build of Python cannot read without waiting")
     misses = {}
     for limit in (1 << 30, table.stat().st_size // 2):
         lsm = Lsm(PosixFiles(), tmp_path, block_cache_bytes=limit, mapped_reads=False)

@@ -37,6 +37,7 @@ from everwrite.server.replication.replicator.replication import Replicator
 from everwrite.server.replication.replicator.transport import HANDSHAKES_MAX, Transport
 from tests.support import eventually_async, free_port
 from tests.support.fake_store import FakeStore
+from tests.support.mappings import require_nonblocking_reads
 
 SETTINGS = ReplicationSettings(
     heartbeat_interval=0.2, dead_after=2.0, backoff_min=0.02, backoff_max=0.2, dial_timeout=2.0, report_interval=0.2
@@ -215,6 +216,7 @@ def test_a_batch_that_is_with_the_decoder_outlives_its_connection(authority, tmp
 
 
 def test_after_one_disk_read_batches_wait_for_their_blocks_off_the_loop(authority: Path, tmp_path: Path) -> None:
+    require_nonblocking_reads(tmp_path)
     blocking_reads = polls = 0
 
     def slow_disk(call: str, _size: int) -> int | None:
