@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 from pyroaring import BitMap
 
-__all__ = ["Array", "Column", "bitmap_of", "ids_in", "slices_of"]
+__all__ = ["DOCS_PER_STEP", "Array", "Column", "bitmap_of", "ids_in", "slices_of"]
 
 Array = NDArray[Any]
 DOCS_PER_STEP: Final = 32768

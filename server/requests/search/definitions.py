@@ -14,7 +14,10 @@ from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.requests.search.tokens import fold_case
 from everwrite.server.requests.search.words import Words, unsupported
 
-__all__ = ["EF_MAX", "EF_RUNTIME", "WEIGHT_MAX", "Definition", "Field", "json_path", "parse_definition"]
+__all__ = [
+    "DEFINITION_BYTES_MAX", "EF_MAX", "EF_RUNTIME", "WEIGHT_MAX", "Definition", "Field", "json_path",
+    "parse_definition",
+]  # fmt: skip
 
 FIELDS_MAX: Final = 1024
 PREFIXES_MAX: Final = 64

@@ -151,7 +151,7 @@ def read_hash(Store store not None, bytes key not None, list fields not None):
 
 cdef inline Py_ssize_t _loaded(Py_ssize_t size, Slice value) except -1:
     if (size := size + LOADED_FIELD_BYTES + value.size) > LOADED_BYTES_MAX:
-        raise TooLargeError("the fields of a hash are too many or too large to load")
+        raise TooLargeError("the fields of a hash are too many or too large to load: name fewer fields")
     return size
 
 

@@ -31,6 +31,7 @@ __all__ = ["Execution", "Subset"]
 # The arguments of `Index.subset`.
 Subset = tuple[Hashable, Callable[[bytes], bool]]
 _RANKED_BYTES: Final = 128
+_MIRRORED_VALUES_PER_STEP: Final = 2048
 
 
 class Execution:
@@ -102,6 +103,17 @@ class Execution:
                 hit.fields[TIE_BREAK] = hit.key
             return Partial(self._entry.record, len(docs) - gone, state=[hit.fields for hit in hits])
         collector = collector_of(stage, self._memory)
+        if (sources := self._plan.mirrored) is not None:
+            mirrors = {name: self._index.mirrors[source] for name, source in sources.items()}
+            mirrored = docs.difference(BitMap(), *[each.unmirrored for each in mirrors.values()])
+            docs = docs - mirrored
+            for batch in batches(mirrored, _MIRRORED_VALUES_PER_STEP // (len(mirrors) + 4) + 1):
+                rows: dict[int, Row] = {doc: {} for doc in batch}
+                for name, mirror in mirrors.items():
+                    for row, value in zip(rows.values(), mirror.values_of(batch), strict=True):
+                        row[name] = value
+                scores = (yield from self._scores(batch)) if self._options.with_scores else {}
+                yield from feed(collector, [*self._with_computed(rows, scores).values()], self._memory)
         for batch in batches(docs):
             scores = (yield from self._scores(batch)) if self._options.with_scores else {}
             while batch:
@@ -203,12 +215,15 @@ class Execution:
             for row in rows.values():
                 if (number := as_number(row.get(name))) is not None:
                     row[name] = number
-        for source, name in reversed(plan.computed):
+        return self._with_computed(rows, scores), len(loaded)
+
+    def _with_computed(self, rows: dict[int, Row], scores: dict[int, float]) -> dict[int, Row]:
+        for source, name in reversed(self._plan.computed):
             values: Mapping[int, object] = scores if source == SCORE else self._matcher.distances.get(source, {})
             if source == KEY:
-                values = {doc: index.keys[doc] for doc in rows}
+                values = {doc: self._index.keys[doc] for doc in rows}
             rows = {doc: {name: values[doc], **row} if doc in values else row for doc, row in rows.items()}
-        return rows, len(loaded)
+        return rows
 
     def _still_matches(self, doc: int, values: Values) -> Steps[bool]:
         if self._index.holds(doc, values):

@@ -20,6 +20,9 @@ __all__ = ["Expression"]
 
 TOKENS_MAX: Final = 4096
 DEPTH_MAX: Final = 64
+# A row is evaluated in one step, and each token may process its longest text. Short expressions are not checked.
+WORK_BYTES_MAX: Final = 256 << 20
+_UNCHECKED_TOKENS: Final = 16
 
 _Evaluate = Callable[[Row], Any]
 _TOKEN: Final = re.compile(
@@ -92,6 +95,8 @@ _OPERATORS: Final[dict[bytes, tuple[int, Callable[..., Any]]]] = {
     b"*": (5, _numeric(operator.mul)), b"/": (5, _numeric(operator.truediv)), b"%": (5, _numeric(math.fmod)),
     b"^": (6, _ieee(np.power)),
 }  # fmt: skip
+# The truth of a left operand that leaves the right one unevaluated.
+_DECIDED_BY: Final = {b"||": True, b"&&": False}
 _PREFIXES: Final[dict[bytes, Callable[..., Any]]] = {
     b"!": lambda value: float(not value), b"-": _numeric(operator.neg), b"+": _numeric(operator.pos),
 }  # fmt: skip
@@ -119,8 +124,20 @@ class Expression:
         if len(self._tokens) > TOKENS_MAX:
             raise CommandError(f"ERR an expression may have {TOKENS_MAX} tokens")
         self.names: list[bytes] = []
-        self.evaluate = self._chain(1, 0)
+        self._longest_constant, tokens = 0, len(self._tokens)
+        evaluate = self._chain(1, 0)
         self._expect(b"")
+        self.evaluate = evaluate if tokens <= _UNCHECKED_TOKENS else self._bounded(evaluate, WORK_BYTES_MAX // tokens)
+
+    def _bounded(self, evaluate: _Evaluate, most: int) -> _Evaluate:
+        names = set(self.names)
+
+        def checked(row: Row) -> Any:
+            if self._longest_constant > most or any(type(x) is bytes and len(x) > most for x in map(row.get, names)):
+                raise CommandError(f"ERR an expression of this length may use texts of {most} bytes: shorten it")
+            return evaluate(row)
+
+        return checked
 
     def _fail(self, token: bytes) -> NoReturn:
         place = f"near '{shown(token)}'" if token else "at its end"
@@ -135,12 +152,12 @@ class Expression:
         first, rest = self._operand(depth + 1), []
         while (symbol := self._tokens[-1]) in _OPERATORS and _OPERATORS[symbol][0] >= least:
             precedence, function = _OPERATORS[self._tokens.pop()]
-            rest.append((function, self._chain(precedence + (symbol != b"^"), depth + 1)))
+            rest.append((function, self._chain(precedence + (symbol != b"^"), depth + 1), _DECIDED_BY.get(symbol)))
 
         def evaluate(row: Row) -> Any:
             value = first(row)
-            for function, operand in rest:
-                value = function(value, operand(row))
+            for function, operand, decided_by in rest:
+                value = function(value, None if bool(value) is decided_by else operand(row))
             return value
 
         return evaluate if rest else first
@@ -168,6 +185,8 @@ class Expression:
             constant = None
         elif (constant := unescape(token[1:-1]) if _STRING.fullmatch(token) else as_number(token)) is None:
             self._fail(token)
+        if isinstance(constant, bytes):
+            self._longest_constant = max(self._longest_constant, len(constant))
         return lambda _row: constant
 
     def _call(self, name: bytes, depth: int) -> _Evaluate:
@@ -178,4 +197,6 @@ class Expression:
             self._expect(b"," if position else b"(")
             arguments.append(self._chain(1, depth))
         self._expect(b")")
+        if name.lower() == b"case":  # it selects among the closures, so that only one branch runs
+            return lambda row: function(arguments[0](row), *arguments[1:])(row)
         return lambda row: function(*[each(row) for each in arguments])

@@ -2,6 +2,9 @@
 
 `parse` takes a hash's value (bytes) or the matches of a JSON path (a list), and raises ValueError if they do not suit
 the type. `put` takes its result, or None for no value.
+
+A field of the `MIRRORED_TYPES` can stand in for the store: `values_of` gives the stored values of all documents but the
+`unmirrored` ones, such as those with an array, or with a tag that was split or case-folded.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import numpy as np
 import Stemmer
 from pyroaring import BitMap
 
-from everwrite.server.requests.search.columns import Array, Column, bitmap_of, ids_in, slices_of
+from everwrite.server.requests.search.columns import DOCS_PER_STEP, Array, Column, bitmap_of, ids_in, slices_of
 from everwrite.server.requests.search.containers import untracked_list
 from everwrite.server.requests.search.definitions import Definition, Field
 from everwrite.server.requests.search.steps import Steps
@@ -24,16 +27,23 @@ from everwrite.server.requests.search.tokens import fold_case, words_of
 from everwrite.server.requests.search.vectors import Vectors, parse_vector
 from everwrite.server.requests.search.words import number_in
 
-__all__ = ["FieldIndex", "NumberField", "Raw", "TermField", "VectorField", "field_index", "meters_between"]
+__all__ = [
+    "MIRRORED_TYPES", "FieldIndex", "NumberField", "Raw", "TermField", "VectorField", "field_index", "meters_between",
+]  # fmt: skip
 
 Raw = bytes | list[Any]
 EARTH_RADIUS_METERS: Final = 6372797.560856  # as in GEODIST
 STEMMED_BYTES_MAX: Final = 64
+MIRRORED_TYPES: Final = ("TAG", "NUMERIC")
 _ENTRY_BYTES: Final = 56
 
 
 def _scalars(matches: list[Any]) -> list[Any]:
     return [item for each in matches for item in (each if isinstance(each, list) else (each,)) if item is not None]
+
+
+def _is_scalar(raw: Raw) -> bool:
+    return isinstance(raw, bytes) or (len(raw) == 1 and type(raw[0]) in (str, int, float))
 
 
 def _strings(raw: Raw, *, booleans: bool = False) -> list[bytes]:
@@ -60,7 +70,7 @@ class TermField:
         stems = field.type == "TEXT" and b"NOSTEM" not in field.flags
         self.terms = Terms(partial(_stem, Stemmer.Stemmer(definition.language, 0).stemWord) if stems else None)
         self.sort_keys: list[bytes | None] | None = untracked_list() if b"SORTABLE" in field.flags else None
-        self._sort_bytes = 0
+        self._sort_bytes, self.unmirrored = 0, BitMap()
 
     @property
     def size_bytes(self) -> int:
@@ -104,6 +114,14 @@ class TermField:
                 self.sort_keys[doc] = key = value[1] if b"UNF" in self.field.flags else fold_case(value[1])
                 self._sort_bytes += _ENTRY_BYTES + len(key)
 
+    def mirrors(self, raw: Raw, value: tuple[list[bytes | None], bytes] | None) -> bool:
+        """Whether `values_of` will give `raw`, which was parsed as `value`."""
+        return value is not None and value[0] == [value[1]] and _is_scalar(raw)
+
+    def values_of(self, docs: list[int]) -> list[Any]:
+        """The tag of each document, or None."""
+        return self.terms.first_terms(docs)
+
 
 def _point(text: bytes) -> complex:
     match [number_in(part) for part in text.replace(b",", b" ").split(None, 2)]:
@@ -125,7 +143,7 @@ class NumberField:
     """NUMERIC, or GEO with points as complex numbers. `first` has each document's first value, or NaN."""
 
     def __init__(self, field: Field) -> None:
-        self.field, self.present = field, BitMap()
+        self.field, self.present, self.unmirrored = field, BitMap(), BitMap()
         self.first = Column(np.complex128 if field.type == "GEO" else np.float64, math.nan)
         self._further: list[bytes] = untracked_list()
         self._has_further, self._further_bytes = BitMap(), 0
@@ -164,13 +182,29 @@ class NumberField:
             self._further_bytes += _ENTRY_BYTES + len(packed)
             self._has_further.add(doc)
 
+    def mirrors(self, raw: Raw, _value: object) -> bool:
+        """Whether `values_of` will give `raw`."""
+        return _is_scalar(raw)
+
+    def values_of(self, docs: list[int]) -> list[Any]:
+        """The first number of each document, or None."""
+        return [None if math.isnan(each) else each for each in self.first.values.take(docs).tolist()]
+
     def select(self, docs: BitMap, test: Callable[[Array], Array]) -> Steps[BitMap]:
         """Those of `docs` with a value that passes a vectorized test."""
         found = BitMap()
-        for some in slices_of(docs):
-            ids = ids_in(some)
-            found |= bitmap_of(ids.compress(test(self.first.values.take(ids))))
-            yield None
+        if docs and 2 * len(docs) > (end := docs.max() + 1):
+            # Testing the whole column is cheaper than gathering most of it.
+            for start in range(0, end, DOCS_PER_STEP):
+                passed = np.flatnonzero(test(self.first.values[start : min(start + DOCS_PER_STEP, end)]))
+                found |= bitmap_of((passed + start).astype(np.uint32))
+                yield None
+            found &= docs
+        else:
+            for some in slices_of(docs):
+                ids = ids_in(some)
+                found |= bitmap_of(ids.compress(test(self.first.values.take(ids))))
+                yield None
         for doc in (docs & self._has_further) - found if self._further else ():
             if test(np.frombuffer(self._further[doc], self.first.values.dtype)).any():
                 found.add(doc)

@@ -19,7 +19,14 @@ from everwrite.server.commands.resp.arguments import shown
 from everwrite.server.requests.search.columns import Column, slices_of
 from everwrite.server.requests.search.containers import SplitDict, untracked_list
 from everwrite.server.requests.search.definitions import Definition
-from everwrite.server.requests.search.fields import NumberField, Raw, TermField, VectorField, field_index
+from everwrite.server.requests.search.fields import (
+    MIRRORED_TYPES,
+    NumberField,
+    Raw,
+    TermField,
+    VectorField,
+    field_index,
+)
 from everwrite.server.requests.search.steps import WAIT, Steps
 
 __all__ = ["Index", "Values"]
@@ -56,6 +63,7 @@ class Index:
         self.terms = {name: each for name, each in self.fields.items() if isinstance(each, TermField)}
         self.numbers = {name: each for name, each in self.fields.items() if isinstance(each, NumberField)}
         self.vectors = {name: each for name, each in self.fields.items() if isinstance(each, VectorField)}
+        self.mirrors = {name: x for name, x in (self.terms | self.numbers).items() if x.field.type in MIRRORED_TYPES}
         self.keys: list[bytes] = untracked_list()
         self.ids = SplitDict()
         self.live, self.failed, self._free = BitMap(), BitMap(), BitMap()
@@ -155,6 +163,9 @@ class Index:
                 failure = f"field '{shown(each.field.name)}': {error}"
                 break
             each.put(doc, parsed)
+            if (mirror := self.mirrors.get(each.field.name)) is not None:
+                is_mirrored = raw is None or mirror.mirrors(raw, parsed)
+                (mirror.unmirrored.discard if is_mirrored else mirror.unmirrored.add)(doc)
             if each.field.type == "TEXT" and parsed is not None:
                 length += each.field.weight * len(parsed[0])
         if failure:

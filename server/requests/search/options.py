@@ -10,6 +10,7 @@ from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.requests.search import query as q
 from everwrite.server.requests.search.definitions import Definition
 from everwrite.server.requests.search.expressions import Expression
+from everwrite.server.requests.search.fields import MIRRORED_TYPES
 from everwrite.server.requests.search.pipeline import Stage
 from everwrite.server.requests.search.query_parser import QueryParser, indexed_field, range_of
 from everwrite.server.requests.search.reducers import parse_reducer
@@ -24,6 +25,7 @@ DEFAULT_COUNT: Final = 10
 ARGUMENTS_MAX: Final = 16384
 FIELDS_MAX: Final = 1024
 PIPELINE_STEPS_MAX: Final = 128
+PROPERTIES_MAX: Final = 32
 EXPRESSION_BYTES_MAX: Final = 64 << 10
 TIMEOUT_MS_MAX: Final = 60_000
 _COUNT_MAX: Final = (1 << 63) - 1
@@ -150,20 +152,32 @@ def _aggregate_option(options: Options, option: bytes, words: Words) -> None:
             keys, order = words.group(), []
             while keys:
                 order.append((keys.take().removeprefix(b"@"), keys.accept(b"ASC", b"DESC") == b"DESC"))
-            count = words.integer(0, _COUNT_MAX) if words.accept(b"MAX") else 0
-            steps.append(Stage(order=order, count=count or DEFAULT_COUNT))
+            if len(order) > PROPERTIES_MAX:
+                raise CommandError(f"ERR SORTBY may have {PROPERTIES_MAX} properties")
+            if (stage := _last_ordering(steps)) is None or stage.order:
+                steps.append(stage := Stage(count=DEFAULT_COUNT))
+            stage.order = order
+            if words.accept(b"MAX") and (count := words.integer(0, _COUNT_MAX >> 1)):
+                stage.count = count
         case b"LIMIT":
-            if not (steps and isinstance(stage := steps[-1], Stage) and stage.group_by is None):
+            if (stage := _last_ordering(steps)) is None or (stage.has_limit and stage is not steps[-1]):
                 steps.append(stage := Stage())
             stage.offset, stage.count = words.integer(0, _COUNT_MAX >> 1), words.integer(0, _COUNT_MAX >> 1)
+            stage.has_limit = True
         case b"WITHCOUNT":
             pass
         case _:
             raise unsupported("option of FT.AGGREGATE", option)
 
 
+def _last_ordering(steps: Sequence[object]) -> Stage | None:
+    """As in Redis, SORTBY and LIMIT form one step in either order, unless GROUPBY separates them."""
+    stage = next((each for each in reversed(steps) if isinstance(each, Stage)), None)
+    return stage if stage is not None and stage.group_by is None else None
+
+
 def _grouping(words: Words) -> Stage:
-    stage = Stage(group_by=[name.removeprefix(b"@") for name in words.counted()])
+    stage = Stage(group_by=[name.removeprefix(b"@") for name in words.counted(PROPERTIES_MAX)])
     while words.accept(b"REDUCE"):
         function, arguments = words.option(), words.counted()
         reducer = parse_reducer(function, rest := Words(arguments, function))
@@ -182,6 +196,7 @@ class Plan:
         projection: The fields to load from the store.
         computed: (source, name) of the other fields of a result: distances, `SCORE` and `KEY`.
         numeric: The loaded fields that FT.AGGREGATE treats as numbers.
+        mirrored: By name, the source of each loaded field, if the first stage groups and may take all from the index.
     """
 
     query: q.Query
@@ -189,6 +204,7 @@ class Plan:
     computed: list[tuple[bytes, bytes]]
     numeric: list[bytes]
     stages: list[Stage]
+    mirrored: dict[bytes, bytes] | None
 
 
 def _query_of(options: Options, definition: Definition, cache: dict[object, q.Query]) -> q.Query:
@@ -213,19 +229,28 @@ def plan_of(options: Options, definition: Definition, cache: dict[object, q.Quer
     schema, special = definition.fields, (KEY, SCORE, *query.aliases)
     fields = [(alias, alias) for alias in query.aliases if options.whole or options.aggregates]
     fields += [(SCORE, SCORE)] * (options.aggregates and options.with_scores) + [*options.fields]
-    stages = _stages(options, definition, fields) if options.aggregates else []
+    operands: set[bytes] = set()
+    stages = _stages(options, definition, fields, operands) if options.aggregates else []
     if (sort_by := options.sort_by) is not None and sort_by not in query.aliases:
         if sort_by not in schema:
             raise _unknown_property(sort_by)
         fields += [(sort_by, sort_by)] * options.whole
     fields *= options.content
     loaded = [pair for pair in fields if pair[0] not in special]
+    whole = options.whole and options.content
+    is_mirrored = (
+        stages
+        and stages[0].group_by is not None
+        and not whole
+        and all(source in schema and schema[source].type in MIRRORED_TYPES for source, _ in loaded)
+    )
     return Plan(
         query,
-        Projection(definition, loaded, whole=options.whole and options.content, as_arrays=options.dialect > 2),
+        Projection(definition, loaded, whole=whole, as_arrays=options.dialect > 2, operands=operands),
         [pair for pair in fields if pair[0] in special],
         [name for source, name in loaded if stages and source in schema and schema[source].type == "NUMERIC"],
         stages,
+        {name: source for source, name in loaded} if is_mirrored else None,
     )
 
 
@@ -233,8 +258,10 @@ def _unknown_property(name: bytes) -> CommandError:
     return CommandError(f"Property `{shown(name)}` not loaded nor in schema")
 
 
-def _stages(options: Options, definition: Definition, fields: list[tuple[bytes, bytes]]) -> list[Stage]:
-    """Also adds to `fields` those of the schema that the pipeline uses without LOAD."""
+def _stages(
+    options: Options, definition: Definition, fields: list[tuple[bytes, bytes]], operands: set[bytes]
+) -> list[Stage]:
+    """Also adds to `operands` the names that the pipeline uses, and to `fields` those that it uses without LOAD."""
     if sum(len(step[1]) for step in options.steps if isinstance(step, tuple)) > EXPRESSION_BYTES_MAX:
         raise CommandError(f"ERR the expressions of a query may have {EXPRESSION_BYTES_MAX} bytes")
     known: set[bytes | None] = {name for _, name in fields}
@@ -242,10 +269,13 @@ def _stages(options: Options, definition: Definition, fields: list[tuple[bytes, 
     expressions: list[tuple[bytes | None, Expression]] = []
 
     def require(names: list[bytes]) -> None:
+        operands.update(names)
         for name in names:
             if name not in known:
                 if grouped or not (name in definition.fields or name == KEY or options.whole):
                     raise _unknown_property(name)
+                if len(fields) >= FIELDS_MAX:
+                    raise CommandError(f"ERR a query may name {FIELDS_MAX} fields to load")
                 known.add(name)
                 fields.append((name, name))
 
@@ -257,8 +287,7 @@ def _stages(options: Options, definition: Definition, fields: list[tuple[bytes, 
             continue
         step.expressions, expressions = expressions, []
         stages.append(step)
-        require([name for name, _ in step.order])
+        require(step.operands)
         if step.group_by is not None:
-            require(step.group_by + [name for each in step.reducers.values() for name in each.names])
             grouped, known = True, {*step.group_by, *step.reducers}
     return stages if stages and not expressions else [*stages, Stage(expressions)]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import Any
+from typing import Any, Final
 
 from everwrite.server.requests.search.expressions import Expression
 from everwrite.server.requests.search.groups import Groups
@@ -26,6 +26,9 @@ from everwrite.server.requests.search.values import TIE_BREAK, Row, order_of, si
 
 __all__ = ["Collector", "Grouping", "Ordering", "Stage", "collector_of", "feed", "numbered"]
 
+_STATES_PER_STEP: Final = 512
+_UNCOUNTED_OPERANDS: Final = 4
+
 
 @dataclass(slots=True)
 class Stage:
@@ -40,6 +43,13 @@ class Stage:
     order: list[tuple[bytes, bool]] = field(default_factory=list)
     offset: int = 0
     count: int = RESULTS_MAX + 1
+    has_limit: bool = False
+
+    @property
+    def operands(self) -> list[bytes]:
+        """The properties that it sorts by, groups by or reduces, once for each use."""
+        reduced = [name for each in self.reducers.values() for name in each.names]
+        return [*[name for name, _ in self.order], *(self.group_by or ()), *reduced]
 
 
 def numbered(rows: list[Row]) -> list[Row]:
@@ -109,6 +119,7 @@ class Grouping:
     def __init__(self, stage: Stage, memory: Allowance) -> None:
         self.stage, self._memory = stage, memory
         self._groups = Groups(stage.group_by or [], stage.reducers)
+        self._batch_size = _STATES_PER_STEP // (2 + len(stage.reducers))
 
     @property
     def total(self) -> int:
@@ -117,8 +128,9 @@ class Grouping:
 
     def add(self, rows: list[Row]) -> Steps[None]:
         """Take a batch of rows. Raises `CommandError` beyond the limits."""
-        self._memory.add(self._groups.add(rows))
-        yield None
+        for start in range(0, len(rows), self._batch_size):
+            self._memory.add(self._groups.add(rows[start : start + self._batch_size]))
+            yield None
 
     def export(self) -> Steps[list[Any]]:
         """Its state, for `merge`."""
@@ -130,14 +142,14 @@ class Grouping:
 
     def merge(self, exported: list[Any], _total: int) -> Steps[None]:
         """Take over another shard's state."""
-        for some in batches(exported):
+        for some in batches(exported, self._batch_size):
             self._memory.add(sum([self._groups.merge(tuple(key), states) for key, states in some]))
             yield None
 
     def rows(self) -> Steps[list[Row]]:
         """The result."""
         rows = []
-        for some in batches(self._groups.states.items()):
+        for some in batches(self._groups.states.items(), self._batch_size):
             rows += self._groups.rows(some)
             yield None
         return rows
@@ -160,12 +172,18 @@ def feed(collector: Collector, rows: list[Row], memory: Allowance) -> Steps[None
             value = expression.evaluate(row)
             if name is not None:
                 row[name] = value
-                if type(value) is bytes:
-                    computed_bytes += len(value)
-                    memory.add(len(value))
+                if type(value) is not float:
+                    computed_bytes += (size := size_of(value))
+                    memory.add(size)
             if name is not None or value:
                 kept.append(row)
             yield None
         rows = kept
+    # A collector may copy a value for each use, in one step and before it counts the copies.
+    if len(operands := collector.stage.operands) > _UNCOUNTED_OPERANDS:
+        for name in operands:
+            computed_bytes += (size := size_of([row.get(name) for row in rows]))
+            memory.add(size)
+            yield None
     memory.add(-computed_bytes)  # the collector counts what it keeps
     yield from collector.add(rows)

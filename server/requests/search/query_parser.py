@@ -242,7 +242,7 @@ class QueryParser:
         if found := self._match(_QUOTED):
             words = words_of(found[1], self._definition.stop_words) if found[1] else [b""]
             self._count(len(words))
-            return q.Phrase(self._fields, tuple(words)) if words else None
+            return q.Phrase(self._fields, tuple(words)) if words else q.NOTHING
         if found := self._match(_WILDCARD):
             return q.Text(self._fields, self._wildcard(fold_case(self._pattern_text(found[1]))))
         if not (found := self._match(_WORD)):
@@ -294,8 +294,10 @@ class QueryParser:
             return self._tags(indexed_field(self._definition, names[0], "TAG"))
         if len(names) == 1 and self._peek() == b"[":
             return self._bracketed(names[0])
-        outer, self._fields = self._fields, self._text_fields(names)
-        node = self._union() if self._legacy else self._operand()
+        start, outer, self._fields = self._at, self._fields, self._text_fields(names)
+        if (node := self._union() if self._legacy else self._operand()) is q.EVERYTHING:
+            self._at = start
+            self._fail("a word or a pattern; -ismissing(@field) finds any value")
         self._fields = outer
         return node
 

@@ -32,12 +32,12 @@ UNCOMMITTED: Final = (
 Work = Callable[[Allowance], Steps[bytes]]
 
 
-def reply_for(error: Exception) -> bytes:
-    """The encoded reply for what a search command has raised."""
+def reply_for(error: Exception, *, writes: bool) -> bytes:
+    """The encoded reply for what a search command has raised, which `writes` or only reads."""
     if isinstance(error, CommandError):
         return encode(error.reply)
     if isinstance(error, EverwriteError):
-        return error_reply(error)
+        return error_reply(error, writes=writes)
     logger.error("a search command failed [event=internal]", exc_info=error)
     return encode(Error("ERR internal error: see the node's log"))
 
@@ -113,6 +113,6 @@ class Scheduler:
         except StopIteration as end:
             reply = end.value
         except Exception as error:  # it becomes the reply
-            reply = reply_for(error)
+            reply = reply_for(error, writes=False)
         job.memory.add(-job.memory.used)
         return reply

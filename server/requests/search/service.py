@@ -129,7 +129,7 @@ class Search:
         try:
             reply = await task()
         except Exception as error:  # it becomes the reply
-            reply = reply_for(error)
+            reply = reply_for(error, writes=True)
         if reply is not None:
             self._host.frontend.reply(client_id, reply)
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.bindings.json_access import Documents
 from everwrite.crdt.database_keys import client_key, database_of, database_prefix, reserved_range_end
 from everwrite.crdt.json_text import dump_json
 from everwrite.errors import JsonError, TooLargeError
+from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import format_float
-from everwrite.server.requests.search.definitions import Definition, json_path
+from everwrite.server.requests.search.definitions import DEFINITION_BYTES_MAX, Definition, json_path
 from everwrite.server.requests.search.documents import json_expiry, json_text, key_page, load_hashes, read_hash
 from everwrite.server.requests.search.values import size_of
 
@@ -32,20 +33,31 @@ class Projection:
     """The fields to load, from pairs of a source and the name in the result. Raises `CommandError` for a bad path.
 
     A source is a field of the schema, any field of a hash, or a JSON path. `whole`: also load the whole document.
-    With `as_arrays` (dialect 3), a path gives the JSON array of all its matches.
+    With `as_arrays` (dialect 3), a path gives the JSON array of all its matches. One that is named among the
+    `operands` of a pipeline always gives its first match, and a number as a float.
     """
 
     def __init__(
-        self, definition: Definition, pairs: Iterable[tuple[bytes, bytes]], *, whole: bool, as_arrays: bool = False
+        self,
+        definition: Definition,
+        pairs: Iterable[tuple[bytes, bytes]],
+        *,
+        whole: bool,
+        as_arrays: bool = False,
+        operands: Collection[bytes] = (),
     ) -> None:
-        self.whole, self.as_arrays, fields = whole, as_arrays, definition.fields
+        self.whole, self.as_arrays, self.operands, fields = whole, as_arrays, operands, definition.fields
         sources = {
             name: fields[source].identifier if source in fields else source
             for source, name in pairs
             if not definition.json or source in fields or source.startswith(b"$")
         }
         self.names, self.identifiers = list(sources), list(sources.values())
-        self.paths = [json_path(each) for each in self.identifiers] if definition.json else []
+        self.paths: list[Path] = []
+        if definition.json:
+            if sum(map(len, self.identifiers)) > DEFINITION_BYTES_MAX:
+                raise CommandError(f"ERR the JSON paths of a query may have {DEFINITION_BYTES_MAX} bytes")
+            self.paths = [json_path(each) for each in self.identifiers]
 
 
 def _json_scalar(value: object) -> bytes | None:
@@ -106,7 +118,8 @@ class Source:
             stored = [stored_key(database, key) for key in keys]
             return load_hashes(self.store, stored, projection.identifiers, projection.names, projection.whole)
         rows, size = [], 0
-        for key in keys:
+        # Other paths may visit a whole document, however little they select.
+        for key in keys if all(each.is_static for each in projection.paths) else keys[:1]:
             exists = json_expiry(self.store, name := stored_key(database, key)) is not None
             rows.append(self._load_json(name, projection) if exists else None)
             if (size := size + size_of(rows[-1]) + _PATH_BYTES * len(projection.paths)) >= _JSON_BYTES_PER_STEP:
@@ -117,7 +130,11 @@ class Source:
         fields: dict[bytes, Any] = {}
         if projection.names:
             for name, matches in zip(projection.names, self._matches(stored, projection.paths), strict=True):
-                if matches:
+                if not matches:
+                    continue
+                if name in projection.operands:
+                    fields[name] = float(first) if isinstance(first := matches[0], int | float) else _json_scalar(first)
+                else:
                     fields[name] = dump_json(matches) if projection.as_arrays else _json_scalar(matches[0])
         if projection.whole:
             if (text := json_text(self.store, stored)) is None:

@@ -7,16 +7,15 @@ postings to remove, so a term is gone with its last document.
 cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize
 from cpython.list cimport PyList_GET_ITEM
-from libc.stdint cimport uint32_t, uint64_t
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp
 
-from everwrite.server.commands.resp.glob cimport glob_match
 from everwrite.server.requests.search.containers cimport SplitDict, untracked_list
-from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.prefetch cimport prefetch_line
 
 from array import array
 
+from everwrite.errors import TooLargeError
 from everwrite.server.common.util.lazy_module import LazyModule
 
 __all__ = ["FUZZY_LENGTH_MAX", "Terms"]
@@ -28,6 +27,7 @@ cdef enum:
     FUZZY_CHARACTERS = 64
     PREFETCHED = 8              # documents
     WORK_PER_STEP = 200_000     # comparisons
+    WORK_PER_TERM_MAX = 1 << 24
     # Estimates of what the objects take beside their content.
     TERM_BYTES = 150
     BITMAP_BYTES = 220
@@ -55,6 +55,34 @@ cdef bint _within_distance(str word, str term, int most) except -1:
         if least > most:
             return False
     return row[size] <= most
+
+
+cdef Py_ssize_t _match_wildcards(
+    const uint8_t* pattern, Py_ssize_t pattern_size, const uint8_t* term, Py_ssize_t size, bint* matches
+) noexcept nogil:
+    """Returns the work done, and gives up beyond `WORK_PER_TERM_MAX`. Unlike in a key pattern, `?` is a character."""
+    cdef Py_ssize_t p = 0, t = 0, star = 0, resume = 0, work = 0, escaped
+    while t < size and not (star and star == pattern_size) and work <= WORK_PER_TERM_MAX:
+        work += 1
+        escaped = p + 1 < pattern_size and pattern[p] == c'\\'
+        if p < pattern_size and pattern[p] == c'*':
+            p += 1
+            star, resume = p, t
+        elif p < pattern_size and pattern[p] == c'?':
+            p, t = p + 1, t + 1
+            while t < size and term[t] & 0xC0 == 0x80:
+                t, work = t + 1, work + 1
+        elif p < pattern_size and pattern[p + escaped] == term[t]:
+            p, t = p + 1 + escaped, t + 1
+        elif star:
+            resume += 1
+            p, t = star, resume
+        else:
+            break
+    while t == size and p < pattern_size and pattern[p] == c'*':
+        p += 1
+    matches[0] = p == pattern_size and (t == size or (star and star == pattern_size))
+    return work
 
 
 cdef inline const uint32_t* _ids_in(bytes packed) noexcept:
@@ -207,24 +235,39 @@ cdef class Terms:
             found.add(term)
         return sorted(found)
 
+    def first_terms(self, list docs not None):
+        """The first term of each of these documents, or None."""
+        cdef list found = []
+        cdef bytes packed
+        cdef Py_ssize_t doc
+        for doc in docs:
+            packed = self.sequences[doc] if doc < len(self.sequences) else None
+            found.append(self.names[_ids_in(packed)[0]] if packed else None)
+        return found
+
     def expand(self, bytes text not None, int distance, Py_ssize_t start):
         """The ids from `start` on of terms within a Levenshtein `distance` of a word or, with 0, that match a glob.
 
-        Also returns the next start, or 0 at the end.
+        Also returns the next start, or 0 at the end. Raises `TooLargeError`.
         """
         cdef str word = text.decode("utf-8", "replace")
         cdef uint64_t work = 0
         cdef list found = []
         cdef bytes name
+        cdef bint matches = False
+        cdef Py_ssize_t spent
         while start < len(self.names) and work < WORK_PER_STEP:
             name = self.names[start]
             work += 64 if distance else 8
             if name is None or (distance and len(name) > 8 * FUZZY_CHARACTERS):
-                pass
-            elif (
-                _within_distance(word, name.decode("utf-8", "replace"), distance) if distance
-                else glob_match(bytes_slice(text), bytes_slice(name), &work)
-            ):
+                matches = False
+            elif distance:
+                matches = _within_distance(word, name.decode("utf-8", "replace"), distance)
+            elif (spent := _match_wildcards(text, len(text), name, len(name), &matches)) > WORK_PER_TERM_MAX:
+                raise TooLargeError(f"a wildcard pattern takes too long on a term of {len(name)} bytes: shorten it")
+            else:
+                work += spent
+            if matches:
                 found.append(start)
             start += 1
         return found, start if start < len(self.names) else 0
