@@ -24,7 +24,7 @@ from everwrite.server.requests.search.pipeline import Ordering, Stage, collector
 from everwrite.server.requests.search.ranking import Ranking
 from everwrite.server.requests.search.source import Projection
 from everwrite.server.requests.search.steps import RESULTS_MAX, Allowance, Steps, batches, too_many_results
-from everwrite.server.requests.search.values import TIE_BREAK, Row, as_number, size_of
+from everwrite.server.requests.search.values import TIE_BREAK, Row, as_number, rows_from, size_of
 
 __all__ = ["Execution", "Subset"]
 
@@ -108,10 +108,7 @@ class Execution:
             mirrored = docs.difference(BitMap(), *[each.unmirrored for each in mirrors.values()])
             docs = docs - mirrored
             for batch in batches(mirrored, _MIRRORED_VALUES_PER_STEP // (len(mirrors) + 4) + 1):
-                rows: dict[int, Row] = {doc: {} for doc in batch}
-                for name, mirror in mirrors.items():
-                    for row, value in zip(rows.values(), mirror.values_of(batch), strict=True):
-                        row[name] = value
+                rows = rows_from(batch, {name: each.values_of(batch) for name, each in mirrors.items()})
                 scores = (yield from self._scores(batch)) if self._options.with_scores else {}
                 yield from feed(collector, [*self._with_computed(rows, scores).values()], self._memory)
         for batch in batches(docs):

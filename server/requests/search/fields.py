@@ -187,8 +187,9 @@ class NumberField:
         return _is_scalar(raw)
 
     def values_of(self, docs: list[int]) -> list[Any]:
-        """The first number of each document, or None."""
-        return [None if math.isnan(each) else each for each in self.first.values.take(docs).tolist()]
+        """The first number of each document, or NaN."""
+        values: list[float] = self.first.values.take(docs).tolist()
+        return values
 
     def select(self, docs: BitMap, test: Callable[[Array], Array]) -> Steps[BitMap]:
         """Those of `docs` with a value that passes a vectorized test."""

@@ -1,9 +1,14 @@
+from collections.abc import Sequence
 from typing import Any, Self, final
 
 from everwrite.server.requests.search.reducers import Reducer
 from everwrite.server.requests.search.values import Row
 
-__all__ = ["Groups"]
+__all__ = ["Groups", "merge_moments", "moments_of", "number_of"]
+
+def number_of(name: bytes, row: Row) -> float | None: ...
+def moments_of(name: bytes, row: Row) -> tuple[int, float, float] | None: ...
+def merge_moments(one: Sequence[float], other: Sequence[float]) -> tuple[int, float, float]: ...
 
 @final
 class Groups:

@@ -1,14 +1,35 @@
-"""The table of a GROUPBY."""
+"""The table of a GROUPBY, and what its numeric reducers do for each row."""
 
 cimport cython
 
-from everwrite.server.requests.search.values cimport size_of
+from everwrite.server.requests.search.values cimport as_number, size_of
 
 from msgspec.msgpack import encode as encode_key
 
 from everwrite.server.requests.search.values import TIE_BREAK
 
-__all__ = ["Groups"]
+__all__ = ["Groups", "merge_moments", "moments_of", "number_of"]
+
+
+def number_of(bytes name, dict row not None):
+    """A property as a number, or None."""
+    return as_number(row.get(name))
+
+
+def moments_of(bytes name, dict row not None):
+    """The count, the sum and the sum of squared deviations of a property in one row; None if it is no number."""
+    return None if (number := as_number(row.get(name))) is None else (1, number, 0.0)
+
+
+@cython.cdivision(True)
+def merge_moments(one, other):
+    """Merge two results of `moments_of`, by the pairwise formula that avoids cancellation."""
+    cdef double count, total, squares, other_count, other_total, other_squares
+    count, total, squares = one
+    other_count, other_total, other_squares = other
+    cdef double gap = other_total / other_count - total / count
+    squares += other_squares + gap * gap * count * other_count / (count + other_count)
+    return one[0] + other[0], total + other_total, squares
 
 
 @cython.final

@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 import operator
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from everwrite.server.requests.search.values import Row, as_number, order_of
+from everwrite.server.requests.search.groups import merge_moments, moments_of, number_of
+from everwrite.server.requests.search.values import Row, order_of
 from everwrite.server.requests.search.words import Words, unsupported
 
 __all__ = ["Reducer", "parse_reducer"]
@@ -32,12 +34,6 @@ class Reducer(NamedTuple):
 _FOLDS: Final[dict[bytes, Callable[[Any, Any], Any]]] = {b"SUM": operator.add, b"MIN": min, b"MAX": max}
 
 
-def _merge_moments(one: tuple[int, float, float], other: tuple[int, float, float]) -> tuple[int, float, float]:
-    """Of a count, a sum and the sum of squared deviations, by the pairwise formula that avoids cancellation."""
-    count, gap = one[0] + other[0], other[1] / other[0] - one[1] / one[0]
-    return count, one[1] + other[1], one[2] + other[2] + gap * gap * one[0] * other[0] / count
-
-
 def _distinct(value: Any) -> dict[Any, None] | None:
     return None if value is None else dict.fromkeys(value if isinstance(value, list | tuple) else (value,))
 
@@ -52,18 +48,14 @@ def parse_reducer(function: bytes, words: Words) -> Reducer:
     if function == b"COUNT":
         return Reducer([], lambda _row: 1, operator.add)
     names = [name := words.take().removeprefix(b"@")]
-
-    def numbers(lift: Callable[[float], Any]) -> Callable[[Row], Any]:
-        return lambda row: None if (number := as_number(row.get(name))) is None else lift(number)
-
+    number, moments = partial(number_of, name), partial(moments_of, name)
     match function:
         case b"SUM" | b"MIN" | b"MAX":
-            return Reducer(names, numbers(float), _FOLDS[function])
+            return Reducer(names, number, _FOLDS[function])
         case b"AVG":
-            return Reducer(names, numbers(lambda x: (1, x, 0.0)), _merge_moments, lambda state: state[1] / state[0])
+            return Reducer(names, moments, merge_moments, lambda state: state[1] / state[0])
         case b"STDDEV":
-            lift = numbers(lambda x: (1, x, 0.0))
-            return Reducer(names, lift, _merge_moments, lambda state: math.sqrt(state[2] / max(state[0] - 1, 1)))
+            return Reducer(names, moments, merge_moments, lambda state: math.sqrt(state[2] / max(state[0] - 1, 1)))
         case b"COUNT_DISTINCT" | b"COUNT_DISTINCTISH":
             return Reducer(
                 names, lambda row: _distinct(row.get(name)), operator.ior, lambda s: float(len(s)), grows=True
@@ -72,7 +64,13 @@ def parse_reducer(function: bytes, words: Words) -> Reducer:
             return Reducer(names, lambda row: _distinct(row.get(name)), operator.ior, tuple, (), grows=True)
         case b"QUANTILE":
             part = words.number(0, 1)
-            return Reducer(names, numbers(lambda x: [x]), operator.iadd, lambda s: _quantile(s, part), grows=True)
+            return Reducer(
+                names,
+                lambda row: None if (x := number(row)) is None else [x],
+                operator.iadd,
+                lambda s: _quantile(s, part),
+                grows=True,
+            )
         case b"FIRST_VALUE":
             by = words.take().removeprefix(b"@") if words.accept(b"BY") else b""
             descending = words.accept(b"ASC", b"DESC") == b"DESC"

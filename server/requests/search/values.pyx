@@ -8,7 +8,7 @@ from typing import Any
 
 from everwrite.server.commands.resp.resp import parse_float
 
-__all__ = ["TIE_BREAK", "Row", "as_number", "as_text", "order_of", "size_of"]
+__all__ = ["TIE_BREAK", "Row", "as_number", "as_text", "order_of", "rows_from", "size_of"]
 
 Row = dict[Any, Any]
 # The hidden property by which equal rows are ordered, so that pages agree at all nodes. The others have bytes as names.
@@ -16,7 +16,7 @@ TIE_BREAK = 0
 cdef bytes _INVERTED = bytes(range(255, -1, -1))
 
 
-def as_number(value):
+cpdef as_number(value):
     """A number, or a text that spells one; otherwise None."""
     return value if type(value) is float else parse_float(value.strip()) if type(value) is bytes else None
 
@@ -41,6 +41,18 @@ def order_of(value, bint descending):
         # The terminator puts a text after those that begin with it.
         return 1, value.replace(b"\0", b"\0\1").translate(_INVERTED) + b"\xff\xff" if descending else value
     return 2, 0.0
+
+
+def rows_from(list docs not None, dict columns not None):
+    """The row of each document, from lists in the order of `docs`, by name. NaN stands for a missing value."""
+    cdef dict rows = {}, row
+    cdef Py_ssize_t at
+    for at, doc in enumerate(docs):
+        rows[doc] = row = {}
+        for name, column in columns.items():
+            value = column[at]
+            row[name] = None if type(value) is float and isnan(<double>value) else value
+    return rows
 
 
 cpdef Py_ssize_t size_of(value) except -1:
