@@ -31,19 +31,19 @@ def register(extension: dict[str, Any], module: str, docstring: str | None, defi
         imported: The names that it imports.
     """
     for name in defined.split():
-        _claim(extension.get(name), extension["__name__"], module)
+        _set_module(extension.get(name), extension["__name__"], module)
     namespace = {name: extension[name] for name in f"{defined} {imported}".split() if name in extension}
     if "__all__" in extension:
         namespace["__all__"] = extension.pop("__all__")
     _NAMESPACES[module] = namespace | {"__doc__": docstring, "__pyx_capi__": extension.get("__pyx_capi__", {})}
 
 
-def _claim(value: Any, extension: str, module: str) -> None:
+def _set_module(value: Any, extension: str, module: str) -> None:
     """Make a function, or a class and its methods, name the module that defines it."""
     if isinstance(value, type):
         for member in vars(value).values():
             if not isinstance(member, type):
-                _claim(getattr(member, "__func__", member), extension, module)
+                _set_module(getattr(member, "__func__", member), extension, module)
     if callable(value) and getattr(value, "__module__", None) == extension:
         value.__module__ = module
 

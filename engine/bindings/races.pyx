@@ -1,48 +1,49 @@
-"""The races that a store's joins have found; see keys/claims.pxd."""
+"""The races that a store's joins have found; see keys/assumptions.pxd."""
 
-from everwrite.keys.claims cimport ClaimKind, Claims
+from everwrite.keys.assumptions cimport AssumptionKind, Assumptions
 from everwrite.keys.order_checks cimport RACE_REPLACED, Effect
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, buffer_slice, get_slice, get_u64, get_u8, put_slice, reader_left, reader_of
 
 cdef dict RACE_KINDS = {
-    ClaimKind.CLAIM_POP: "pop", ClaimKind.CLAIM_NX: "nx", ClaimKind.CLAIM_ABSENT: "nx",
-    ClaimKind.CLAIM_PRESENT: "revive", ClaimKind.CLAIM_TAKE: "take", ClaimKind.CLAIM_UPDATE: "update",
-    ClaimKind.CLAIM_ID: "id", ClaimKind.CLAIM_TAIL: "tail", ClaimKind.CLAIM_DELETED: "take",
-    ClaimKind.CLAIM_TTL: "ttl", ClaimKind.CLAIM_HAS_TTL: "ttl", ClaimKind.CLAIM_TYPE: "type",
+    AssumptionKind.ASSUMED_POP: "pop", AssumptionKind.ASSUMED_NX: "nx", AssumptionKind.ASSUMED_ABSENT: "nx",
+    AssumptionKind.ASSUMED_PRESENT: "revive", AssumptionKind.ASSUMED_TAKE: "take",
+    AssumptionKind.ASSUMED_UPDATE: "update", AssumptionKind.ASSUMED_ID: "id",
+    AssumptionKind.ASSUMED_TAIL: "tail", AssumptionKind.ASSUMED_DELETED: "take",
+    AssumptionKind.ASSUMED_TTL: "ttl", AssumptionKind.ASSUMED_HAS_TTL: "ttl", AssumptionKind.ASSUMED_TYPE: "type",
     Effect.EFFECT_ENTRY: "id", Effect.EFFECT_OVER_CAP: "cap", Effect.EFFECT_TAKEN: "take",
 }
 
 
 def watch_races(Store store not None, strict=()):
-    """Have the store detect races from now on. Under the `strict` prefixes, the count of a removal is a claim."""
-    cdef Claims claims = store.keyspace.claims
-    if claims is not None and not (strict or claims.strict.size):
+    """Have the store detect races from now on. Under the `strict` prefixes, the count of a removal is an assumption."""
+    cdef Assumptions assumptions = store.keyspace.assumptions
+    if assumptions is not None and not (strict or assumptions.strict.size):
         return
-    claims = claims or Claims()
+    assumptions = assumptions or Assumptions()
     with nogil:
         store.lock()
     try:
-        store.keyspace.claims, claims.strict.size = claims, 0
+        store.keyspace.assumptions, assumptions.strict.size = assumptions, 0
         for prefix in strict:
-            store._check(put_slice(&claims.strict, bytes_slice(prefix)))
+            store._check(put_slice(&assumptions.strict, bytes_slice(prefix)))
     finally:
         store.unlock()
 
 
 def take_races(Store store not None):
     """The races since the last call: the first 256 bytes of the stored key, the kind, and the other origin."""
-    cdef Claims claims = store.keyspace.claims
+    cdef Assumptions assumptions = store.keyspace.assumptions
     cdef bytes data
     cdef Reader r
-    if claims is None or claims.races.size == 0:
+    if assumptions is None or assumptions.races.size == 0:
         return []
     with nogil:
         store.lock()
     try:
-        data = slice_bytes(buffer_slice(&claims.races))
-        claims.races.size = 0
+        data = slice_bytes(buffer_slice(&assumptions.races))
+        assumptions.races.size = 0
     finally:
         store.unlock()
     r, found, outside = reader_of(bytes_slice(data)), [], set()

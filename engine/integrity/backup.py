@@ -125,7 +125,7 @@ def _is_leftover(files: Files, path: str, name: str) -> bool:
     return all(_is_leftover(files, path, f"{name}/{each}") for each in files.listdir(place(path, name)))
 
 
-def _claim_target(files: Files, path: str) -> None:
+def _prepare_target(files: Files, path: str) -> None:
     if isinstance(files, PosixFiles) and Path(path).exists() and not Path(path).is_dir():
         raise BackupError(f"{path}: exists, and is not a directory; name a new directory")
     held = files.listdir(path) if files.exists(path) else []
@@ -187,7 +187,7 @@ def back_up(store: Store, path: str | os.PathLike[str], progress: Progress | Non
     target = path_of(path)
     frozen = FrozenStore.for_backup(store)
     try:
-        _claim_target(files, target)
+        _prepare_target(files, target)
         try:
             return _write_backup(files, frozen, target, _Meter(progress))
         except BaseException:
@@ -293,7 +293,7 @@ def restore(
     refuse_newer_files(files, source)
     decode_identity(bytes(files.read_file(place(source, "IDENTITY"))), place(source, "IDENTITY"))
     manifests.load(files, place(source, "tables", "manifest"))
-    _claim_target(files, target)
+    _prepare_target(files, target)
     meter = _Meter(progress)
     meter.total = 2 * info.bytes
     try:

@@ -220,13 +220,13 @@ cdef class _Census:
     cdef uint64_t keys
     cdef uint64_t deadlines           # that heads have
     cdef uint64_t indexed_deadlines
-    cdef uint64_t claimed             # live elements by the heads' counts
+    cdef uint64_t declared            # live elements by the heads' counts
     cdef uint64_t live                # ... and by the elements
     cdef uint64_t members             # of sorted sets
     cdef uint64_t ordered             # ... and by the index of their order
     cdef uint64_t field_ttls          # by the heads' counts
     cdef uint64_t indexed_field_ttls
-    cdef uint64_t claimed_levels      # of indexes of ranks, by the heads
+    cdef uint64_t declared_levels     # of indexes of ranks, by the heads
     cdef uint64_t levels              # ... and by the entries
     cdef uint64_t cleared             # collections, by the heads
     cdef uint64_t queued              # ... and by the entries that have them freed
@@ -259,11 +259,11 @@ cdef class _Census:
             self.blame(name, Fault.BAD_HEAD)
             return Status.OK
         for i in range(self.head.collection_count):
-            self.claimed += self.head.collections[i].count
+            self.declared += self.head.collections[i].count
             if head_is_cleared(&self.head, self.head.collections[i].kind):
                 self.cleared += 1
             elif self.head.collections[i].kind != KIND_STREAM:
-                self.claimed_levels += self.head.collections[i].levels
+                self.declared_levels += self.head.collections[i].levels
         if self.head.pack.kind:
             self.check_pack(name)
         if key.data[0] == SPACE_USER and head_kind(&self.head):
@@ -574,9 +574,9 @@ def check_entries(FrozenStore store not None):
             ("live keys", census.keys, store.keyspace.live_keys),
             ("entries of the index of deadlines", census.indexed_deadlines, census.deadlines),
             ("entries of the index of field TTLs", census.indexed_field_ttls, census.field_ttls),
-            ("live elements", census.live, census.claimed),
+            ("live elements", census.live, census.declared),
             ("entries of the order of sorted sets", census.ordered, census.members),
-            ("levels of indexes of ranks", census.levels, census.claimed_levels),
+            ("levels of indexes of ranks", census.levels, census.declared_levels),
             ("cleared collections that are queued for freeing", census.queued, census.cleared),
         ):
             if found != counted:

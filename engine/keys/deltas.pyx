@@ -234,11 +234,11 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
             status |= put_seen(&keys.delta, NULL, 0)    # the mark of an eviction: no extension restores the content
         if keys.expired:
             status |= _put_lifetime_floor(keys)
-        if anew and keys.claims is not None:
+        if anew and keys.assumptions is not None:
             if keys.expired:
-                keys.claims.add(EXPIRED_AT, keys.loaded_key(), keys.clock.last)
+                keys.assumptions.add(EXPIRED_AT, keys.loaded_key(), keys.clock.last)
             if not (keys.expired and head_kind(&keys.head)):
-                keys.claims.add(EMPTIED_AT, keys.loaded_key(), keys.clock.last)
+                keys.assumptions.add(EMPTIED_AT, keys.loaded_key(), keys.clock.last)
     if keep != Kind.KIND_STRING and keep != Kind.KIND_BITS and head_string_live(&keys.head):
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register(

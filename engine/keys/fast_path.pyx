@@ -223,7 +223,7 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
         or plain.dot.timestamp != change.previous or dot_compare(plain.dot, part.over) != 0
     ):
         return Status.WOULD_BLOCK
-    if keys.claims is not None and part.flags == 0:
+    if keys.assumptions is not None and part.flags == 0:
         check_plain_races(keys, change)
     plain.basis = change.basis
     return _write_register(keys, &plain, change.dot, part.value, part.flags == REGISTER_TOMBSTONE)

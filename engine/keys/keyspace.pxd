@@ -21,8 +21,8 @@ from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport KIND_LAST, MAX_KEY, SHOWN_BYTES, Element, Head, Sum
 from everwrite.crdt.write_ranges cimport WriteRanges
+from everwrite.keys.assumptions cimport ASSUMED_POP, Assumptions
 from everwrite.keys.change_log cimport ChangeLog
-from everwrite.keys.claims cimport CLAIM_POP, Claims
 from everwrite.keys.error_state cimport ErrorState
 from everwrite.keys.key_changes cimport KeyChanges
 from everwrite.storage.lsm cimport Lsm, Pin
@@ -228,7 +228,7 @@ cdef class Keyspace:
     cdef Buffer defeated                # dots: origins that this merge defeats, and up to which update
     cdef char text[SHOWN_BYTES]         # a counter as decimal text
     cdef Notes notes                    # of what joins have discarded
-    cdef Claims claims                  # None: races are not detected
+    cdef Assumptions assumptions        # None: races are not detected
     cdef OrderState order
     cdef SizeState sizes
     cdef FoldQueue unfolded
@@ -238,10 +238,10 @@ cdef class Keyspace:
     cdef Undo undo
     cdef Counts counts
 
-    cdef inline void claim_pop(self, Slice key) noexcept nogil:
+    cdef inline void assume_pop(self, Slice key) noexcept nogil:
         """Note that a command has just popped from a key."""
-        if self.claims is not None:
-            self.claims.add(CLAIM_POP, key, self.clock.last)
+        if self.assumptions is not None:
+            self.assumptions.add(ASSUMED_POP, key, self.clock.last)
 
     cdef inline void lock(self) noexcept nogil:
         """Take the lock. A caller that has the GIL releases it while it waits."""

@@ -155,7 +155,7 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
             return keys.errors.fail(status)
     if keys.key.data[0] == SPACE_USER:
         keys.user_change_count += 1
-        if keys.claims is not None and not change.flags & CHANGE_FULL_STATE:
+        if keys.assumptions is not None and not change.flags & CHANGE_FULL_STATE:
             check_races(keys, change)
             if change.dot.origin != keys.own_origin:
                 check_order(keys, change, TtlWrite(ttl_before, deadline_before, 0), kind_before != 0)
@@ -231,7 +231,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             else:
                 if keys.large.size and change.body.data == keys.delta.data:
                     part.value = keys.large
-                if not own and keys.claims is not None and not part.flags:
+                if not own and keys.assumptions is not None and not part.flags:
                     check_nx_race(keys, change.dot, part.over)
                 stood = written_in(&keys.head)
                 came.dot, came.deleted, came.value = change.dot, part.flags & REGISTER_TOMBSTONE, part.value
@@ -387,7 +387,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     status = keys.load_element(part.kind, part.name)
     if status < 0:
         return status
-    if keys.claims is not None and change.dot.origin != keys.own_origin:
+    if keys.assumptions is not None and change.dot.origin != keys.own_origin:
         check_element_race(keys, change, part)
         check_element_order(keys, change, part)
     status = merge_element(keys, part.kind, status == 1, seen)
@@ -420,7 +420,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     status = check_overridden_state(keys) or defeat_before_state(keys) or spell_out_context(keys)
     if status < 0:
         return status
-    if keys.claims is not None:
+    if keys.assumptions is not None:
         check_state_races(keys)
     elements = slice_of(r.at, reader_left(&r))
     for i in range(keys.theirs.size):

@@ -5,8 +5,8 @@ has also written the key in between: the other region's next command may have to
 *depends* on the effects that would change its result, as of this store's previous write to the key, and a change with
 such an effect that is older still is a race. In a transaction the time is the command's own.
 
-A change that removes only part of this store's updates counts as older than the rest. Dependencies are stored as claims
-(claims.pxd). All functions need `keys.claims`. Thread safety: needs the lock.
+A change that removes only part of this store's updates counts as older than the rest. Dependencies are stored as
+assumptions (assumptions.pxd). All functions need `keys.assumptions`. Thread safety: needs the lock.
 """
 
 from libc.stdint cimport uint64_t
@@ -16,7 +16,7 @@ from everwrite.crdt.state cimport TtlWrite
 from everwrite.keys.keyspace cimport Keyspace
 
 cdef enum Effect:
-    # Of a key. The numbers continue ClaimKind.
+    # Of a key. The numbers continue AssumptionKind.
     EFFECT_ADD = 14             # any write or increment
     EFFECT_REMOVE = 15          # of an element, or of the whole value
     EFFECT_CLEAR = 16           # DEL or SET

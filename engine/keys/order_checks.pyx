@@ -19,7 +19,7 @@ from everwrite.crdt.state cimport (
     row_live, rows_find,
 )
 from everwrite.crdt.stream_format cimport STREAM_ENTRY, STREAM_GROUP
-from everwrite.keys.claims cimport CLAIM_PRESENT, CLAIM_TTL, CLAIM_TYPE, element_cell, key_cell
+from everwrite.keys.assumptions cimport ASSUMED_PRESENT, ASSUMED_TTL, ASSUMED_TYPE, element_cell, key_cell
 from everwrite.keys.conflicts cimport kinds_alive
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.keyspace cimport Keyspace
@@ -44,15 +44,15 @@ cdef void depend_on(Keyspace keys, uint64_t key, uint64_t cell, uint64_t effects
     cdef int effect
     for effect in range(<int>Effect.EFFECT_ADD, <int>Effect.LIMIT_LOW):
         if effects >> effect & 1:
-            keys.claims.put(effect, cell, max(timestamp, keys.claims.get(effect, cell)))
-    keys.claims.put(Effect.ANY_EFFECT, key, max(timestamp, keys.claims.get(Effect.ANY_EFFECT, key)))
+            keys.assumptions.put(effect, cell, max(timestamp, keys.assumptions.get(effect, cell)))
+    keys.assumptions.put(Effect.ANY_EFFECT, key, max(timestamp, keys.assumptions.get(Effect.ANY_EFFECT, key)))
 
 
 cdef int _missed_effect(Keyspace keys, uint64_t cell, uint64_t effects, uint64_t timestamp) noexcept nogil:
     """The first of the effects on which a command has depended since `timestamp`, or 0."""
     cdef int effect
     for effect in range(<int>Effect.EFFECT_ADD, <int>Effect.LIMIT_LOW):
-        if effects >> effect & 1 and keys.claims.get(effect, cell) >= timestamp:
+        if effects >> effect & 1 and keys.assumptions.get(effect, cell) >= timestamp:
             return effect
     return 0
 
@@ -75,8 +75,8 @@ cdef uint64_t _ends_of(Slice position) noexcept nogil:
 
 cdef bint _is_in_range(Keyspace keys, uint64_t key, const Part* part) noexcept nogil:
     return not part.flags & ELEMENT_WRITE or (
-        score_of_bits(keys.claims.get(Effect.LIMIT_LOW, key)) <= score_of(part.value)
-        <= score_of_bits(keys.claims.get(Effect.LIMIT_HIGH, key))
+        score_of_bits(keys.assumptions.get(Effect.LIMIT_LOW, key)) <= score_of(part.value)
+        <= score_of_bits(keys.assumptions.get(Effect.LIMIT_HIGH, key))
     )
 
 
@@ -167,11 +167,11 @@ cdef int _check_surviving_ttl(
     cdef int64_t deadline = head_deadline(&keys.head)
     cdef bint is_own = before.dot.origin == keys.own_origin and before.dot.timestamp > effects.seen
     if effects.refills:
-        return CLAIM_TTL
+        return ASSUMED_TTL
     if effects.overwrites and head_kind(&keys.head) == KIND_MULTI:
-        return CLAIM_TTL * (is_own and before.deadline != 0 and deadline == 0)
+        return ASSUMED_TTL * (is_own and before.deadline != 0 and deadline == 0)
     if effects.overwrites:
-        return CLAIM_TTL * (0 < before.deadline <= <int64_t>(change.dot.timestamp >> 16) or (
+        return ASSUMED_TTL * (0 < before.deadline <= <int64_t>(change.dot.timestamp >> 16) or (
             max(effects.over, vector_get(keys.key_horizon(), before.dot.origin))
             < before.dot.timestamp < change.dot.timestamp
         ))
@@ -180,7 +180,7 @@ cdef int _check_surviving_ttl(
         deadline == before.deadline or change.dot.timestamp > before.dot.timestamp
     ):
         return 0
-    return CLAIM_PRESENT * (deadline != 0 or before.deadline != 0 or before.dot.timestamp > effects.seen)
+    return ASSUMED_PRESENT * (deadline != 0 or before.deadline != 0 or before.dot.timestamp > effects.seen)
 
 
 cdef uint64_t _passed_item(Keyspace keys, uint64_t removed) noexcept nogil:
@@ -251,15 +251,15 @@ cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint
     cdef bint revives = False
     if is_eviction(change):
         return
-    if head_context(head, keys.own_origin) <= stable and keys.claims.get(Effect.ANY_EFFECT, key) <= stable:
+    if head_context(head, keys.own_origin) <= stable and keys.assumptions.get(Effect.ANY_EFFECT, key) <= stable:
         return
     cdef Effects effects = _effects_of(keys, key, change)
-    cdef uint64_t replaced_at = keys.claims.get(Effect.EFFECT_OUTSIDE, key)
+    cdef uint64_t replaced_at = keys.assumptions.get(Effect.EFFECT_OUTSIDE, key)
     if replaced_at >= timestamp:
-        keys.claims.put(Effect.OVERLAPPED_AT, key, replaced_at)
+        keys.assumptions.put(Effect.OVERLAPPED_AT, key, replaced_at)
     if is_defeated(head, change):
         # It counts as made before the delete, which matters only to what was computed from or for another key.
-        keys.claims.put(Effect.DEFEATED_AT, key, head.deleted.timestamp)
+        keys.assumptions.put(Effect.DEFEATED_AT, key, head.deleted.timestamp)
         found = _missed_effect(keys, key, effect_bit(Effect.EFFECT_ON_TARGET), stable + 1)
         if effects.replaces or not effects.mask & _clearing_effects():
             effects.mask = 0
@@ -269,7 +269,7 @@ cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint
             # An empty result of this store has no record that could compete with it.
             found = _missed_effect(keys, key, effect_bit(Effect.EFFECT_ON_TARGET), stable + 1)
         elif not _loses_in_part(keys, change.dot):
-            keys.claims.report(RACE_REPLACED, keys.loaded_key(), change.dot.origin)
+            keys.assumptions.report(RACE_REPLACED, keys.loaded_key(), change.dot.origin)
         effects.mask = effect_bit(Effect.EFFECT_ON_TARGET)
     elif (effects.deletes or effects.overwrites or effects.refills) and _has_survivors(keys, &effects):
         timestamp, revives = min(timestamp, effects.seen + 1), effects.deletes
@@ -280,47 +280,49 @@ cdef void check_order(Keyspace keys, const Change* change, TtlWrite before, bint
         timestamp = min(timestamp, before.dot.timestamp)
     elif effects.needs_ttl and was_live and head.tombstone and head_deadline(head) and not before.deadline:
         # The key was deleted and written again here, without the TTL that the condition needs.
-        found = CLAIM_TTL * (head.dot.origin == keys.own_origin and head.dot.timestamp > stable)
+        found = ASSUMED_TTL * (head.dot.origin == keys.own_origin and head.dot.timestamp > stable)
     elif before.deadline and head_kind(head) and not (was_live or effects.expires or effects.overwrites):
         timestamp = stable + 1      # it would have ended the TTL, had it seen the key empty
-    elif effects.removed_item and stable < keys.claims.get(Effect.EFFECT_ADD, key) < timestamp:
+    elif effects.removed_item and stable < keys.assumptions.get(Effect.EFFECT_ADD, key) < timestamp:
         if passed := _passed_item(keys, effects.removed_item):
             timestamp = max(passed, stable + 1)
     if head_context(head, keys.own_origin) > stable and _hides_type(head):
-        found = CLAIM_TYPE
+        found = ASSUMED_TYPE
     if effects.mask & (effect_bit(Effect.EFFECT_ADD) | effect_bit(Effect.EFFECT_REMOVE)):
         effects.mask |= _follow_value_change(keys, change, key, stable)
-    if effects.mask & effect_bit(Effect.EFFECT_TTL) and keys.claims.get(Effect.EMPTIED_AT, key) >= timestamp:
+    if effects.mask & effect_bit(Effect.EFFECT_TTL) and keys.assumptions.get(Effect.EMPTIED_AT, key) >= timestamp:
         # The TTL now counts as set after the refill, which a pop or another TTL may rule out.
         found = _missed_effect(
             keys, key, effect_bit(Effect.EFFECT_TTL) | effect_bit(Effect.EFFECT_REMOVE), stable + 1
-        ) or CLAIM_TTL * _has_own_first_ttl(keys) or found
-    if keys.claims.get(Effect.ANY_EFFECT, key) >= timestamp:
+        ) or ASSUMED_TTL * _has_own_first_ttl(keys) or found
+    if keys.assumptions.get(Effect.ANY_EFFECT, key) >= timestamp:
         if effects.mask & (effect_bit(Effect.EFFECT_TTL) | effect_bit(Effect.EFFECT_PERSIST)):
             # The old content will be restored, and this store's removals have missed it.
-            effects.mask |= effect_bit(Effect.EFFECT_REMOVE) * (keys.claims.get(Effect.EXPIRED_AT, key) >= timestamp)
+            effects.mask |= effect_bit(Effect.EFFECT_REMOVE) * (
+                keys.assumptions.get(Effect.EXPIRED_AT, key) >= timestamp
+            )
         found = _missed_effect(keys, key, effects.mask, timestamp) or found
         if not found and effects.mask & effect_bit(Effect.EFFECT_ADD) and head_kind(head):
             found = _missed_effect(keys, key, effect_bit(Effect.EFFECT_OUTSIDE), timestamp)
     if found:
         # Nothing would have survived a winning delete.
-        found = <int>CLAIM_PRESENT if revives and found != Effect.EFFECT_OUTSIDE else found
-        keys.claims.report(found, keys.loaded_key(), change.dot.origin)
+        found = <int>ASSUMED_PRESENT if revives and found != Effect.EFFECT_OUTSIDE else found
+        keys.assumptions.report(found, keys.loaded_key(), change.dot.origin)
 
 
 cdef uint64_t _follow_value_change(Keyspace keys, const Change* change, uint64_t key, uint64_t stable) noexcept nogil:
     """The effects that follow from any change of the value."""
-    cdef uint64_t target, read_at = keys.claims.get(Effect.EFFECT_ON_SOURCE, key)
+    cdef uint64_t target, read_at = keys.assumptions.get(Effect.EFFECT_ON_SOURCE, key)
     cdef int kind = head_kind(&keys.head)
-    if read_at > stable and (target := keys.claims.get(Effect.LINK_TARGET, key)):
+    if read_at > stable and (target := keys.assumptions.get(Effect.LINK_TARGET, key)):
         depend_on(keys, target, target, effect_bit(Effect.EFFECT_ON_TARGET), read_at)
         # The target's change may have come first.
-        if keys.claims.get(Effect.DEFEATED_AT, target) > stable or (
-            min(read_at, keys.claims.get(Effect.OVERLAPPED_AT, target)) >= change.dot.timestamp
+        if keys.assumptions.get(Effect.DEFEATED_AT, target) > stable or (
+            min(read_at, keys.assumptions.get(Effect.OVERLAPPED_AT, target)) >= change.dot.timestamp
         ):
-            keys.claims.report(Effect.EFFECT_ON_TARGET, keys.loaded_key(), change.dot.origin)
+            keys.assumptions.report(Effect.EFFECT_ON_TARGET, keys.loaded_key(), change.dot.origin)
     # A stream's count includes its summary.
-    if kind and head_count(&keys.head, kind) > keys.claims.get(Effect.LIMIT_SIZE, key) + (kind == KIND_STREAM):
+    if kind and head_count(&keys.head, kind) > keys.assumptions.get(Effect.LIMIT_SIZE, key) + (kind == KIND_STREAM):
         return effect_bit(Effect.EFFECT_ON_TARGET) | effect_bit(Effect.EFFECT_OVER_CAP)
     return effect_bit(Effect.EFFECT_ON_TARGET)
 
@@ -351,8 +353,8 @@ cdef uint64_t _unseen_write(Keyspace keys, const Change* change, const Part* par
 
 cdef bint _ends_move(Keyspace keys, uint64_t origin, const Part* part) noexcept nogil:
     """Whether a part of a set adds the member that the origin's previous one has removed, as SMOVE does."""
-    cdef uint64_t member = key_cell(part.name), removed = keys.claims.get(Effect.REMOVED_MEMBER, origin)
-    keys.claims.put(Effect.REMOVED_MEMBER, origin, 0 if part.flags else member)
+    cdef uint64_t member = key_cell(part.name), removed = keys.assumptions.get(Effect.REMOVED_MEMBER, origin)
+    keys.assumptions.put(Effect.REMOVED_MEMBER, origin, 0 if part.flags else member)
     return part.flags != 0 and removed == member
 
 
@@ -363,8 +365,8 @@ cdef void check_element_order(Keyspace keys, const Change* change, const Part* p
         return
     if keys.head.field_deadline and not part.flags and _surviving_increment(keys, part) > _stable_time(keys):
         # The increments keep the TTL of the deleted field.
-        keys.claims.report(CLAIM_TTL, keys.loaded_key(), change.dot.origin)
-    if keys.claims.get(Effect.ANY_EFFECT, key) <= _stable_time(keys):
+        keys.assumptions.report(ASSUMED_TTL, keys.loaded_key(), change.dot.origin)
+    if keys.assumptions.get(Effect.ANY_EFFECT, key) <= _stable_time(keys):
         return
     cdef uint64_t written = _unseen_write(keys, change, part), cell = element_cell(key, part.name)
     cdef int found = 0
@@ -396,4 +398,4 @@ cdef void check_element_order(Keyspace keys, const Change* change, const Part* p
     if part.kind == KIND_SEQUENCE and part.flags:
         cell, effects = element_cell(key, part.value), effect_bit(Effect.EFFECT_ELEMENT_ADD)
     if found := _missed_effect(keys, cell, effects, timestamp) or found:
-        keys.claims.report(found, keys.loaded_key(), change.dot.origin)
+        keys.assumptions.report(found, keys.loaded_key(), change.dot.origin)

@@ -1,17 +1,17 @@
-"""Finds the changes of other stores that contradict this store's claims (claims.pxd).
+"""Finds the changes of other stores that contradict this store's assumptions (assumptions.pxd).
 
-The test is that of timestamp ordering: a change that arrives after a claim on its cell, but is older, was missed by
-the claiming command. Of two racing commands, the store of the later one finds that. A pop and a SET NX name what they
-replace, so both stores find theirs. A write that survives a removal is found by its own store, in either order.
+The test is that of timestamp ordering: a change that arrives after an assumption on its cell, but is older, was missed
+by the command that made it. Of two racing commands, the store of the later one finds that. A pop and a SET NX name what
+they replace, so both stores find theirs. A write that survives a removal is found by its own store, in either order.
 
-All functions need `keys.claims`. Thread safety: needs the lock.
+All functions need `keys.assumptions`. Thread safety: needs the lock.
 """
 
 from everwrite.crdt.change cimport Change, Part
 from everwrite.crdt.clock cimport Dot
 from everwrite.keys.keyspace cimport Keyspace
 
-# After a delta has been joined into the loaded key. This store's own makes the claims that its command has asked for.
+# After a delta has been joined into the loaded key. This store's own makes the assumptions of its command.
 cdef void check_races(Keyspace keys, const Change* change) noexcept nogil
 # Before the full state in `keys.theirs` is joined.
 cdef void check_state_races(Keyspace keys) noexcept nogil

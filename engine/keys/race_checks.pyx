@@ -1,4 +1,4 @@
-"""Comparing changes with claims; see race_checks.pxd."""
+"""Comparing changes with assumptions; see race_checks.pxd."""
 
 from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 
@@ -20,9 +20,10 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.stream_format cimport (
     STREAM_ENTRY, STREAM_GROUP, STREAM_PENDING, StreamId, id_less, load_id, stream_id,
 )
-from everwrite.keys.claims cimport (
-    CLAIM_ABSENT, CLAIM_DELETED, CLAIM_HAS_TTL, CLAIM_ID, CLAIM_NX, CLAIM_POP, CLAIM_PRESENT, CLAIM_TAIL,
-    CLAIM_TAIL_SEQUENCE, CLAIM_TAKE, CLAIM_TTL, CLAIM_TYPE, CLAIM_UPDATE, element_cell, key_cell,
+from everwrite.keys.assumptions cimport (
+    ASSUMED_ABSENT, ASSUMED_DELETED, ASSUMED_HAS_TTL, ASSUMED_ID, ASSUMED_NX, ASSUMED_POP, ASSUMED_PRESENT,
+    ASSUMED_TAIL, ASSUMED_TAIL_SEQUENCE, ASSUMED_TAKE, ASSUMED_TTL, ASSUMED_TYPE, ASSUMED_UPDATE, element_cell,
+    key_cell,
 )
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.json_runs cimport json_implied_write
@@ -32,22 +33,22 @@ from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, load_u64, r
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
 
 cdef enum:
-    # The kinds of claims that an effect contradicts.
-    BY_ADDITION = 1 << CLAIM_ABSENT | 1 << CLAIM_UPDATE
-    BY_INCREMENT = BY_ADDITION | 1 << CLAIM_ID
-    BY_OVERWRITE = BY_ADDITION | 1 << CLAIM_TAKE
-    BY_REMOVAL = 1 << CLAIM_UPDATE | 1 << CLAIM_TAKE | 1 << CLAIM_PRESENT
+    # The kinds of assumptions that an effect contradicts.
+    BY_ADDITION = 1 << ASSUMED_ABSENT | 1 << ASSUMED_UPDATE
+    BY_INCREMENT = BY_ADDITION | 1 << ASSUMED_ID
+    BY_OVERWRITE = BY_ADDITION | 1 << ASSUMED_TAKE
+    BY_REMOVAL = 1 << ASSUMED_UPDATE | 1 << ASSUMED_TAKE | 1 << ASSUMED_PRESENT
 
 
 cdef void check_races(Keyspace keys, const Change* change) noexcept nogil:
     cdef uint64_t seen
     if change.dot.origin == keys.own_origin:
-        if keys.claims.of_elements or keys.claims.counts_ttl_changes:
-            _claim_own_parts(keys, change)
+        if keys.assumptions.of_elements or keys.assumptions.counts_ttl_changes:
+            _assume_own_parts(keys, change)
     elif not is_eviction(change):
         if is_defeated(&keys.head, change):
             _check_defeated(keys, change)
-        if change.dot.timestamp <= keys.claims.newest or head_count(&keys.head, KIND_STREAM):
+        if change.dot.timestamp <= keys.assumptions.newest or head_count(&keys.head, KIND_STREAM):
             _check_foreign_parts(keys, change)
         if keys.head.has_register and dot_compare(keys.head.dot, change.dot) == 0:
             _report_race(keys, _check_survivors(keys, change), keys.loaded_key(), change.dot)
@@ -69,7 +70,7 @@ cdef void _check_defeated(Keyspace keys, const Change* change) noexcept nogil:
             check_nx_race(keys, change.dot, part.over)      # the join has skipped this part
         if _changes_value(&part):
             _report_race(
-                keys, _missed_by(keys, key_cell(keys.loaded_key()), 1 << CLAIM_TAKE, deleted), keys.loaded_key(),
+                keys, _missed_by(keys, key_cell(keys.loaded_key()), 1 << ASSUMED_TAKE, deleted), keys.loaded_key(),
                 change.dot,
             )
             return
@@ -88,16 +89,16 @@ cdef int _check_survivors(Keyspace keys, const Change* change) noexcept nogil:
     if not head_context(head, keys.own_origin) or not head_kind(head):
         return 0
     if not head.tombstone:
-        return CLAIM_TYPE * (
+        return ASSUMED_TYPE * (
             head_kind(head) not in (KIND_STRING, KIND_MULTI)
             or _counts_from_text(keys, head.rows, head.size, head.value, change.dot)
         )
-    return CLAIM_PRESENT * (_cleared_upto(keys, change) != UINT64_MAX)
+    return ASSUMED_PRESENT * (_cleared_upto(keys, change) != UINT64_MAX)
 
 
 cdef uint64_t _cleared_upto(Keyspace keys, const Change* change) noexcept nogil:
     """How far a clear has seen this store's updates, if it has missed one that needed the key; else UINT64_MAX."""
-    cdef uint64_t seen = 0, needed = keys.claims.get(CLAIM_PRESENT, key_cell(keys.loaded_key()))
+    cdef uint64_t seen = 0, needed = keys.assumptions.get(ASSUMED_PRESENT, key_cell(keys.loaded_key()))
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     cdef size_t i
@@ -129,9 +130,9 @@ cdef int _check_new_document(Keyspace keys, uint64_t seen) noexcept nogil:
             if element.dots[i].dot.origin == keys.own_origin:
                 orphaned |= json_is_trace(value) and json_tag_of(value) == JSON_ARRAY
         orphaned |= element_live(element) and not written
-        orphaned |= keys.claims.get(CLAIM_UPDATE, element_cell(key, name)) > seen
+        orphaned |= keys.assumptions.get(ASSUMED_UPDATE, element_cell(key, name)) > seen
     walk_free(&walk, keys.lsm)
-    return CLAIM_UPDATE * orphaned
+    return ASSUMED_UPDATE * orphaned
 
 
 cdef bint _shows_own_edit(Keyspace keys, const Part* part, Dot write) noexcept nogil:
@@ -168,10 +169,10 @@ cdef int _check_new_container(Keyspace keys, const Change* change) noexcept nogi
             continue
         if not part.flags:
             if _outlives_its_value(keys, part.name):
-                return CLAIM_UPDATE
+                return ASSUMED_UPDATE
         elif part.flags & ELEMENT_WRITE and _changes_value(&part):
             if part.name.data[0] == item_depth:
-                return CLAIM_UPDATE     # this store's items were placed among the old ones
+                return ASSUMED_UPDATE     # this store's items were placed among the old ones
             item_depth = -1
             if json_tag_of(part.value) == JSON_ARRAY and _shows_own_edit(keys, &part, change.dot):
                 item_depth = part.name.data[0] + 1
@@ -184,13 +185,13 @@ cdef bint _outlives_its_value(Keyspace keys, Slice name) noexcept nogil:
         return False
     cdef const Row* own = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
     cdef uint64_t cell = element_cell(key_cell(keys.loaded_key()), name)
-    cdef uint64_t claimed = max(keys.claims.get(CLAIM_UPDATE, cell), keys.claims.get(CLAIM_PRESENT, cell))
+    cdef uint64_t assumed = max(keys.assumptions.get(ASSUMED_UPDATE, cell), keys.assumptions.get(ASSUMED_PRESENT, cell))
     cdef bint needs_value = own != NULL and row_live(own), written = False
     cdef ElementDot each
     for each in keys.element.dots[: keys.element.size]:
         if each.dot.origin != keys.own_origin:
             written |= not json_is_trace(each.value)
-        elif json_is_trace(each.value) or claimed == each.dot.timestamp:
+        elif json_is_trace(each.value) or assumed == each.dot.timestamp:
             needs_value = True
         else:
             written = True
@@ -233,20 +234,22 @@ cdef uint64_t _cell_of(uint64_t key, const Part* part) noexcept nogil:
     return element_cell(key, part.name)
 
 
-cdef void _claim_own_parts(Keyspace keys, const Change* change) noexcept nogil:
+cdef void _assume_own_parts(Keyspace keys, const Change* change) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
     cdef uint64_t cell = key_cell(keys.loaded_key())
     cdef bint changed = False
     cdef Part part
     while part_next(&r, &part) == 1:
-        if part.tag == PART_ELEMENT and part.flags and keys.claims.of_elements in (CLAIM_TTL, CLAIM_HAS_TTL):
-            keys.claims.put(keys.claims.of_elements, _cell_of(cell, &part), change.dot.timestamp)
+        if part.tag == PART_ELEMENT and part.flags and keys.assumptions.of_elements in (ASSUMED_TTL, ASSUMED_HAS_TTL):
+            keys.assumptions.put(keys.assumptions.of_elements, _cell_of(cell, &part), change.dot.timestamp)
         if not _changes_value(&part):
             continue
         changed = True
-        if keys.claims.of_elements and (part.tag != PART_ELEMENT or part.kind != KIND_STREAM or _is_delivery(&part)):
-            keys.claims.put(keys.claims.of_elements, _cell_of(cell, &part), change.dot.timestamp)
-    keys.claims.ttl_changes += not changed
+        if keys.assumptions.of_elements and (
+            part.tag != PART_ELEMENT or part.kind != KIND_STREAM or _is_delivery(&part)
+        ):
+            keys.assumptions.put(keys.assumptions.of_elements, _cell_of(cell, &part), change.dot.timestamp)
+    keys.assumptions.ttl_changes += not changed
 
 
 cdef void _check_foreign_parts(Keyspace keys, const Change* change) noexcept nogil:
@@ -266,22 +269,22 @@ cdef void _check_foreign_parts(Keyspace keys, const Change* change) noexcept nog
         if not _changes_value(&part):
             continue
         if part.tag == PART_ELEMENT:
-            of_key |= BY_ADDITION if part.flags else 1 << CLAIM_UPDATE
-            of_key |= (part.kind == KIND_MULTI) << CLAIM_TAKE
+            of_key |= BY_ADDITION if part.flags else 1 << ASSUMED_UPDATE
+            of_key |= (part.kind == KIND_MULTI) << ASSUMED_TAKE
             found = _check_element(keys, cell, &part, change.dot) or found
         elif part.tag == PART_COUNTER:
             of_key |= BY_INCREMENT
         elif part.tag == PART_REGISTER and part.flags & REGISTER_TOMBSTONE:
             # A delete that has ended the key counts as the later command.
-            of_key |= 1 << CLAIM_TAKE | (head_kind(&keys.head) != 0) << CLAIM_PRESENT
+            of_key |= 1 << ASSUMED_TAKE | (head_kind(&keys.head) != 0) << ASSUMED_PRESENT
             deletes = True
         else:
             of_key, deadline = of_key | BY_OVERWRITE, 0
     if deletes:
-        of_key |= removes << CLAIM_DELETED
+        of_key |= removes << ASSUMED_DELETED
     elif 0 <= deadline != head_deadline(&keys.head):
         # Unless a later command has set the TTL anyway.
-        of_key |= (head_ttl_dot(&keys.head).timestamp <= keys.claims.get(CLAIM_TTL, cell)) << CLAIM_TTL
+        of_key |= (head_ttl_dot(&keys.head).timestamp <= keys.assumptions.get(ASSUMED_TTL, cell)) << ASSUMED_TTL
     _report_race(keys, _missed_by(keys, cell, of_key, change.dot) or found, key, change.dot)
 
 
@@ -291,57 +294,58 @@ cdef int _check_element(Keyspace keys, uint64_t key, const Part* part, Dot write
     if part.kind == KIND_STREAM:
         if part.flags and part.name.data[0] == STREAM_ENTRY:
             return _check_tail(keys, key, load_id(part.name.data + 1))
-        kinds = _is_delivery(part) << CLAIM_POP
+        kinds = _is_delivery(part) << ASSUMED_POP
     elif part.flags:
         kinds = BY_INCREMENT if part.flags & ELEMENT_TOTAL else BY_ADDITION
     found = _missed_by(keys, _cell_of(key, part), kinds, write)
     # No policy lets the removal of one element win.
-    return <int>CLAIM_UPDATE if found == CLAIM_PRESENT else found
+    return <int>ASSUMED_UPDATE if found == ASSUMED_PRESENT else found
 
 
 cdef int _check_field_ttl(Keyspace keys, uint64_t key, const Part* part, Dot write) noexcept nogil:
     cdef uint64_t cell = _cell_of(key, part)
-    if max(keys.claims.get(CLAIM_TTL, cell), keys.claims.get(CLAIM_HAS_TTL, cell)) < write.timestamp:
+    if max(keys.assumptions.get(ASSUMED_TTL, cell), keys.assumptions.get(ASSUMED_HAS_TTL, cell)) < write.timestamp:
         return 0
     if keys.load_element(KIND_MAP, part.name) <= 0:
         return 0
     cdef int64_t given = <int64_t>load_u64(part.value.data) if part.flags else 0
     cdef int64_t shown = field_deadline(keys.lsm, keys.loaded_key(), part.name, &keys.element)
     if given == 0:
-        return CLAIM_TTL * (shown > 0)
+        return ASSUMED_TTL * (shown > 0)
     if part.dot_count == 0:
         # HSETEX removes the TTL before it sets one.
-        keys.claims.report(0, keys.loaded_key(), write.origin)
+        keys.assumptions.report(0, keys.loaded_key(), write.origin)
     if shown == given or (part.value.size > 8 and part.value.data[8] == IF_GREATER and shown > given):
         return 0
-    return _missed_by(keys, cell, 1 << CLAIM_TTL, write)
+    return _missed_by(keys, cell, 1 << ASSUMED_TTL, write)
 
 
 cdef int _check_tail(Keyspace keys, uint64_t key, StreamId entry) noexcept nogil:
-    if id_less(stream_id(keys.claims.get(CLAIM_TAIL, key), keys.claims.get(CLAIM_TAIL_SEQUENCE, key)), entry):
+    cdef uint64_t ms = keys.assumptions.get(ASSUMED_TAIL, key)
+    if id_less(stream_id(ms, keys.assumptions.get(ASSUMED_TAIL_SEQUENCE, key)), entry):
         return 0
-    return CLAIM_TAIL
+    return ASSUMED_TAIL
 
 
 cdef int _missed_by(Keyspace keys, uint64_t cell, int kinds, Dot write) noexcept nogil:
-    """End the claims of these kinds that have missed a write. Returns the first kind, or 0."""
+    """End the assumptions of these kinds that have missed a write. Returns the first kind, or 0."""
     cdef int kind, found = 0
-    for kind in range(<int>CLAIM_POP, <int>CLAIM_TAIL):
+    for kind in range(<int>ASSUMED_POP, <int>ASSUMED_TAIL):
         # Two stores can issue the same timestamp.
-        if kinds >> kind & 1 and keys.claims.get(kind, cell) >= write.timestamp:
-            keys.claims.put(kind, cell, 0)
+        if kinds >> kind & 1 and keys.assumptions.get(kind, cell) >= write.timestamp:
+            keys.assumptions.put(kind, cell, 0)
             # The fix for a revived key does not cover a value that was taken twice.
-            found = kind if found == CLAIM_PRESENT and kind == CLAIM_TAKE else found or kind
+            found = kind if found == ASSUMED_PRESENT and kind == ASSUMED_TAKE else found or kind
     return found
 
 
 cdef inline void _report_race(Keyspace keys, int kind, Slice key, Dot write) noexcept nogil:
     if kind:
-        keys.claims.report(kind, key, write.origin)
+        keys.assumptions.report(kind, key, write.origin)
 
 
 cdef void _check_overwrite(Keyspace keys, Slice key, Dot write) noexcept nogil:
-    if write.timestamp <= keys.claims.newest:
+    if write.timestamp <= keys.assumptions.newest:
         _report_race(keys, _missed_by(keys, key_cell(key), BY_OVERWRITE, write), key, write)
 
 
@@ -372,13 +376,13 @@ cdef void check_element_race(Keyspace keys, const Change* change, const Part* pa
     cdef const Element* element = &keys.element
     cdef int found = 0
     if part.flags & ELEMENT_WRITE and part.kind == KIND_MAP:
-        found = CLAIM_TYPE * _counts_from_text(keys, element.rows, element.row_count, part.value, change.dot)
+        found = ASSUMED_TYPE * _counts_from_text(keys, element.rows, element.row_count, part.value, change.dot)
     elif part.flags or not part.dot_count or part.kind == KIND_BITS:
         return
     elif is_removed_here(keys, part) and (element.size == 0 or part.kind in (KIND_SET, KIND_SORTED_SET)) and (
-        keys.claims.get(CLAIM_POP, key_cell(keys.loaded_key())) > dot_at(part.dots, 0).timestamp
+        keys.assumptions.get(ASSUMED_POP, key_cell(keys.loaded_key())) > dot_at(part.dots, 0).timestamp
     ):
-        found = CLAIM_POP   # this store has popped since that write
+        found = ASSUMED_POP   # this store has popped since that write
     else:
         found = _check_undone_removal(keys, change, part)
     _report_race(keys, found, keys.loaded_key(), change.dot)
@@ -406,24 +410,26 @@ cdef int _check_undone_removal(Keyspace keys, const Change* change, const Part* 
     if survivor.timestamp == 0:
         return 0
     if _cannot_be_recreated(part):
-        return CLAIM_UPDATE
+        return ASSUMED_UPDATE
     # Otherwise the removal is a part of a write, or of a field's delete.
     if part_next(&r, &first) != 1 or first.tag != PART_ELEMENT or first.flags or first.kind != part.kind:
         return 0
     cdef uint64_t cell = _cell_of(key_cell(keys.loaded_key()), part)
     if part.kind == KIND_FIELD_TTL:
-        return _missed_by(keys, cell, 1 << CLAIM_TTL | 1 << CLAIM_HAS_TTL, survivor)
-    return CLAIM_UPDATE * (needed or _missed_by(keys, cell, 1 << CLAIM_UPDATE | 1 << CLAIM_PRESENT, survivor) != 0)
+        return _missed_by(keys, cell, 1 << ASSUMED_TTL | 1 << ASSUMED_HAS_TTL, survivor)
+    return ASSUMED_UPDATE * (
+        needed or _missed_by(keys, cell, 1 << ASSUMED_UPDATE | 1 << ASSUMED_PRESENT, survivor) != 0
+    )
 
 
 cdef void check_nx_race(Keyspace keys, Dot write, Dot over) noexcept nogil:
     """It is a race if this store has won the key since `over`."""
-    cdef uint64_t won = keys.claims.get(CLAIM_NX, key_cell(keys.loaded_key()))
+    cdef uint64_t won = keys.assumptions.get(ASSUMED_NX, key_cell(keys.loaded_key()))
     if won <= over.timestamp or not keys.head.has_register:
         return
     # Without `over`, the writer may instead have seen the key end, and have collected it. That takes over a second.
     if over.timestamp or write.timestamp < won + (<uint64_t>1000 << 16) or not (
         keys.head.tombstone or head_expired(&keys.head, keys.clock.now_ms())
     ):
-        keys.claims.report(CLAIM_NX, keys.loaded_key(), write.origin)
-        keys.claims.add(CLAIM_NX, keys.loaded_key(), 0)
+        keys.assumptions.report(ASSUMED_NX, keys.loaded_key(), write.origin)
+        keys.assumptions.add(ASSUMED_NX, keys.loaded_key(), 0)

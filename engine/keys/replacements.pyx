@@ -14,8 +14,8 @@ from everwrite.crdt.state cimport (
     show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.assumptions cimport key_cell
 from everwrite.keys.bit_writes cimport show_with_bits, size_with_bits
-from everwrite.keys.claims cimport key_cell
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_DELETE, note_discarded
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport merge_element
@@ -149,7 +149,7 @@ cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept n
 
 
 cdef void _depend_on_outside(Keyspace keys, Slice key) noexcept nogil:
-    if keys.claims is not None:
+    if keys.assumptions is not None:
         depend_on(keys, key_cell(key), key_cell(key), effect_bit(EFFECT_OUTSIDE), keys.clock.last)
 
 

@@ -7,9 +7,9 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_register
 from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
+from everwrite.keys.assumptions cimport ASSUMED_NX, key_cell
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.bit_writes cimport op_fold_bits
-from everwrite.keys.claims cimport CLAIM_NX, key_cell
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_floor_anew,
     put_large_register, put_removals, put_resets, sum_checked,
@@ -105,8 +105,8 @@ cdef int _set_by_delta(
         status = put_expiry(&keys.delta, deadline_ms)
     if status == Status.OK:
         status = delta_end(keys)
-    if status >= 0 and flags & SetFlag.SET_NX and keys.claims is not None:
-        keys.claims.add(CLAIM_NX, key, keys.head.dot.timestamp)
+    if status >= 0 and flags & SetFlag.SET_NX and keys.assumptions is not None:
+        keys.assumptions.add(ASSUMED_NX, key, keys.head.dot.timestamp)
     return status if status < 0 else 1
 
 
@@ -131,7 +131,7 @@ cdef int op_increment(Keyspace keys, Slice key, int64_t amount, int64_t* result)
     status = atomic_begin(keys) if alone else Status.OK
     if status >= 0:
         status = set_register(keys, key, value)
-    if status >= 0 and keys.claims is not None:
+    if status >= 0 and keys.assumptions is not None:
         cell = key_cell(key)
         depend_on(keys, cell, cell, effect_bit(EFFECT_REMOVE) | effect_bit(EFFECT_TTL), keys.clock.last)
     if status >= 0:

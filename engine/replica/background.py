@@ -55,7 +55,7 @@ def _work(reference: weakref.ref[Store], work: str, wake: Alarm, interval: float
 
 
 def start_tending(store: Store, wal: WalWriter) -> threading.Thread:
-    """Start the thread that makes segments of the log ahead, seals full ones, and syncs when that is due."""
+    """Start the thread that makes segments of the log ahead, finishes full ones, and syncs when that is due."""
     thread = threading.Thread(target=_tend, args=(weakref.ref(store), wal), name="everwrite-log", daemon=True)
     thread.start()
     return thread

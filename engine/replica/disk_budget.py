@@ -96,8 +96,8 @@ class DiskBudget(GrowthGuard):
         self._lock = threading.RLock()
         self._capacity = self._free = self._ballast = self._ballast_target = self._reserve = self._floor = 0
         self._footprint = Footprint(0, 0, 0, 0, 0, 0)
-        self._claimed = 0  # by running flushes and compaction steps
-        self._before_claims = 0, 0  # the available bytes and the log's end
+        self._allotted = 0  # by running flushes and compaction steps
+        self._before_allotments = 0, 0  # the available bytes and the log's end
         # The smallest size of the tables since the last flush, and its time: compaction's last progress.
         self._least_table_bytes, self._shrunk_at = _UNLIMITED, 0.0
         self._postponed = 0
@@ -199,22 +199,22 @@ class DiskBudget(GrowthGuard):
             self._postponed += 1
             yield False
             return
-        with self.claim(size):
+        with self.allot(size):
             yield True
 
     @contextmanager
-    def claim(self, size: int) -> Iterator[None]:
+    def allot(self, size: int) -> Iterator[None]:
         """Free `size` bytes as far as possible, for temporary use that does not count against the headroom."""
         with self._lock:
             self._measure()
-            self._before_claims = self.headroom_bytes + self._reserve, self._footprint.log_end
-            self._claimed += size
+            self._before_allotments = self.headroom_bytes + self._reserve, self._footprint.log_end
+            self._allotted += size
         try:
             self._make_room()
             yield
         finally:
             with self._lock:
-                self._claimed -= size
+                self._allotted -= size
 
     def statistics(self) -> dict[str, int]:
         """Flat counters and sizes, as of the last measurement."""
@@ -254,10 +254,10 @@ class DiskBudget(GrowthGuard):
             available = free + ballast + size.log_cut - size.log_start - size.unflushed_bytes
             merged = min(size.merged_bytes, self._reserve // 3)  # which the reserve is for
             available += merged
-            if self._claimed:
-                # How much of a claim is written is unknown, so go by what was logged since it began.
-                before, log_end = self._before_claims
-                available = max(available, min(available + self._claimed, before - 2 * (size.log_end - log_end)))
+            if self._allotted:
+                # How much of an allotment is written is unknown, so go by what was logged since it began.
+                before, log_end = self._before_allotments
+                available = max(available, min(available + self._allotted, before - 2 * (size.log_end - log_end)))
             self.headroom_bytes = available - self._reserve - size.owed_bytes
             self.is_low = self.headroom_bytes < self._reserve // 3
             # With hysteresis, so that writes do not stop and resume with every flush.
@@ -294,7 +294,7 @@ class DiskBudget(GrowthGuard):
         if not essential and size > max(BALLAST_TABLES * self.table_bytes, self.headroom_bytes * 3 // 4):
             return False  # it would take the room of the writes that arrive meanwhile
         held = self._tenant.footprint(0)
-        available = self._free + self._ballast + held.log_cut - held.log_start - self._claimed
+        available = self._free + self._ballast + held.log_cut - held.log_start - self._allotted
         if size + (self._manifest_bytes if essential else self._floor) <= available:
             return True
         # A step over deleted data writes far less than it asks for, and may be the only way out.
@@ -305,15 +305,15 @@ class DiskBudget(GrowthGuard):
         return False
 
     def _make_room(self) -> None:
-        """Free the claimed bytes: first from the old log, then from the ballast, and last from the recent log."""
-        wanted = self._claimed + max(self._working_bytes, self._manifest_bytes)
+        """Free the allotted bytes: first from the old log, then from the ballast, and last from the recent log."""
+        wanted = self._allotted + max(self._working_bytes, self._manifest_bytes)
         if self._volume is None or self._free >= wanted:
             return
         self._tenant.shorten_log(RECENT_LOG_TABLES * self.table_bytes)
         with self._lock:
             if self._measure() and self._free < wanted:
                 self._set_ballast(self._ballast + self._free - wanted)
-        if self._free < self._claimed + self._manifest_bytes:
+        if self._free < self._allotted + self._manifest_bytes:
             self._tenant.shorten_log(0)
 
     def _adjust_ballast(self) -> None:
@@ -325,7 +325,7 @@ class DiskBudget(GrowthGuard):
             elif self._ballast > 2 * target:
                 self._set_ballast(target)
             elif self._ballast < target and time.monotonic() >= self._ballast_at:
-                size = min(target + target // 16, total - self._claimed - 2 * working)
+                size = min(target + target // 16, total - self._allotted - 2 * working)
                 if size > self._ballast:
                     self._set_ballast(size)
         if self._free < BALLAST_BYTES_MIN // 4:

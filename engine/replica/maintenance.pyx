@@ -243,7 +243,7 @@ cdef class Maintenance:
             self.keys.errors.check(status)
             if self.thread is not None and self.disk.postpones_flush:
                 raise ReadOnlyError(errno.ENOSPC, "a flush waits for compaction to free space", self.keys.errors.path)
-            with self.disk.claim(min(self.keys.lsm.flushable_bytes(), 2 * self.memtable_bytes)):
+            with self.disk.allot(min(self.keys.lsm.flushable_bytes(), 2 * self.memtable_bytes)):
                 if not self.keys.lsm.flush_frozen(None if force else self._is_committed):
                     return
             self.flush_waits = False

@@ -12,7 +12,7 @@ from everwrite.crdt.state cimport (
     KIND_JSON, KIND_SEQUENCE, Head, Row, element_add_dot, element_decode, element_live, head_context_dict, head_decode,
     row_live,
 )
-from everwrite.keys.claims cimport CLAIM_UPDATE
+from everwrite.keys.assumptions cimport ASSUMED_UPDATE
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.json_view cimport json_sliced, json_steps_of
@@ -259,7 +259,7 @@ cdef Repair renumbering_repair(Keyspace keys, const Change* change):
                 rival = change.dot.origin
     except ValueError:
         return None     # a step that is no position, which no renumbering writes
-    if rival is not None and keys.claims is not None:
+    if rival is not None and keys.assumptions is not None:
         # Of two copies the last one wins, and the items that only one renumbering has moved may be out of order.
-        keys.claims.report(CLAIM_UPDATE, keys.loaded_key(), rival)
+        keys.assumptions.report(ASSUMED_UPDATE, keys.loaded_key(), rival)
     return repair if repair.removals else None

@@ -14,7 +14,7 @@ Thread safety: `reserve`, `append`, `append_parts` and `flush` are serialised by
 lock); all else may run beside them, on any thread. Those four do no blocking I/O but to begin a segment
 that `tend` hasn't made in time, or to grow a small one.
 Invariants: start <= durable <= written <= end; `written` and `durable` lie between frames;
-what `older` holds beyond `sealed` isn't known to be durable.
+what `older` holds beyond `finished` isn't known to be durable.
 After a failed sync, or a write that failed for another reason than space, every call returns ERR_FAILED, with the
 first failure in `last_fault`. Without space calls return ERR_READ_ONLY, and nothing has changed.
 """
@@ -58,7 +58,7 @@ cdef class WalAppender:
     cdef Segment* _older              # the segments before the current one, oldest first
     cdef size_t _older_count
     cdef size_t _older_capacity
-    cdef size_t _sealed               # so many of the older ones are sealed
+    cdef size_t _finished             # so many of the older ones are finished
     cdef uint64_t _evicted            # the log before this position was dropped from the page cache
     cdef Segment _spare               # made ahead
     cdef unsigned int _spare_number   # of its file's name
@@ -109,6 +109,6 @@ cdef class WalAppender:
     cdef int _make_spare(self, uint64_t need, Segment* spare, unsigned int* number) noexcept nogil
     cdef int _sync_all(self, uint64_t wanted) noexcept nogil
     cdef int _sync_held(self, uint64_t wanted) noexcept nogil
-    cdef int _seal_held(self) noexcept nogil
+    cdef int _finish_held(self) noexcept nogil
     cdef int _sync_names_held(self) noexcept nogil
     cdef void _release_files(self) noexcept nogil

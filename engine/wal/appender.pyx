@@ -52,7 +52,7 @@ cdef enum:
     # Syncs of so much gain less from zeros than it costs to write everything twice.
     LARGE_SYNC_BYTES = 1 << 14
     # Full segments that wait to be synced, before a writer helps: they bound what a restart reads.
-    UNSEALED_MAX = 16
+    UNFINISHED_MAX = 16
 
 
 # A collector that cleared the reference to the files first would leave __dealloc__ unable to close.
@@ -96,7 +96,7 @@ cdef class WalAppender:
             self._older[self._older_count].start = start
             self._older[self._older_count].handle = -1
             self._older_count += 1
-        self._sealed = self._older_count
+        self._finished = self._older_count
         self.start = starts[0]
         self.durable = self.written = self.end = end
         return 0
@@ -313,7 +313,7 @@ cdef class WalAppender:
         cdef Segment spare
         cdef unsigned int number = 0
         cdef int status = self.flush()
-        if status == Status.OK and self._older_count - self._sealed >= UNSEALED_MAX:
+        if status == Status.OK and self._older_count - self._finished >= UNFINISHED_MAX:
             # The caller may hold the GIL, for which whoever syncs may wait.
             with gil:
                 with nogil:
@@ -397,7 +397,7 @@ cdef class WalAppender:
                 if not waited or wanted == 0 or self.durable < wanted:
                     status = self._refuse()
                 break
-            if self._sealed == self._older_count if wanted == 0 else self.durable >= wanted:
+            if self._finished == self._older_count if wanted == 0 else self.durable >= wanted:
                 break
             if self._syncing:
                 pthread_cond_wait(&self._synced, &self._state)
@@ -411,13 +411,13 @@ cdef class WalAppender:
         return status
 
     cdef int _sync_held(self, uint64_t wanted) noexcept nogil:
-        """Seal the full segments; sync the current one, too, if `wanted` lies in it. Needs _state, and leaves it."""
+        """Finish the full segments; sync the current one, too, if `wanted` lies in it. Needs _state, and leaves it."""
         cdef uint64_t target
         cdef uint64_t began
         cdef int handle
         cdef int status = Status.OK
-        while self._sealed < self._older_count and status == Status.OK:
-            status = self._seal_held()
+        while self._finished < self._older_count and status == Status.OK:
+            status = self._finish_held()
         if status < 0 or self.durable >= wanted:
             return status
         target = self.written
@@ -451,20 +451,20 @@ cdef class WalAppender:
         pthread_mutex_lock(&self._state)
         return status
 
-    cdef int _seal_held(self) noexcept nogil:
-        """Make the first unsealed segment durable and close it. Needs _state, and leaves it meanwhile."""
-        cdef Segment segment = self._older[self._sealed]
+    cdef int _finish_held(self) noexcept nogil:
+        """Make the first unfinished segment durable and close it. Needs _state, and leaves it meanwhile."""
+        cdef Segment segment = self._older[self._finished]
         cdef uint64_t end
         cdef uint64_t began = ew_monotonic_ns()
         cdef int status = Status.OK
         end = self._current.start
-        if self._sealed + 1 < self._older_count:
-            end = self._older[self._sealed + 1].start
-        self._older[self._sealed].data = NULL
+        if self._finished + 1 < self._older_count:
+            end = self._older[self._finished + 1].start
+        self._older[self._finished].data = NULL
         if self._names_changed:
             status = self._sync_names_held()
             if status < 0:
-                self._older[self._sealed].data = segment.data
+                self._older[self._finished].data = segment.data
                 return status
         pthread_mutex_unlock(&self._state)
         if segment.data != NULL:
@@ -480,8 +480,8 @@ cdef class WalAppender:
             self._raise_watermark(end)
         pthread_mutex_lock(&self._state)
         if status == Status.OK:
-            self._older[self._sealed].handle = -1
-            self._sealed += 1
+            self._older[self._finished].handle = -1
+            self._finished += 1
             self.syncs += 1
             self.sync_nanoseconds += ew_monotonic_ns() - began
             ew_raise(&self.durable, end)
@@ -490,7 +490,7 @@ cdef class WalAppender:
     cdef void _release_files(self) noexcept nogil:
         """Unmap and close everything."""
         cdef size_t i
-        for i in range(self._sealed, self._older_count):
+        for i in range(self._finished, self._older_count):
             segment_release(self._files, &self._older[i])
         segment_release(self._files, &self._current)
         segment_release(self._files, &self._spare)

@@ -11,7 +11,7 @@ cdef struct Segment:
     uint64_t zeroed        # up to here zeros were written before frames come; 0: to nothing yet
     uint8_t* data          # the mapping; NULL: frames go by write()
     size_t mapped          # length of the mapping
-    int handle             # negative: sealed, that is durable, cut to its length and closed
+    int handle             # negative: finished, that is durable, cut to its length and closed
 
 
 # Make the file `<number>.spare` in the folder, to become a segment, with `wanted` bytes reserved, or at least

@@ -1,4 +1,4 @@
-"""A log's writer: appending as its base class does it, and what goes on beside: making segments ahead, sealing full
+"""A log's writer: appending as its base class does it, and what goes on beside: making segments ahead, finishing full
 ones, cutting old ones off, closing.
 
 Thread safety: all may run beside the appending, on any thread; `tend` on one thread at a time.
@@ -13,7 +13,7 @@ from everwrite.wal.appender cimport WalAppender
 cdef class WalWriter(WalAppender):
     cdef bint _folder_changed       # a segment was deleted, and may come back after a crash
 
-    # Wait up to so long for work, then do it: seal full segments, make the next one ahead, evict.
+    # Wait up to so long for work, then do it: finish full segments, make the next one ahead, evict.
     cdef int tend_for(self, int64_t milliseconds) noexcept nogil
     cdef void _evict(self) noexcept nogil
     # def extend(self, payloads): append each, then flush

@@ -35,13 +35,13 @@ cdef class WalWriter(WalAppender):
     cdef int tend_for(self, int64_t milliseconds) noexcept nogil:
         cdef Segment spare
         cdef unsigned int number = 0
-        cdef bint sealing, making
+        cdef bint finishing, making
         cdef int status = Status.OK
         pthread_mutex_lock(&self._state)
         while True:
-            sealing = self._sealed < self._older_count
+            finishing = self._finished < self._older_count
             making = self._spare_wanted and not self._spare_ready
-            if (not self.failed and (sealing or making or self._eviction_due())) or self._closed or not milliseconds:
+            if (not self.failed and (finishing or making or self._eviction_due())) or self._closed or not milliseconds:
                 break
             ew_cond_wait_ms(&self._work, &self._state, milliseconds)
             milliseconds = 0
@@ -64,7 +64,7 @@ cdef class WalWriter(WalAppender):
             if status == Status.OK and not making:
                 segment_discard(self._files, self._folder_path, number, &spare)
             status = Status.OK
-        if sealing:
+        if finishing:
             status = self._sync_all(0)
         if status == Status.OK:
             self._evict()
@@ -162,20 +162,20 @@ cdef class WalWriter(WalAppender):
         """
         cdef char path[WAL_PATH_BYTES]
         cdef uint64_t end
-        cdef bint sealed
+        cdef bint finished
         cdef int status
         self.sync_folder()
         if self.failed or self._current.handle < 0:
             check(self._refuse())
         while True:
             pthread_mutex_lock(&self._state)
-            sealed = self._sealed > 0
+            finished = self._finished > 0
             end = self._older[1].start if self._older_count > 1 else self._current.start
             end = end if self._older_count else position + 1
             pthread_mutex_unlock(&self._state)
             if end > position:
                 return False
-            if not sealed:
+            if not finished:
                 self.make_durable()
                 continue
             if wal_path(path, self._folder_path, self.start) < 0:
@@ -186,7 +186,7 @@ cdef class WalWriter(WalAppender):
             self._folder_changed = True
             pthread_mutex_lock(&self._state)
             self._older_count -= 1
-            self._sealed -= 1
+            self._finished -= 1
             memmove(self._older, self._older + 1, self._older_count * sizeof(Segment))
             self.start = end
             pthread_mutex_unlock(&self._state)

@@ -9,7 +9,7 @@ from typing import Final
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers import store_calls
 from everwrite.server.commands.handlers.rows import Native, Row
-from everwrite.server.commands.resp import claiming, depending, dispatch
+from everwrite.server.commands.resp import assuming, depending, dispatch
 
 __all__ = [
     "BY_NAME",
@@ -82,11 +82,11 @@ def _load() -> dict[Row, str]:
     found = {row: group for family, group in FAMILIES.items() for row in _rows_of(family)}
     # A family may add subcommands to a container of another.
     groups = {row: found[row] for row in sorted(found, key=lambda row: "|" in row.name)}
-    claims = importlib.import_module("everwrite.server.commands.table.claims")
+    rules = importlib.import_module("everwrite.server.commands.table.assumptions")
     dependencies = importlib.import_module("everwrite.server.commands.table.dependencies").DEPENDENCIES
     for row in groups:
         index = dispatch.define(row, _handler_of(row))
-        claiming.define_claims(index, row, claims.CLAIMS.get(row.name, ()), claims.COUNT_USES.get(row.name, ""))
+        assuming.define_assumptions(index, row, rules.ASSUMPTIONS.get(row.name, ()), rules.COUNT_USES.get(row.name, ""))
         depending.define_dependencies(index, dependencies.get(row.name, ()))
         if callable(row.run):
             store_calls.HANDLERS[index] = row.run

@@ -16,7 +16,7 @@ from everwrite.server.commands.handlers.geohash cimport (
     distance_within, is_indexable, point_of, polygon_center, polygon_contains, score_of, write_geohash,
 )
 from everwrite.server.commands.handlers.scored_members cimport (
-    Scored, ScoredList, scored_add, scored_at, scored_free, scored_init, scored_seal, scored_store,
+    Scored, ScoredList, scored_add, scored_at, scored_free, scored_init, scored_finish, scored_store,
 )
 from everwrite.server.commands.handlers.sorted_set_commands cimport ADD_COUNT_CHANGED, add_selection, reserve_selection
 from everwrite.server.commands.resp.dispatch cimport Call, KeyWalk, client_key, keys_begin, keys_next, note_lookup
@@ -439,11 +439,11 @@ cdef void _reply_match(Reply* reply, const GeoSearch* search, const Scored* matc
 cdef void _answer_search(Store store, Call* call, const GeoSearch* search, ScoredList* found) noexcept nogil:
     cdef size_t i
     if search.direction < 0:
-        scored_seal(found, _farthest_first)
+        scored_finish(found, _farthest_first)
     elif search.direction or (search.count and not search.takes_any):
-        scored_seal(found, _nearest_first)
+        scored_finish(found, _nearest_first)
     else:
-        scored_seal(found, NULL)
+        scored_finish(found, NULL)
     if search.count:
         found.count = min(found.count, <size_t>search.count)
     if search.target == NULL:

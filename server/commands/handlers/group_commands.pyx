@@ -8,8 +8,8 @@ from libc.string cimport memcmp, memcpy
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.state cimport ContextWalk, Sum, context_next, context_walk
+from everwrite.keys.assumptions cimport ASSUMED_PRESENT, ASSUMED_TAKE, ASSUMED_UPDATE
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
-from everwrite.keys.claims cimport CLAIM_PRESENT, CLAIM_TAKE, CLAIM_UPDATE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.key_commands cimport run_deadline
@@ -162,14 +162,14 @@ cdef bint _is_current(Store store, Call* call, Slice versions) noexcept nogil:
     return changed == 0
 
 
-cdef void _claim_watched(Keyspace keys, const Call* call, Slice versions) noexcept nogil:
+cdef void _assume_watched(Keyspace keys, const Call* call, Slice versions) noexcept nogil:
     """The writes of an EW.EXEC have relied on its watched keys."""
     cdef Reader reader = reader_of(versions)
     cdef const Slice* key = call.args + <size_t>EXEC_FIRST_KEY
     while reader_left(&reader):
-        keys.claims.add(CLAIM_UPDATE, key[0], keys.clock.last)
+        keys.assumptions.add(ASSUMED_UPDATE, key[0], keys.clock.last)
         if load_u64(get_slice(&reader).data):   # the digest of a key that existed
-            keys.claims.add(CLAIM_PRESENT if keys.begin(key[0]) else CLAIM_TAKE, key[0], keys.clock.last)
+            keys.assumptions.add(ASSUMED_PRESENT if keys.begin(key[0]) else ASSUMED_TAKE, key[0], keys.clock.last)
         key += 1
 
 
@@ -228,8 +228,8 @@ cdef void _perform(Store store, Call* call, Group* group, size_t first_key) noex
     count = _check(group)
     if count >= 0 and _is_current(store, call, group.versions):
         _run(store, group, count)
-        if group.versions.size and store.keyspace.claims is not None and store.keyspace.local_changes != changes:
-            _claim_watched(store.keyspace, call, group.versions)
+        if group.versions.size and store.keyspace.assumptions is not None and store.keyspace.local_changes != changes:
+            _assume_watched(store.keyspace, call, group.versions)
         call.hits = group.call.hits
         call.misses = group.call.misses
     parser_free(&group.parser)

@@ -7,7 +7,7 @@ from everwrite.util.coding cimport Buffer, Slice
 
 cdef struct Scored:
     size_t offset              # of the member in `names`; it rises with each addition
-    Slice member               # `data` is set by `scored_seal`
+    Slice member               # `data` is set by `scored_finish`
     double score
     double order               # for the command's own use
 
@@ -29,6 +29,6 @@ cdef void scored_init(ScoredList* found) noexcept nogil
 cdef void scored_free(ScoredList* found) noexcept nogil
 cdef int scored_add(ScoredList* found, Slice member, double score, double order) noexcept nogil  # a Status
 # End the additions, and unless `compare` is NULL, sort.
-cdef void scored_seal(ScoredList* found, ScoredOrder compare) noexcept nogil
-# Replace a key by the members of a sealed list, and reply with their number. Uses `call.scratch`.
+cdef void scored_finish(ScoredList* found, ScoredOrder compare) noexcept nogil
+# Replace a key by the members of a finished list, and reply with their number. Uses `call.scratch`.
 cdef void scored_store(Store store, Call* call, Slice key, const ScoredList* found) noexcept nogil

@@ -32,7 +32,7 @@ cdef int scored_add(ScoredList* found, Slice member, double score, double order)
     return status
 
 
-cdef void scored_seal(ScoredList* found, ScoredOrder compare) noexcept nogil:
+cdef void scored_finish(ScoredList* found, ScoredOrder compare) noexcept nogil:
     cdef size_t i
     for i in range(found.count):
         scored_at(found, i).member.data = found.names.data + scored_at(found, i).offset

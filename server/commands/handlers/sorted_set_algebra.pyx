@@ -14,7 +14,7 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.algebra_sizes cimport Operation, check_algebra_size
 from everwrite.server.commands.handlers.reply_sizes cimport refuse_result, result_room
 from everwrite.server.commands.handlers.scored_members cimport (
-    Scored, ScoredList, scored_add, scored_at, scored_free, scored_init, scored_seal, scored_store,
+    Scored, ScoredList, scored_add, scored_at, scored_free, scored_init, scored_finish, scored_store,
 )
 from everwrite.server.commands.resp.counts cimport least_argument
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup
@@ -261,7 +261,7 @@ cdef int _by_score(const void* left, const void* right) noexcept nogil:
 cdef void _reply_combined(Call* call, Algebra* work) noexcept nogil:
     cdef bint pairs = work.with_scores and call.reply.protocol == 3
     cdef size_t i
-    scored_seal(&work.found, _by_score)
+    scored_finish(&work.found, _by_score)
     reply_array(call.reply, work.found.count * (2 if work.with_scores and not pairs else 1))
     for i in range(work.found.count):
         if pairs:
@@ -370,7 +370,7 @@ cdef void _run_algebra(Store store, Call* call, int combination, bint stores) no
     elif combination == Combination.COMBINE_COUNT:
         reply_integer(call.reply, work.counted)
     elif stores:
-        scored_seal(&work.found, NULL)
+        scored_finish(&work.found, NULL)
         scored_store(store, call, call.args[1], &work.found)
     else:
         _reply_combined(call, &work)

@@ -6,8 +6,8 @@ from libc.string cimport memchr, memcpy, memmove, memset
 
 from everwrite.crdt.state cimport KIND_STREAM, head_count
 from everwrite.crdt.stream_format cimport StreamId, id_decrement, id_equal, id_increment, id_less, id_max, stream_id
+from everwrite.keys.assumptions cimport ASSUMED_TAIL, ASSUMED_TAIL_SEQUENCE, key_cell
 from everwrite.keys.deltas cimport delta_end
-from everwrite.keys.claims cimport CLAIM_TAIL, CLAIM_TAIL_SEQUENCE, key_cell
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.streams cimport (
     TRIM_BLOCK, AddOutcome, EntryWalk, IdMode, Summary, Trim, TrimRule, entries_next, entries_open, entries_take,
@@ -669,17 +669,19 @@ cdef int64_t _reply_stream(Store store, Call* call, Slice key, StreamId after, i
     sent = _reply_entries_until(store.keyspace, call.reply, after, id_max(), count, False, &after)
     if sent == 0:
         call.reply.out.size = mark
-    elif sent > 0 and store.keyspace.claims is not None:
-        _claim_tail(store.keyspace, key_cell(key), after, summary.last)
+    elif sent > 0 and store.keyspace.assumptions is not None:
+        _assume_tail(store.keyspace, key_cell(key), after, summary.last)
     return sent
 
 
-cdef void _claim_tail(Keyspace keys, uint64_t cell, StreamId returned, StreamId last) noexcept nogil:
-    cdef StreamId held = stream_id(keys.claims.get(CLAIM_TAIL, cell), keys.claims.get(CLAIM_TAIL_SEQUENCE, cell))
+cdef void _assume_tail(Keyspace keys, uint64_t cell, StreamId returned, StreamId last) noexcept nogil:
+    cdef StreamId held = stream_id(
+        keys.assumptions.get(ASSUMED_TAIL, cell), keys.assumptions.get(ASSUMED_TAIL_SEQUENCE, cell)
+    )
     # A position beyond the last ID is that of a deleted stream.
     if id_less(held, returned) or id_less(last, held):
-        keys.claims.put(CLAIM_TAIL, cell, returned.ms)
-        keys.claims.put(CLAIM_TAIL_SEQUENCE, cell, returned.seq)
+        keys.assumptions.put(ASSUMED_TAIL, cell, returned.ms)
+        keys.assumptions.put(ASSUMED_TAIL_SEQUENCE, cell, returned.seq)
 
 
 cdef void _block_on_streams(Call* call, const Read* read) noexcept nogil:

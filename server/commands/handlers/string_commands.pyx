@@ -6,11 +6,11 @@ from libc.string cimport memcmp, strlen
 
 from everwrite.crdt.change cimport Patch
 from everwrite.crdt.state cimport KIND_BOUNDED, MAX_VALUE
+from everwrite.keys.assumptions cimport ASSUMED_PRESENT, ASSUMED_TTL, ASSUMED_UPDATE
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.bit_writes cimport (
     BIT_WRITE_BYTES_MAX, op_bits_begin, op_write_bits, read_bits, size_with_bits, takes_bit_writes,
 )
-from everwrite.keys.claims cimport CLAIM_PRESENT, CLAIM_TTL, CLAIM_UPDATE
 from everwrite.keys.edits cimport Edit, op_edit_begin, op_edit_end
 from everwrite.keys.float_increments cimport FloatText, op_increment_float, parse_long_double
 from everwrite.keys.generic cimport op_delete, op_expire_at, op_persist, op_type
@@ -522,11 +522,11 @@ cdef void _overwrite(Store store, Call* call, const Edit* edit, Patch patch) noe
     cdef int size
     if check_string_size(call, patch.offset + patch.bytes.size):
         size = op_edit_end(store.keyspace, edit, &patch, 1)
-        if size > 0 and store.keyspace.claims is not None:
-            store.keyspace.claims.add(CLAIM_UPDATE, call.args[1], store.clock.last)
-            store.keyspace.claims.add(CLAIM_TTL, call.args[1], store.clock.last)
+        if size > 0 and store.keyspace.assumptions is not None:
+            store.keyspace.assumptions.add(ASSUMED_UPDATE, call.args[1], store.clock.last)
+            store.keyspace.assumptions.add(ASSUMED_TTL, call.args[1], store.clock.last)
             if edit.value.size:
-                store.keyspace.claims.add(CLAIM_PRESENT, call.args[1], store.clock.last)
+                store.keyspace.assumptions.add(ASSUMED_PRESENT, call.args[1], store.clock.last)
         reply_count(call.reply, size, size)
 
 

@@ -32,7 +32,7 @@ def dump(value: Value) -> bytes:
     encoding, out = encoding_of(value), io.BytesIO()
     out.write(bytes([encoding]))
     Writer(out).value(value, encoding)
-    return _seal(out.getvalue(), version_of(encoding))
+    return _with_footer(out.getvalue(), version_of(encoding))
 
 
 def load(payload: bytes, value_bytes_max: int) -> Value:
@@ -49,7 +49,7 @@ def dump_libraries(codes: Iterable[bytes]) -> bytes:
     for code in codes:
         out.write(_LIBRARY_OPCODE)
         Writer(out).string(code)
-    return _seal(out.getvalue(), _LIBRARY_VERSION)
+    return _with_footer(out.getvalue(), _LIBRARY_VERSION)
 
 
 def load_libraries(payload: bytes, bytes_max: int) -> list[bytes]:
@@ -62,7 +62,7 @@ def load_libraries(payload: bytes, bytes_max: int) -> list[bytes]:
     return codes
 
 
-def _seal(data: bytes, version: int) -> bytes:
+def _with_footer(data: bytes, version: int) -> bytes:
     body = data + struct.pack("<H", version)
     return body + struct.pack("<Q", crc64(body))
 

@@ -1,6 +1,6 @@
 """Records the dependencies of write commands (keys/order_checks.pxd), by the rules of table/dependencies.py.
 
-Thread safety: needs the store's lock. The store must have claims.
+Thread safety: needs the store's lock. The store must have assumptions.
 """
 
 from libc.stdint cimport uint64_t
@@ -18,7 +18,7 @@ cdef struct Preceding:
     size_t key_count
     uint64_t changes
     uint64_t live_keys
-    bint in_script      # whose reads have claims of their own
+    bint in_script      # whose reads have assumptions of their own
 
 
 cdef void note_preceding(Keyspace keys, const Call* call, Preceding* before) noexcept nogil

@@ -7,7 +7,7 @@ from libc.string cimport memcpy
 from everwrite.crdt.clock cimport vector_get
 from everwrite.crdt.scores cimport score_bits
 from everwrite.crdt.state cimport KIND_STREAM, head_context, head_count, head_deadline, head_kind
-from everwrite.keys.claims cimport ClaimKind, element_cell, key_cell
+from everwrite.keys.assumptions cimport AssumptionKind, element_cell, key_cell
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_checks cimport Effect, current_time, depend_on, effect_bit
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, KeyWalk, keys_begin, keys_next
@@ -155,7 +155,7 @@ cdef void _follow_steps(Keyspace keys, const Call* call, Slice name, const Prece
         if not dependency_rules[call.command.index].increments:
             mark_step(name, StepFlag.STEP_ASSIGNED)
     if flags & StepFlag.STEP_READ and (ends or _wins_unseen(keys, name)) and not _is_temporary(keys, name):
-        keys.claims.put(ClaimKind.CLAIM_TAKE, key, keys.clock.last)
+        keys.assumptions.put(AssumptionKind.ASSUMED_TAKE, key, keys.clock.last)
         defer_dependency(Deferred(key, key, effect_bit(Effect.EFFECT_TAKEN), 0, 0))
         _depend_if_filled(key, StepFlag.STEP_REFILLED if call.command.creates else StepFlag.STEP_FILLED)
 
@@ -283,7 +283,7 @@ cdef void _depend_on_source(
         return
     # A command that stores nothing counts as the earliest one, unless it follows a write of its source.
     if changed or written:
-        keys.claims.put(Effect.LINK_TARGET, source, target)
+        keys.assumptions.put(Effect.LINK_TARGET, source, target)
         _record_dependency(keys, Deferred(source, source, effect_bit(Effect.EFFECT_ON_SOURCE), keys.clock.last, 0))
     if written and not changed:
         _record_dependency(keys, Deferred(target, target, effect_bit(Effect.EFFECT_ON_TARGET), written, 0))
@@ -304,8 +304,8 @@ cdef double _score_bound(Slice text) noexcept nogil:
 
 
 cdef uint64_t _limit_scores(Keyspace keys, uint64_t key, double low, double high) noexcept nogil:
-    keys.claims.put(Effect.LIMIT_LOW, key, score_bits(low))
-    keys.claims.put(Effect.LIMIT_HIGH, key, score_bits(high))
+    keys.assumptions.put(Effect.LIMIT_LOW, key, score_bits(low))
+    keys.assumptions.put(Effect.LIMIT_HIGH, key, score_bits(high))
     return effect_bit(Effect.EFFECT_IN_RANGE)
 
 
@@ -333,5 +333,5 @@ cdef uint64_t _trim_effects(Keyspace keys, const Call* call, int scope, uint64_t
     if cap <= 0:
         return effect_bit(Effect.EFFECT_ADD) | effect_bit(Effect.EFFECT_REMOVE)
     # A full key may also have been trimmed by more than a concurrent removal would have left.
-    keys.claims.put(Effect.LIMIT_SIZE, key, 0 if left >= <uint64_t>cap else <uint64_t>cap)
+    keys.assumptions.put(Effect.LIMIT_SIZE, key, 0 if left >= <uint64_t>cap else <uint64_t>cap)
     return effect_bit(Effect.EFFECT_OVER_CAP)

@@ -11,7 +11,7 @@ from everwrite.crdt.key_map cimport KeyTable
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.claiming cimport run_claiming
+from everwrite.server.commands.resp.assuming cimport run_assuming
 from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits, oom_error
 from everwrite.server.commands.resp.replies cimport (
@@ -244,10 +244,10 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
             fault.offset = fault.refused = 0
         if not _has_disk_fault(fault):
             store.log.guard.checks_local = command.creates
-            if store.keyspace.claims is None:
+            if store.keyspace.assumptions is None:
                 command.run(store, call)
             else:
-                run_claiming(store, command, call)
+                run_assuming(store, command, call)
             store.log.guard.checks_local = checked
         if _has_disk_fault(fault):
             # Another replica would have succeeded, so a transaction or script must not go on without this command.

@@ -3,7 +3,7 @@
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
-from everwrite.keys.claims cimport key_cell
+from everwrite.keys.assumptions cimport key_cell
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_checks cimport EFFECT_ON_SOURCE, depend_on, effect_bit
 from everwrite.keys.replacements cimport op_end_refill

@@ -1,6 +1,6 @@
 """The effects of other regions' changes on which each write command depends; see keys/order_checks.pxd.
 
-A command that is not listed gives the same result on any value, as pushes and SADD do, or has claims (claims.py).
+A command that is not listed gives the same result on any value, as pushes and SADD do, or is in assumptions.py.
 """
 
 from typing import Final, Literal, NamedTuple

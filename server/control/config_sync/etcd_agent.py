@@ -168,7 +168,7 @@ class EtcdAgent(ConfigAgent):
             if self._stores():
                 with self._noting():
                     await self._renew()
-                    await self._claim()
+                    await self._take_leadership()
             with trio.move_on_after(self._seconds / 3):
                 await stirred.wait()
 
@@ -188,7 +188,7 @@ class EtcdAgent(ConfigAgent):
         # A watch says nothing for as long as nothing changes.
         self._answered()
 
-    async def _claim(self) -> None:
+    async def _take_leadership(self) -> None:
         """Take the leadership if it falls to this node, and give etcd what it lacks."""
         view, known = self._view, self.document
         heir = view.heir(known.leader)
@@ -237,7 +237,7 @@ class EtcdAgent(ConfigAgent):
                         f"{self._damage(self._view)}; nothing was done: repair it, or overwrite it with a node's "
                         "copy by `everwrite config lead REGION --force`"
                     )
-                await self._claim()
+                await self._take_leadership()
             except _TROUBLE as error:
                 raise refused(f"{error}; nothing was done, and the current settings stay in effect") from None
             if self._view.leader is not None:

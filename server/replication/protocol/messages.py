@@ -212,7 +212,7 @@ class KeyState(msgspec.Struct, array_like=True, frozen=True, tag=6):
 
 class PartsTaken(msgspec.Struct, array_like=True, frozen=True, tag=62):
     """The receiver has the first `count` parts of the state `name`, which answers the `Ask` `number` or, with 0, a
-    `Pull`. If it claims all parts of an answer, it wants no more. Only sent to a peer whose hello has `transfers`."""
+    `Pull`. If it lists all parts of an answer, it wants no more. Only sent to a peer whose hello has `transfers`."""
 
     number: Unsigned
     name: Unsigned

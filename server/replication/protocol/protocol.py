@@ -277,14 +277,14 @@ def check_hello(
             f"{who} is of the cluster {hello.cluster!r} and this node of {own.cluster!r}: check the peer's address",
             cause="wrong_cluster",
         )
-    claimed = Identity(hello.cluster, hello.region, hello.node)
-    if claimed != identity:
+    announced = Identity(hello.cluster, hello.region, hello.node)
+    if announced != identity:
         raise PeerError(
             f"{who} shows the certificate of {identity} in the cluster {identity.cluster!r}: "
             "each node needs the certificate of its own region and name",
             cause="identity",
         )
-    if claimed == own:
+    if announced == own:
         raise PeerError(
             f"{who} is this node itself: remove its own address from its peers, or rename one of the two",
             cause="self",

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, NamedTuple
 from everwrite.server.commands.auth.rules import RuleError, User, apply_rules
 from everwrite.server.commands.handlers.command_table import BY_NAME
 from everwrite.server.commands.handlers.merges import Outcome
-from everwrite.server.commands.table.claims import CLAIMS
+from everwrite.server.commands.table.assumptions import ASSUMPTIONS
 from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, prefix_of
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
 from everwrite.server.services.backup.index_copies import Described, IndexName, IndexRefused, definition_of
@@ -86,7 +86,7 @@ def of_commands(usage: Usage) -> Iterator[Finding]:
                 yield Finding("command", "differs", shown, _LINK.sub(r"\1 (docs/reference/\2)", row.differs))
             if not (merge := row.merge):
                 continue
-            if merge.outcome is Outcome.RACE or any(claim.kind == "id" for claim in CLAIMS.get(name, ())):
+            if merge.outcome is Outcome.RACE or any(each.kind == "id" for each in ASSUMPTIONS.get(name, ())):
                 yield Finding("command", "race", shown, merge.text)
             elif options := " ".join(names for names, rule in merge.options if rule.outcome is Outcome.RACE):
                 yield Finding("command", "race", shown, f"Only with {options.replace(' ', ', ')}.")

@@ -67,7 +67,7 @@ class ClusterTarget(MirrorTarget):
         self._refresh()
         self._values = {each: each.call(b"GET", name) for each, name in self._names.items()}
         found = [decode_position(each, "target") for each in self._values.values() if each is not None]
-        self._claim(found)
+        self._take_epoch(found)
         self._loads += 1
         self._history = f"{self._run}.{self._loads}"
         self._orphans = {name for each in found for name in each.checkpoints} - {*self._names.values()}

@@ -110,10 +110,10 @@ class MirrorTarget:
         """Read the checkpoint. Raises ServerError if a later export has written it."""
         self._stored = self.connection.call(b"GET", EXPORT_CHECKPOINT, database=0)
         found = None if self._stored is None else decode_position(self._stored, "target")
-        self._claim([found] if found else [])
+        self._take_epoch([found] if found else [])
         return found
 
-    def _claim(self, found: Sequence[MirrorPosition]) -> None:
+    def _take_epoch(self, found: Sequence[MirrorPosition]) -> None:
         # After a failover, the target may be back at the checkpoint of an earlier run.
         if any(each.run != self._run and each.epoch >= self._epoch > 0 for each in found):
             raise ServerError(f"another export has taken over {self.connection.endpoint}")

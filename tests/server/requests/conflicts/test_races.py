@@ -8,7 +8,7 @@ import pytest
 
 from everwrite.bindings.races import take_races, watch_races
 from everwrite.server.commands.handlers.command_table import BY_NAME
-from everwrite.server.commands.table.claims import CLAIMS
+from everwrite.server.commands.table.assumptions import ASSUMPTIONS
 from tests.support.regions import regions
 from tests.support.stores import exchange
 
@@ -199,5 +199,5 @@ def test_only_concurrent_commands_that_rely_on_each_other_race(pair, case):
         assert (found - {"order"} or found) == ({kind} if kind and concurrent else set())
 
 
-def test_claims_name_commands_that_act_on_keys():
-    assert [name for name in CLAIMS if not BY_NAME[name].is_leaf] == []
+def test_assumptions_name_commands_that_act_on_keys():
+    assert [name for name in ASSUMPTIONS if not BY_NAME[name].is_leaf] == []

@@ -109,7 +109,7 @@ class Search:
                     yield Case(setup, sides, timing, slot)
 
     def judge(self, cases: Iterable[Case]) -> Iterator[Outcome]:
-        """The outcome of each case. Claims are a cache, so a silent one runs again with fewer others."""
+        """The outcome of each case. Assumptions are a cache, so a silent one runs again with fewer others."""
         silent = []
         for outcome in self._run_all(cases, BATCH):
             if outcome.verdict is Verdict.SILENT:

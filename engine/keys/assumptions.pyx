@@ -1,4 +1,4 @@
-"""The claims of a store; see claims.pxd."""
+"""The assumptions of a store; see assumptions.pxd."""
 
 cimport cython
 from libc.stdint cimport uint8_t, uint64_t
@@ -9,19 +9,19 @@ from everwrite.keys.order_checks cimport EFFECT_OUTSIDE, RACE_REPLACED
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_slice, put_u8, put_u64
 
 cdef enum:
-    CLAIM_SLOTS = 1 << 16
+    ASSUMPTION_SLOTS = 1 << 16
     RACES_BYTES_MAX = 1 << 20       # of races that nobody has taken yet; further ones are dropped
     RACE_KEY_BYTES_MAX = 256
 
 
 @cython.final
-cdef class Claims:
-    """Recent claims, and the races that joins have found with them."""
+cdef class Assumptions:
+    """Recent assumptions, and the races that joins have found with them."""
 
     def __cinit__(self):
         buffer_init(&self.races)
         buffer_init(&self.strict)
-        self.slots = <ClaimSlot*>calloc(CLAIM_SLOTS, sizeof(ClaimSlot))
+        self.slots = <AssumptionSlot*>calloc(ASSUMPTION_SLOTS, sizeof(AssumptionSlot))
         if self.slots == NULL:
             raise MemoryError
 
@@ -32,12 +32,12 @@ cdef class Claims:
         free(self.command_state)
 
     cdef void put(self, int kind, uint64_t cell, uint64_t timestamp) noexcept nogil:
-        self.slots[(cell + kind) & (CLAIM_SLOTS - 1)] = ClaimSlot(cell + kind, timestamp)
-        if kind < ClaimKind.CLAIM_TAIL:
+        self.slots[(cell + kind) & (ASSUMPTION_SLOTS - 1)] = AssumptionSlot(cell + kind, timestamp)
+        if kind < AssumptionKind.ASSUMED_TAIL:
             self.newest = max(self.newest, timestamp)
 
     cdef uint64_t get(self, int kind, uint64_t cell) noexcept nogil:
-        cdef const ClaimSlot* slot = &self.slots[(cell + kind) & (CLAIM_SLOTS - 1)]
+        cdef const AssumptionSlot* slot = &self.slots[(cell + kind) & (ASSUMPTION_SLOTS - 1)]
         return slot.timestamp if slot.tag == cell + kind else 0
 
     cdef void report(self, int kind, Slice key, uint64_t origin) noexcept nogil:

@@ -1,0 +1,3 @@
+from collections.abc import Iterable
+
+def define_assumptions(index: int, row: object, assumptions: Iterable[object], count_use: str) -> None: ...

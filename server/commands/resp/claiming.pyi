@@ -1,3 +1,0 @@
-from collections.abc import Iterable
-
-def define_claims(index: int, row: object, claims: Iterable[object], count_use: str) -> None: ...
