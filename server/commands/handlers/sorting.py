@@ -21,6 +21,7 @@ __all__ = ["sort", "sort_ro"]
 LOOKUPS_MAX: Final = 1 << 20
 FETCHED_BYTES_MAX: Final = default_bytes(512 << 20, 8)
 UNMEASURED_BYTES_MAX: Final = 1 << 20
+KEY_BYTES_MAX: Final = 65536
 TOO_LARGE: Final = "ERR the reply is too large: ask for less at a time"
 UNFETCHED: Final = "TRYAGAIN the leader could not fetch the keys that the patterns name; nothing was done"
 
@@ -79,10 +80,12 @@ class _Patterns:
         suffix, _, name = after.partition(b"->")
         key = before + element + (suffix if name else after)
         self.stale |= not _use_undeclared(self._call, key, writes=False)
+        if len(self._call.stored(key)) > KEY_BYTES_MAX:
+            return None
         try:
             return self._call.run(f"h{command}", key, name) if name else self._call.run(command, key)
         except CommandError as error:
-            if error.reply.startswith(("WRONGTYPE", "ERR key is too long")):
+            if error.reply.startswith("WRONGTYPE"):
                 return None
             raise
 

@@ -125,6 +125,15 @@ def test_sort(both: Both) -> None:
     """)
 
 
+@pytest.mark.parametrize("database", [0, 3])
+def test_a_sort_pattern_that_names_an_overlong_key_finds_nothing(tmp_path: Path, database: int) -> None:
+    with served(tmp_path) as host, host.connect() as peer:
+        peer.ask("select", database)
+        assert peer.ask("rpush", "l", "x" * 65535) == b":1\r\n"
+        for pattern in ("n*", "nn*", "nn*->f"):
+            assert peer.ask("sort", "l", "by", "nosort", "get", pattern) == b"*1\r\n$-1\r\n"
+
+
 def test_object(both: Both) -> None:
     both.run(FILL + "sadd words a b / set number -12 / set padded 012")
     for name, command, width in (("l", "rpush", 1), ("s", "sadd", 1), ("h", "hset", 2), ("z", "zadd", 2)):
