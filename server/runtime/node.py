@@ -52,6 +52,7 @@ from everwrite.server.replication.protocol.rollback_guard import check_folder
 from everwrite.server.replication.protocol.version_file import load_version
 from everwrite.server.replication.replicator.background_pace import Throttle
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
+from everwrite.server.runtime.subsystems.admin import assemble_admin
 from everwrite.server.runtime.subsystems.client_limits import descriptor_budget
 from everwrite.server.runtime.subsystems.conflicts import Conflicts, open_journal
 from everwrite.server.runtime.subsystems.core import Core
@@ -130,6 +131,7 @@ class Node:
         conflicts.follow_policies()
         self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node)
         self.sessions = intake  # its name up to release 0.3
+        assemble_admin(redis, routing, failover)  # before discovery, which overrides the role in INFO
         self.locator, scope = failover.locator, assemble_discovery(core, redis, messaging, routing, failover)
         self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope)
         self.search = assemble_search(core, redis, routing, self.scattering, intake.sessions)
@@ -154,21 +156,11 @@ class Node:
             failover.readiness.add(self._auto_join.ready_reasons)
         self.reloader = Reloader(load or (lambda: config), core, redis, self.credentials, failover, self.web)
         self._rebuild = RebuildGate(core, failover, self.web)
-        self._connect_commands()
+        redis.connect(
+            pubsub=messaging.pubsub, scatter=self.scattering.scatter, intake=intake, resolvers=conflicts.resolvers
+        )
         self._started_at = trio.current_time()
         self._nursery: trio.Nursery | None = None
-
-    def _connect_commands(self) -> None:
-        self.redis.connect(
-            pubsub=self.messaging.pubsub,
-            coordination=self.routing.coordination,
-            remote=self.routing.remote,
-            ring=self.routing.ring,
-            scatter=self.scattering.scatter,
-            intake=self.intake,
-            resolvers=self.conflicts.resolvers,
-            health=self.failover.health,
-        )
 
     # -- state and statistics ---------------------------------------------------------------------
 

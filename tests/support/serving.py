@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from types import SimpleNamespace
-from typing import Any, Self
+from typing import Any
 
 import trio
 
@@ -54,6 +54,7 @@ from everwrite.server.services.admin.access import Access
 from everwrite.server.services.admin.acl_commands import AclCommands
 from everwrite.server.services.admin.control import Control
 from everwrite.server.services.admin.eviction_hooks import add_eviction
+from everwrite.server.services.admin.info import RegionInfo
 from everwrite.server.services.admin.pubsub_hooks import add_pubsub
 from everwrite.server.services.admin.script_kills import ScriptKills
 from tests.reference.resp_twin import split_reply
@@ -156,6 +157,9 @@ class Serving:
         self.resolvers = Resolvers(store, self.policies, reply=self.frontend.reply, names=dict, timeout_seconds=1.0)
         self.ring = FakeRing()
         self.others: list[Place] = []
+        info = RegionInfo(self, self.ring, self.places, lambda: self.coordination.buckets)
+        self.control.info_fields["replication"].append(info.replication)
+        self.control.info_fields["nodes"].append(info.nodes)
         self.token: trio.lowlevel.TrioToken | None = None
         self.deferred: Intake | None = None
         self.waits: list[tuple[int, int, float, Callable[[int], object]]] = []
@@ -179,10 +183,6 @@ class Serving:
         check(settings, self.settings, resolvers=())
         self.settings = settings
         self.eviction.follow(settings)
-
-    @property
-    def health(self) -> Self:
-        return self
 
     def places(self) -> list[Place]:
         """Those that a client is told of."""

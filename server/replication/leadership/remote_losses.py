@@ -35,7 +35,7 @@ _STORED: Final = msgspec.msgpack.Decoder(list[tuple[str, int, int, int, bytes]])
 
 
 class RemoteLosses:
-    """Reviews the seals of other regions. The node sets `found()`, which is called when `pending` has grown."""
+    """Reviews the seals of other regions."""
 
     def __init__(
         self, database: Database, writes: OrderedWrites, void_writes: VoidWrites, ring_of: Callable[[str], Ring | None]

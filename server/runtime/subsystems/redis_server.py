@@ -9,25 +9,19 @@ from everwrite.errors import StorageError
 from everwrite.server.common.process.descriptors import ClientBudget
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.client_tls import ClientTls
-from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import SessionTokens
 from everwrite.server.common.settings.version import Release
-from everwrite.server.control.region_health.health_agent import HealthAgent
-from everwrite.server.control.rings.ring_host import LocalRing
 from everwrite.server.replication.protocol.messages import Basis
 from everwrite.server.replication.protocol.reports import known_stores
 from everwrite.server.requests.conflicts.resolvers import Resolvers
 from everwrite.server.requests.deferred.intake import Intake
 from everwrite.server.requests.pubsub.service import PubSub
-from everwrite.server.requests.quorum.coordinator import Coordination
-from everwrite.server.requests.quorum.remote import Remote
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.requests.scatter.scatter import Scatter
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.runtime.subsystems.peering import Peering
 from everwrite.server.services.admin.access import Access
-from everwrite.server.services.admin.acl_commands import AclCommands
 from everwrite.server.services.admin.control import Control
 from everwrite.util.resources import memory_capacity
 
@@ -37,7 +31,7 @@ __all__ = ["RedisServer"]
 class RedisServer:
     """Serves Redis clients, and is the host of their commands (`admin.host.Host`, `StoreCall.host`).
 
-    The subsystems that commands use need the frontend themselves, so `connect` supplies them afterwards.
+    Four services both take commands from the frontend and reply through it, so `connect` supplies them afterwards.
     """
 
     def __init__(
@@ -71,37 +65,18 @@ class RedisServer:
         self._follow_regions(core)
         core.replicator.ring_watchers.append(partial(self._follow_regions, core))
         self.access: Access = Access(self, core.overuse.note)
-        self.control.add(AclCommands(self.access, self._run_at_leader).handlers())
         self.control.info_fields["stats"].append(self.access.statistics)
         self.control.info_fields["everwrite"].append(self._known_stores)
         core.replicator.version.once_at(Release(0, 5), partial(self._allow_redis_hash, core))
 
-    def connect(
-        self,
-        *,
-        pubsub: PubSub,
-        coordination: Coordination,
-        remote: Remote,
-        ring: LocalRing,
-        scatter: Scatter,
-        intake: Intake,
-        resolvers: Resolvers,
-        health: HealthAgent,
-    ) -> None:
+    def connect(self, *, pubsub: PubSub, scatter: Scatter, intake: Intake, resolvers: Resolvers) -> None:
         """Supply the services that commands use. Call it before the first command runs."""
-        self.pubsub = pubsub
-        self.coordination, self._remote, self.ring = coordination, remote, ring
-        self.scatter, self.intake = scatter, intake
-        self.resolvers = resolvers
-        self.health = health
+        self.pubsub, self.scatter, self.intake, self.resolvers = pubsub, scatter, intake, resolvers
 
     def _follow_regions(self, core: Core) -> None:
         several_regions = len(core.membership.regions()) > 1
         stream_access.set_region(self.store, self.config.region if several_regions else None)
         siblings.set_peers(self.store, other_regions=several_regions)
-
-    async def _run_at_leader(self, command: bytes) -> bytes:
-        return await self._remote.run_anywhere(command, Level.LOCAL_QUORUM, 2, self.config.request_timeout_ms / 1000)
 
     def _allow_redis_hash(self, core: Core) -> None:
         # The new sketches of an upgraded cluster must still merge with those that it has.

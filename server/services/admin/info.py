@@ -18,7 +18,7 @@ from everwrite.server.control.region_health.endpoints import Place, place_lines
 from everwrite.server.replication.leadership.leadership import Leadership
 from everwrite.util.resources import private_memory
 
-__all__ = ["SECTIONS", "InfoHost", "Totals", "human_bytes", "info_text"]
+__all__ = ["SECTIONS", "InfoHost", "RegionInfo", "Totals", "human_bytes", "info_text"]
 
 RUN_ID = secrets.token_hex(20)
 RATE_SECONDS_MIN = 0.1
@@ -71,20 +71,11 @@ class _Store(Protocol):
     def statistics(self) -> Mapping[str, int]: ...
 
 
-class _Places(Protocol):
-    def places(self) -> Sequence[Place]: ...
-
-
 class _Ring(Protocol):
     @property
     def placement(self) -> PlacementRule: ...
     def left_out(self) -> str: ...
     def leadership(self) -> Leadership: ...
-
-
-class _Levels(Protocol):
-    @property
-    def buckets(self) -> Mapping[bytes, Level]: ...
 
 
 class InfoHost(Protocol):
@@ -96,12 +87,6 @@ class InfoHost(Protocol):
     def frontend(self) -> _Frontend: ...
     @property
     def store(self) -> _Store: ...
-    @property
-    def health(self) -> _Places: ...
-    @property
-    def ring(self) -> _Ring: ...
-    @property
-    def coordination(self) -> _Levels: ...
     def status(self) -> Mapping[str, Any]: ...
 
 
@@ -219,22 +204,64 @@ def _cache(figures: Mapping[str, Any]) -> Lines:
     return {"hot_cache": ",".join(f"{name}={figures[f'hot_cache_{name}']}" for name in names)}
 
 
-def _replication(host: InfoHost) -> Lines:
-    # Every node accepts writes, and Redis clients send writes only to a master.
-    lines: Lines = {"role": "master", "connected_slaves": 0, "region": host.config.region, "node": host.config.node}
-    lines["master_repl_offset"] = 0  # as in ROLE: each node has its own log, so offsets cannot be compared
-    lines |= _leadership(host.ring.leadership())
-    if left_out := host.ring.left_out():
-        lines["residency_warning"] = " ".join(left_out.split())
-    status = host.status()
-    lines |= {name: value for name, value in status.get("replication", {}).items() if name.startswith("clock_")}
-    for number, peer in enumerate(status["peers"]):
-        lines[f"peer{number}"] = ",".join(
-            f"{name}={peer[name]}"
-            for name in ("region", "node", "connected", "lag_seconds", "lag_changes")
-            if peer.get(name) is not None
-        )
-    return lines
+class RegionInfo:
+    """The sections of INFO about the node's region. `levels()` gives the consistency level of each bucket."""
+
+    def __init__(
+        self,
+        host: InfoHost,
+        ring: _Ring,
+        places: Callable[[], Sequence[Place]],
+        levels: Callable[[], Mapping[bytes, Level]],
+    ) -> None:
+        self._host, self._ring, self._places, self._levels = host, ring, places, levels
+
+    def replication(self) -> Lines:
+        """The section `replication`."""
+        host = self._host
+        # Every node accepts writes, and Redis clients send writes only to a master.
+        lines: Lines = {"role": "master", "connected_slaves": 0, "region": host.config.region, "node": host.config.node}
+        lines["master_repl_offset"] = 0  # as in ROLE: each node has its own log, so offsets cannot be compared
+        lines |= _leadership(self._ring.leadership())
+        if left_out := self._ring.left_out():
+            lines["residency_warning"] = " ".join(left_out.split())
+        status = host.status()
+        lines |= {name: value for name, value in status.get("replication", {}).items() if name.startswith("clock_")}
+        for number, peer in enumerate(status["peers"]):
+            lines[f"peer{number}"] = ",".join(
+                f"{name}={peer[name]}"
+                for name in ("region", "node", "connected", "lag_seconds", "lag_changes")
+                if peer.get(name) is not None
+            )
+        return lines
+
+    def nodes(self) -> Mapping[str, object]:
+        """The section `nodes`. What clients learn from it is in docs/reference/redis.md."""
+        config, places = self._host.config, self._places()
+        return {**place_lines(config.region, config.node, places), **self._routes(places)}
+
+    def _routes(self, places: Sequence[Place]) -> Lines:
+        """What a client needs to send commands straight to their leaders."""
+        config, leadership = self._host.config, self._ring.leadership()
+        stores = leadership.stores
+        if not leadership.active or len(stores) < 2:
+            return {}
+        lines: Lines = {
+            "store": f"{stores[leadership.node]:012x}",
+            "partitions": leadership.partitions,
+            "consistency": Level.parse(config.consistency).name,
+        }
+        if rule := self._ring.placement.encode():
+            lines["placement"] = rule.hex()
+        for number, (prefix, level) in enumerate(sorted(self._levels().items())):
+            lines[f"bucket{number}"] = f"prefix={prefix.hex()},consistency={level.name}"
+        addresses = {place.node: place.address for place in places if place.region == config.region}
+        leaders = sorted(each for each in leadership.leaders.items() if each[0] in addresses and each[0] in stores)
+        for number, (node, mask) in enumerate(leaders):
+            lines[f"leader{number}"] = (
+                f"node={node},address={addresses[node]},store={stores[node]:012x},partitions={mask:#x}"
+            )
+        return lines
 
 
 def _leadership(leadership: Leadership) -> Lines:
@@ -244,36 +271,6 @@ def _leadership(leadership: Leadership) -> Lines:
     if (leader := leadership.sole_leader) is not None:
         lines["leader"] = leader
     return lines | leadership.statistics()
-
-
-def _nodes(host: InfoHost) -> Mapping[str, object]:
-    """What clients learn from it is in docs/reference/redis.md."""
-    places = host.health.places()
-    return {**place_lines(host.config.region, host.config.node, places), **_routes(host, places)}
-
-
-def _routes(host: InfoHost, places: Sequence[Place]) -> Lines:
-    """What a client needs to send commands straight to their leaders."""
-    leadership = host.ring.leadership()
-    stores = leadership.stores
-    if not leadership.active or len(stores) < 2:
-        return {}
-    lines: Lines = {
-        "store": f"{stores[leadership.node]:012x}",
-        "partitions": leadership.partitions,
-        "consistency": Level.parse(host.config.consistency).name,
-    }
-    if rule := host.ring.placement.encode():
-        lines["placement"] = rule.hex()
-    for number, (prefix, level) in enumerate(sorted(host.coordination.buckets.items())):
-        lines[f"bucket{number}"] = f"prefix={prefix.hex()},consistency={level.name}"
-    addresses = {place.node: place.address for place in places if place.region == host.config.region}
-    leaders = sorted(each for each in leadership.leaders.items() if each[0] in addresses and each[0] in stores)
-    for number, (node, mask) in enumerate(leaders):
-        lines[f"leader{number}"] = (
-            f"node={node},address={addresses[node]},store={stores[node]:012x},partitions={mask:#x}"
-        )
-    return lines
 
 
 def _cpu(host: InfoHost) -> Lines:
@@ -302,8 +299,8 @@ SECTIONS: dict[str, Callable[[InfoHost], Mapping[str, object]]] = {
     "memory": _memory,
     "persistence": _persistence,
     "stats": _no_fields,
-    "replication": _replication,
-    "nodes": _nodes,
+    "replication": _no_fields,
+    "nodes": _no_fields,
     "cpu": _cpu,
     "modules": _no_fields,
     "commandstats": _no_fields,
