@@ -47,3 +47,11 @@ cdef inline const char* anonymous_excess(const Connection* c, size_t unparsed) n
     if output_waiting(c) > ANONYMOUS_OUTPUT_MAX:
         return b"ERR Protocol error: too many commands before authentication"
     return NULL
+
+
+cdef inline bint needs_judging(Policy policy, const Connection* c, const Command* command) noexcept nogil:
+    """False if `judge_command` would allow the command and do nothing else. Saves the hot path its call."""
+    return command != NULL and (
+        c.session.anonymous_ns != 0 or c.session.user.size != 0 or policy.restricts_default
+        or policy.audited[command.index] != 0
+    )

@@ -15,7 +15,7 @@ from everwrite.server.commands.resp.resp cimport (
     REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_array, reply_bulk, reply_error, reply_integer, reply_raw,
 )
 from everwrite.server.replication.protocol.reply_log cimport ReplyLog
-from everwrite.server.requests.connections.access cimport anonymous_excess, judge_command
+from everwrite.server.requests.connections.access cimport anonymous_excess, judge_command, needs_judging
 from everwrite.server.requests.connections.buffer_budget cimport REPLY_BYTES_MIN
 from everwrite.server.requests.connections.client cimport (
     session_begin_skip, session_learn, session_note_write, session_set_deadline,
@@ -275,7 +275,13 @@ cdef class Executor:
             return text.size
         if self.admission.holds_back(c, command, sent):
             return 0
-        if self._intercept(c, command, text, sent):
+        # The user may have lost a right since a transaction queued this command.
+        if (sent or c.transaction.results.size) and needs_judging(self.policy, c, command) and self._denies(c, command):
+            self.stats.note(c, command, start, text, False)
+            return text.size
+        if (
+            c.session.subscribed or c.socket.clustered or c.socket.sentinel or self.transactions.concerns(c, command)
+        ) and self._intercept(c, command, text, sent):
             return text.size
         verdict = self.admission.resolve_keys(c, &command)
         level = self.levels.shared_level(c, command, &c.parser) if self.quorums.members > 1 else 0
@@ -317,13 +323,10 @@ cdef class Executor:
             pending_await(c, AWAITS_NOTHING)    # it was answered here
         return text.size + self.forwarder.ahead
 
-    cdef inline bint _intercept(self, Connection* c, const Command* command, Slice text, bint sent) noexcept nogil:
-        """Answer a command by the connection's user, mode or port, or queue it. False: it goes on to its admission."""
+    cdef bint _intercept(self, Connection* c, const Command* command, Slice text, bint sent) noexcept nogil:
+        """Answer a command by the connection's mode or port, or queue it. False: it goes on to its admission."""
         cdef size_t start = c.output.size
-        # The user may have lost a right since a transaction queued this command.
-        if (sent or c.transaction.results.size) and self._denies(c, command):
-            self.stats.note(c, command, start, text, False)
-        elif c.session.subscribed and c.session.protocol == 2 and self.events.answer_subscriber(c, command):
+        if c.session.subscribed and c.session.protocol == 2 and self.events.answer_subscriber(c, command):
             self.stats.add(c, 1)
         elif (c.socket.clustered or c.socket.sentinel) and sent and self.redirects.refuses(c, command):
             fail_transaction(c)
