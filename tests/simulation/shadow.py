@@ -19,7 +19,8 @@ class Shadow:
     def __init__(self, database, *, lazy=False):
         self.database, self.lazy = database, lazy
         self.cursor = ChangeCursor(database, durable=False)
-        self.keys, self.is_complete = {}, not database.applied
+        # Anti-entropy brings keys without advancing the version vector.
+        self.keys, self.is_complete = {}, not database.applied and not any(database.digest())
         self.steps = 0
 
     def step(self, *, scan=False):

@@ -143,6 +143,10 @@ def test_the_simulator_finds_writes_that_take_what_nobody_has_seen(monkeypatch: 
         run_seeds("policies", "engine", range(100))
 
 
+def test_a_store_that_has_only_reconciled_keys_restarts() -> None:
+    assert run_seeds("direct", "engine", [9312155])["reconciliations"]
+
+
 def test_the_model_converges_too() -> None:
     run_seeds("sessions", "model", range(20))
     run_seeds("direct", "model", range(20))
