@@ -38,7 +38,7 @@ GCC_FLAGS = "-fno-schedule-insns2 -fno-gcse -fno-ipa-icf -Wno-discarded-qualifie
 # These packages mostly call Python or the kernel: -O2 makes them no faster, and compiles 50% longer.
 CALL_BOUND = {
     *(f"everwrite.{name}" for name in ("bindings", "feed", "fs", "integrity")),
-    *(f"everwrite.server.{name}" for name in ("common.util", "requests.quorum", "services.web")),
+    *(f"everwrite.server.{name}" for name in ("common.util", "requests.rpc", "services.web")),
     *(f"everwrite.server.tools.{name}" for name in ("sink", "transfer")),
 }
 # Module initialization is a fifth of the code, and runs once.

@@ -28,7 +28,7 @@ from everwrite.server.services.web.app import routes_of
 from everwrite.server.services.web.metrics import FAMILIES
 from everwrite.server.services.web.openapi import endpoints
 from everwrite.server.tools.cmdline.cli import cli
-from everwrite.server.tools.cmdline.login import login_options
+from everwrite.server.tools.cmdline.support.login import login_options
 
 BLOCK = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 GROUP_TITLES = {

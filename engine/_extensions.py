@@ -16,6 +16,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from everwrite._units import package_of
+
 # The contents of each module whose extension is loaded, by import name.
 _NAMESPACES: dict[str, dict[str, Any]] = {}
 
@@ -69,7 +71,7 @@ class _Importer:
         name = module.__name__
         # A package's extensions depend only on those with lower numbers.
         for number in itertools.count(1):
-            extension = f"{module.__package__}._native{number if number > 1 else ''}"
+            extension = f"{package_of(name)}._native{number if number > 1 else ''}"
             try:
                 importlib.import_module(extension)
             except ModuleNotFoundError as error:

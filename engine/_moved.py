@@ -6,6 +6,7 @@ import importlib
 import importlib.util
 import sys
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, Final
 
@@ -23,9 +24,11 @@ MOVED: Final = {
     "everwrite.server.config": "everwrite.server.common.settings.config",
     "everwrite.server.node": "everwrite.server.runtime.node",
     "everwrite.server.node_config": "everwrite.server.common.settings.node_config",
+    "everwrite.server.requests.conflicts": "everwrite.server.services.conflicts",
+    "everwrite.server.requests.search": "everwrite.server.search",
     # A running node starts these two by name, also after the package was upgraded under it.
-    "everwrite.server.resolver_worker": "everwrite.server.requests.conflicts.resolver_worker",
-    "everwrite.server.services.resolver_worker": "everwrite.server.requests.conflicts.resolver_worker",
+    "everwrite.server.resolver_worker": "everwrite.server.services.conflicts.resolver_worker",
+    "everwrite.server.services.resolver_worker": "everwrite.server.services.conflicts.resolver_worker",
     "everwrite.siblings": "everwrite.bindings.siblings",
     "everwrite.snapshot": "everwrite.api.snapshot",
     "everwrite.stability": "everwrite.crdt.stability",
@@ -75,19 +78,58 @@ MOVED_PACKAGES: Final = {
     "util": "common.util",
     "web": "services.web",
 }
+# The packages of release 0.5 whose modules are now in subfolders, or in or below the listed packages.
+SPLIT_PACKAGES: Final[dict[str, tuple[str, ...]]] = {
+    "crdt": ("types",),
+    "keys": ("types",),
+    "replica": (),
+    "server.commands.handlers": ("server.commands.types",),
+    "server.commands.resp": ("server.commands.races",),
+    "server.replication.protocol": (),
+    "server.replication.replicator": (),
+    "server.requests.conflicts": ("server.services.conflicts",),
+    "server.requests.eviction": ("server.control.eviction",),
+    "server.requests.quorum": ("server.requests.rpc", "server.requests.overload"),
+    "server.requests.search": ("server.search",),
+    "server.services.web": (),
+    "server.tools.cmdline": (),
+    "server.tools.transfer": (),
+}
 _SERVER: Final = "everwrite.server."
+
+
+def _folder_of(package: str) -> Path:
+    top, *rest = package.split(".")
+    # In an editable install, the server is not inside the engine's folder.
+    root = importlib.import_module("everwrite.server" if top == "server" else "everwrite").__path__[0]
+    return Path(root, *rest) if top == "server" else Path(root, top, *rest)
+
+
+def _after_split(name: str) -> str | None:
+    """The current path of a module that has left one of `SPLIT_PACKAGES`."""
+    package, _, module = name.removeprefix("everwrite.").rpartition(".")
+    if not name.startswith("everwrite.") or package not in SPLIT_PACKAGES or module.startswith("_"):
+        return None
+    files = (f"{module}.py", f"{module}.pyx")
+    if any((_folder_of(package) / file).exists() for file in (*files, f"{module}/__init__.py")):
+        return None
+    for heir in (package, *SPLIT_PACKAGES[package]):
+        folder = _folder_of(heir)
+        for found in (path for file in files for path in folder.rglob(file)):
+            return ".".join(["everwrite", heir, *found.relative_to(folder).with_suffix("").parts])
+    return None
 
 
 def current_path(name: str) -> str | None:
     """The import path that has replaced `name`, or None if `name` is not an old path."""
     if name in MOVED or not name.startswith(_SERVER):
-        return MOVED.get(name)
+        return MOVED.get(name) or _after_split(name)
     package, dot, module = name.removeprefix(_SERVER).partition(".")
     # `commands` is now the group around the old package, and its subpackages are not old paths.
     if package not in MOVED_PACKAGES or (package == "commands" and (module in ("", "handlers") or "." in module)):
-        return None
+        return _after_split(name)
     path = f"{_SERVER}{MOVED_PACKAGES[package]}{dot}{module}"
-    return path if importlib.util.find_spec(path) else None
+    return current_path(path) or (path if importlib.util.find_spec(path) else None)
 
 
 class _Importer:

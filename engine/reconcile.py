@@ -55,11 +55,11 @@ from everwrite.crdt.partitions import PartitionSet
 from everwrite.crdt.parts import as_body
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
-from everwrite.replica import exchange
-from everwrite.replica.leaf_scan import ITEM, finished, scan_portions, sum_portions
-from everwrite.replica.state_parts import StateParts, parts_of
+from everwrite.replica.repair import exchange
+from everwrite.replica.repair.leaf_scan import ITEM, finished, scan_portions, sum_portions
+from everwrite.replica.repair.state_parts import StateParts, parts_of
+from everwrite.replica.sending.withholding import unheld_keys
 from everwrite.replica.store import Store
-from everwrite.replica.withholding import unheld_keys
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -113,7 +113,7 @@ def runtime_environment(libraries: Sequence[str | Path], packages: Path, root: P
 
 def pytest_configure() -> None:
     """Make room for the instrumentation, in the tested process."""
-    from everwrite.server.requests.conflicts import resolvers
+    from everwrite.server.services.conflicts import resolvers
 
     # Red zones enlarge the frames of the Lua libraries' bounded recursion.
     threading.stack_size(64 << 20)

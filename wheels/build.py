@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import runpy
 import subprocess
 import sys
 import tempfile
@@ -21,6 +22,7 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+package_of = runpy.run_path(str(ROOT / "engine/_units.py"))["package_of"]
 TOOLS = ["build", "auditwheel", "patchelf"]
 PACKAGES = {"engine": "everwrite", "server": "everwrite/server", "server/pyclient": "everwrite/client"}
 
@@ -66,7 +68,8 @@ def check_contents(wheel: Path) -> None:
         for source in (ROOT / folder).rglob("*")
         if source.suffix in (".py", ".pyx")
     }.values()
-    expected = {*sources, *(source.with_name("_native.so") for source in sources if source.suffix == ".pyx")}
+    compiled = {package_of(".".join(source.with_suffix("").parts)) for source in sources if source.suffix == ".pyx"}
+    expected = {*sources, *(Path(*package.split("."), "_native.so") for package in compiled)}
     missing = sorted(set(map(str, expected)) - files)
     stray = [name for name in names if name.endswith((".c", ".o"))]
     if missing or stray or "everwrite/py.typed" not in names:

@@ -12,7 +12,7 @@ from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.processes import cpu_seconds
+from bench.harness.processes import cpu_seconds
 from bench.tracking.clients import HttpConnection, RedisConnection, exchange
 from bench.tracking.comparison import Round
 from tests.cluster.processes import Node, Region

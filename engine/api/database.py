@@ -55,7 +55,7 @@ from everwrite.errors import (
     shown_key,
 )
 from everwrite.fs.files import Files
-from everwrite.replica import read_repair
+from everwrite.replica.repair import read_repair
 from everwrite.replica.store import Store
 from everwrite.storage.checked_table import is_unreadable_table
 from everwrite.util.resources import default_bytes

@@ -1,12 +1,12 @@
-"""When an embedded store removes expired keys. A server's node decides that in `replicator/expiry.py`."""
+"""When an embedded store removes expired keys. A server's node decides that in `replicator/cleanup/expiry.py`."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
 from everwrite.bindings import access
-from everwrite.crdt.expiry_bound import decode_clock_report, expiry_bound
 from everwrite.crdt.stability import INCARNATION_BITS, report_name
+from everwrite.crdt.ttl.expiry_bound import decode_clock_report, expiry_bound
 from everwrite.replica.store import Store
 
 __all__ = ["expired_since", "reap_if_alone", "reap_stable", "repair_all", "tend"]

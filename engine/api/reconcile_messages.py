@@ -14,7 +14,7 @@ from everwrite.crdt.batch import MAX_BATCH_BODY
 from everwrite.crdt.horizons import Horizon, decode_horizon
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import FormatError, ProtocolError, TooLargeError, shown_key
-from everwrite.replica.leaf_scan import ITEM
+from everwrite.replica.repair.leaf_scan import ITEM
 from everwrite.util.quantities import plural
 
 __all__ = [

@@ -4,7 +4,7 @@ A group has one cursor per writer instead of one last delivered ID. A writer's e
 replica, so an entry that arrives late is still ahead of its writer's cursor.
 
 A `Stream` or `Group` serves one command, during which the caller keeps other writers out of the store. The server uses
-keys/consumer_groups.pyx, which the tests compare with this.
+types/streams/consumer_groups.pyx, which the tests compare with this.
 """
 
 from __future__ import annotations

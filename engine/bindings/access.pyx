@@ -15,14 +15,16 @@ from everwrite.keys.collections cimport (
     op_cardinality, op_map_get, op_map_increment, op_map_set, op_remove_elements, op_set_add, op_set_contains,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end
-from everwrite.keys.field_ttls cimport op_field_deadline, op_field_expire_at
-from everwrite.keys.float_increments cimport FloatText, op_increment_float, op_map_increment_float, parse_long_double
+from everwrite.types.hashes.field_ttls cimport op_field_deadline, op_field_expire_at
+from everwrite.types.strings.float_increments cimport (
+    FloatText, op_increment_float, op_map_increment_float, parse_long_double,
+)
 from everwrite.keys.generic cimport op_count, op_deadline, op_delete, op_expire_at, op_persist, op_type
 from everwrite.keys.keyspace cimport SET_KEEPTTL, SET_NX, SET_XX
 from everwrite.keys.scans cimport (
     Elements, Keys, elements_close, elements_next, elements_open_from, key_scan_close, key_scan_next, key_scan_open,
 )
-from everwrite.keys.strings cimport op_get, op_increment, op_set
+from everwrite.types.strings.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes

@@ -4,7 +4,7 @@ from typing import Any, Self
 from typing_extensions import disjoint_base
 
 from everwrite.crdt.horizons import Horizon
-from everwrite.replica.state_parts import StateParts
+from everwrite.replica.repair.state_parts import StateParts
 from everwrite.replica.store import Store
 
 __all__ = ["CommittedView"]

@@ -13,15 +13,15 @@ from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_free
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport flushed_checkpoint, restore_checkpoint
-from everwrite.replica.frame_iterator cimport Pieces, changes_in, pieces_free, pieces_init
-from everwrite.replica.frames cimport replay_frame
-from everwrite.replica.log_reader cimport LogReader, read_log
+from everwrite.replica.log.frame_iterator cimport Pieces, changes_in, pieces_free, pieces_init
+from everwrite.replica.log.frames cimport replay_frame
+from everwrite.replica.log.log_reader cimport LogReader, read_log
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of
 from everwrite.util.status cimport check
 
 from everwrite.errors import LogCutError, StorageError
-from everwrite.replica.resync import range_batches
+from everwrite.replica.sending.resync import range_batches
 
 __all__ = ["CommittedView"]
 

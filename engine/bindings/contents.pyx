@@ -4,7 +4,7 @@ from libc.stdint cimport SIZE_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.bindings.groups cimport run_batch
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.field_expiry cimport field_deadline as stored_field_deadline
+from everwrite.crdt.ttl.field_expiry cimport field_deadline as stored_field_deadline
 from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.scores cimport SCORE_SIZE, score_of, store_score
 from everwrite.crdt.state cimport (

@@ -1,5 +1,5 @@
-from everwrite.crdt.expiry_bound import ExpiryBound
 from everwrite.crdt.key_filter import KeyFilter
+from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.replica.store import Store
 
 def count_expired(store: Store, limit: int = ...) -> tuple[list[int], int, bool]: ...

@@ -4,8 +4,8 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.key_filter cimport KeyFilter
-from everwrite.keys.expired_tally cimport TALLY_STEP, tally_advance
-from everwrite.keys.expiry cimport ReapBound, op_reap_some
+from everwrite.keys.ttl.expired_tally cimport TALLY_STEP, tally_advance
+from everwrite.keys.ttl.expiry cimport ReapBound, op_reap_some
 from everwrite.keys.keyspace cimport ExpiredTotals
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Buffer, buffer_free, buffer_init, put_bytes

@@ -9,9 +9,9 @@ from everwrite.crdt.state cimport (
     KIND_MULTI, KIND_NONE, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, Collection, Head, Row,
     head_context_dict, head_count, head_deadline, head_find, row_fraction, row_live, rows_sum, wide_t,
 )
-from everwrite.keys.registers cimport extreme_shown, op_register_load
-from everwrite.keys.siblings cimport op_siblings
-from everwrite.keys.strings cimport op_get
+from everwrite.types.registers.registers cimport extreme_shown, op_register_load
+from everwrite.types.strings.siblings cimport op_siblings
+from everwrite.types.strings.strings cimport op_get
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, slice_of

@@ -7,7 +7,7 @@ from libc.stdlib cimport free, malloc
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.fast_path cimport delete_quick, get_quick, set_quick
 from everwrite.keys.generic cimport op_delete
-from everwrite.keys.strings cimport op_get, op_set
+from everwrite.types.strings.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
 from everwrite.util.coding cimport (

@@ -1,6 +1,6 @@
-"""Folding the bit writes of bitmaps that are no longer written; see keys/bit_writes.pxd."""
+"""Folding the bit writes of bitmaps that are no longer written; see types/strings/bit_writes.pxd."""
 
-from everwrite.keys.bit_writes cimport op_fold_idle
+from everwrite.types.strings.bit_writes cimport op_fold_idle
 from everwrite.replica.store cimport Store
 
 

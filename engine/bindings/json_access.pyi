@@ -1,8 +1,8 @@
 from types import TracebackType
 from typing import Self, final
 
-from everwrite.keys.json_edits import JsonDocument
 from everwrite.replica.store import Store
+from everwrite.types.json.json_edits import JsonDocument
 
 __all__ = ["Documents", "read_text", "write_text"]
 

@@ -5,12 +5,12 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.state cimport KIND_JSON, head_count
 from everwrite.keys.atomic cimport Savepoint, atomic_begin, atomic_end, atomic_mark, atomic_rewind, atomic_rollback
-from everwrite.keys.json_edits cimport JsonDocument
-from everwrite.keys.json_view cimport JSON_STEPS_PER_VALUE
+from everwrite.types.json.json_edits cimport JsonDocument
+from everwrite.types.json.json_view cimport JSON_STEPS_PER_VALUE
 from everwrite.replica.store cimport Store
 from everwrite.util.status cimport Status
 
-from everwrite.crdt.json_text import dump_json, parse_json
+from everwrite.types.json.json_text import dump_json, parse_json
 from everwrite.errors import LocalProtocolError
 
 __all__ = ["Documents", "read_text", "write_text"]

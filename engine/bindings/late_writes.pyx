@@ -7,7 +7,7 @@ from everwrite.crdt.state cimport KIND_BITS, KIND_JSON, KIND_STRING, Collection,
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.strings cimport op_get
+from everwrite.types.strings.strings cimport op_get
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -16,7 +16,7 @@ from everwrite.util.status cimport Status, fault_corrupt
 
 from everwrite.bindings.contents import decoded_content
 from everwrite.bindings.json_access import Documents
-from everwrite.crdt.json_text import dump_json
+from everwrite.types.json.json_text import dump_json
 
 
 def written_after(Store store not None, bytes key not None, positions):

@@ -10,7 +10,7 @@ from everwrite.bindings.groups cimport delete_many, get_many, put_many
 from everwrite.bindings.scan_iterator cimport count_strings, open_scan
 from everwrite.keys.fast_path cimport delete_quick, get_quick, set_quick
 from everwrite.keys.generic cimport op_deadline, op_delete, op_expire_at, op_persist
-from everwrite.keys.strings cimport op_get, op_set
+from everwrite.types.strings.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes

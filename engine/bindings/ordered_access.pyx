@@ -11,8 +11,8 @@ from everwrite.bindings.access cimport released
 from everwrite.crdt.positions cimport place_name
 from everwrite.crdt.state cimport KIND_BOUNDED, KIND_SORTED_SET, SPACE_ELEMENT, element_key, wide_t
 from everwrite.keys.collections cimport op_remove_elements
-from everwrite.keys.sequences cimport AFTER_POSITION, AT_INDEX, BEFORE_POSITION, Items
-from everwrite.keys.sorted_sets cimport (
+from everwrite.types.lists.sequences cimport AFTER_POSITION, AT_INDEX, BEFORE_POSITION, Items
+from everwrite.types.sorted_sets.sorted_sets cimport (
     SCORE_GREATER, SCORE_LESS, SCORE_NEW, SCORE_OLD, Members, members_close, members_next, members_open,
     op_sorted_set_add, op_sorted_set_increment, op_sorted_set_score,
 )

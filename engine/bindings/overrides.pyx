@@ -1,4 +1,4 @@
-"""Overriding a former owner's late writes to a key, and replaying them elsewhere; see replica/fences.pyx."""
+"""Overriding a former owner's late writes to a key, and replaying them elsewhere; see replica/receiving/fences.pyx."""
 
 from libc.stdint cimport SIZE_MAX, uint8_t, uint64_t
 
@@ -17,11 +17,11 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.delete_wins cimport stamps_writes
 from everwrite.keys.deltas cimport delta_begin, delta_begin_delete, delta_end, put_element, put_tombstone
-from everwrite.keys.field_ttls cimport put_field_ttl
+from everwrite.types.hashes.field_ttls cimport put_field_ttl
 from everwrite.keys.generic cimport op_expire_at
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
-from everwrite.keys.strings cimport set_register
+from everwrite.types.strings.strings cimport set_register
 from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_read_content
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next

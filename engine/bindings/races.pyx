@@ -1,7 +1,7 @@
-"""The races that a store's joins have found; see keys/assumptions.pxd."""
+"""The races that a store's joins have found; see keys/races/assumptions.pxd."""
 
-from everwrite.keys.assumptions cimport AssumptionKind, Assumptions
-from everwrite.keys.order_checks cimport RACE_REPLACED, Effect
+from everwrite.keys.races.assumptions cimport AssumptionKind, Assumptions
+from everwrite.keys.races.order_checks cimport RACE_REPLACED, Effect
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, buffer_slice, get_slice, get_u64, get_u8, put_slice, reader_left, reader_of

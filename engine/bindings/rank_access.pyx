@@ -9,8 +9,8 @@ from libc.stdlib cimport free
 
 from everwrite.crdt.state cimport KIND_SEQUENCE, KIND_SORTED_SET, head_count
 from everwrite.keys.collections cimport op_cardinality, op_remove_elements
-from everwrite.keys.sequences cimport Items
-from everwrite.keys.sorted_sets cimport (
+from everwrite.types.lists.sequences cimport Items
+from everwrite.types.sorted_sets.sorted_sets cimport (
     Members, members_close, members_next, members_open, op_sorted_set_at, op_sorted_set_count, op_sorted_set_rank,
 )
 from everwrite.replica.store cimport Store

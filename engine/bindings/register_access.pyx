@@ -10,8 +10,8 @@ from libc.stdlib cimport free
 import operator
 
 from everwrite.crdt.state cimport KIND_FLAG, KIND_MAX, KIND_MIN, KIND_MULTI
-from everwrite.keys.hyperloglog cimport RedisSketches
-from everwrite.keys.registers cimport (
+from everwrite.types.hyperloglog.hyperloglog cimport RedisSketches
+from everwrite.types.registers.registers cimport (
     extreme_shown, op_extreme_update, op_flag_disable, op_register_load, op_register_write,
 )
 from everwrite.replica.store cimport Store

@@ -11,7 +11,7 @@ from everwrite.crdt.state cimport (
     KIND_BITS, KIND_MULTI, KIND_STRING, SPACE_USER, head_count, head_decode, head_expired, head_free, head_init,
     head_is_plain, head_kind, head_plain_value,
 )
-from everwrite.keys.strings cimport op_get
+from everwrite.types.strings.strings cimport op_get
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
     Buffer,

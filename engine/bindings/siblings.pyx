@@ -13,7 +13,7 @@ from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.state cimport row_live
 from everwrite.keys.keyspace cimport POLICY_CUSTOM, POLICY_DELETE_WINS, POLICY_LWW, POLICY_SIBLINGS, SetFlag
-from everwrite.keys.siblings cimport op_sibling_write, op_siblings
+from everwrite.types.strings.siblings cimport op_sibling_write, op_siblings
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice

@@ -16,7 +16,7 @@ from everwrite.crdt.state cimport KIND_STREAM, MAX_KEY, MAX_VALUE
 from everwrite.crdt.stream_format cimport STREAM_ID_BYTES, StreamId, load_id, store_id, stream_name_valid
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.streams cimport (
+from everwrite.types.streams.streams cimport (
     ADD_DONE, ID_EXPLICIT, ID_GENERATE, TRIM_MAX_LENGTH, EntryWalk, Summary, Trim, entries_next, entries_open,
     entries_take, op_stream_add, op_stream_load, op_stream_trim, stream_delta_begin,
 )

@@ -4,7 +4,7 @@ from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS, element_name_fits, element_value_fits
-from everwrite.crdt.lifetimes cimport lifetimes_are_valid
+from everwrite.crdt.ttl.lifetimes cimport lifetimes_are_valid
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, KIND_JSON, KIND_MAP, MAX_VALUE, TTL_EVICTED, ContextWalk, Element,
     Head, Row, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode,

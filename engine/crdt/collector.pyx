@@ -9,7 +9,7 @@ from everwrite.crdt.clock cimport (
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
-from everwrite.crdt.lifetimes cimport collect_lifetimes
+from everwrite.crdt.ttl.lifetimes cimport collect_lifetimes
 from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule

@@ -2,11 +2,11 @@
 
 from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.lifetimes cimport join_lifetimes, newest_ttl_write, raise_ttl_write
+from everwrite.crdt.ttl.lifetimes cimport join_lifetimes, newest_ttl_write, raise_ttl_write
 from everwrite.crdt.state cimport (
     Collection, Element, Head, Replacement, Row, TtlWrite, element_add_dot, head_collection, rows_find, rows_insert,
 )
-from everwrite.crdt.ttl_writes cimport join_ttl_write, join_ttl_writes
+from everwrite.crdt.ttl.ttl_writes cimport join_ttl_write, join_ttl_writes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 

@@ -2,7 +2,7 @@
 
 Every value of a document, scalar or container, is one element. Its name is its depth and the steps from the root, so
 the children of a container are adjacent, and a subtree is one range of names for each depth. A long array of
-numbers has runs in place of its items; see keys/json_runs.pxd.
+numbers has runs in place of its items; see types/json/json_runs.pxd.
 """
 
 from libc.stdint cimport uint8_t, uint64_t

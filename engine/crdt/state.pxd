@@ -44,7 +44,7 @@ cdef enum Kind:
     KIND_STREAM = 12
     KIND_FIELD_TTL = 13       # no type: TTLs of a map's fields; see field_expiry.pxd
     KIND_JSON = 14
-    KIND_BITS = 15            # no type: bit writes of the string; see keys/bit_writes.pxd
+    KIND_BITS = 15            # no type: bit writes of the string; see types/strings/bit_writes.pxd
     KIND_LAST = 15
 
 cdef enum KindMask:

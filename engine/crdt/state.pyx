@@ -9,7 +9,7 @@ from libc.string cimport memmove, memset
 
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare
 from everwrite.crdt.kind_traits cimport packed_elements_max
-from everwrite.crdt.lifetimes cimport head_lifetimes, lifetimes_decode, lifetimes_encode, lifetimes_free
+from everwrite.crdt.ttl.lifetimes cimport head_lifetimes, lifetimes_decode, lifetimes_encode, lifetimes_free
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u64, get_varint, put_bytes, put_slice, put_u8, put_u64,
     put_varint, reader_left, reader_of, slice_of,

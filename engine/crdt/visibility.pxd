@@ -5,7 +5,7 @@ Thread safety: serialised with the map that it filters.
 
 from libc.stdint cimport int64_t
 
-from everwrite.crdt.field_tallies cimport FieldTallies
+from everwrite.crdt.ttl.field_tallies cimport FieldTallies
 from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
 from everwrite.crdt.state cimport Element, Head
 from everwrite.storage.dead_ranges cimport EntryFilter

@@ -2,7 +2,7 @@
 
 from libc.stdint cimport int64_t
 
-from everwrite.crdt.field_tallies cimport FieldTallies
+from everwrite.crdt.ttl.field_tallies cimport FieldTallies
 from everwrite.crdt.state cimport (
     PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_TOMBSTONE, SPACE_ELEMENT, SPACE_USER, element_decode,
     element_free, element_init, element_live, head_decode, head_expired, head_free, head_init, head_is_plain,

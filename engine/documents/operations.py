@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from everwrite.documents.selectors import Member, Query, items_in, same_value
 from everwrite.errors import JsonError
-from everwrite.keys.json_edits import checked_number
+from everwrite.types.json.json_edits import checked_number
 
 if TYPE_CHECKING:
     from everwrite.documents.paths import Path
-    from everwrite.keys.json_edits import JsonDocument
-    from everwrite.keys.json_view import JsonNode, JsonView
+    from everwrite.types.json.json_edits import JsonDocument
+    from everwrite.types.json.json_view import JsonNode, JsonView
 
 __all__ = [
     "append",

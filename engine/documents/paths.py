@@ -10,7 +10,6 @@ import re
 from functools import lru_cache
 from typing import Final, NamedTuple, NoReturn
 
-from everwrite.crdt.json_text import parse_json
 from everwrite.documents.selectors import (
     Comparison,
     Condition,
@@ -29,6 +28,7 @@ from everwrite.documents.selectors import (
     compile_pattern,
 )
 from everwrite.errors import JsonError, TooLargeError
+from everwrite.types.json.json_text import parse_json
 
 __all__ = ["PATH_LENGTH_MAX", "Path", "compile_path"]
 

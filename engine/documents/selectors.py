@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from everwrite.crdt.json_text import dump_json
+from everwrite.types.json.json_text import dump_json
 
 if TYPE_CHECKING:
-    from everwrite.keys.json_view import JsonNode, JsonView
+    from everwrite.types.json.json_view import JsonNode, JsonView
 
 __all__ = [
     "COMPARISONS",

@@ -12,8 +12,8 @@ from everwrite.crdt.positions cimport Place, place_between, place_name
 from everwrite.crdt.state cimport KIND_JSON, KIND_NONE, Element, element_has_increments, element_live, head_count
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
-from everwrite.keys.json_edits cimport put_json_runs
-from everwrite.keys.json_runs cimport json_runs_for, put_run_numbers
+from everwrite.types.json.json_edits cimport put_json_runs
+from everwrite.types.json.json_runs cimport json_runs_for, put_run_numbers
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport slice_bytes
@@ -24,7 +24,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
-from everwrite.crdt.json_text import decode_json, dump_json
+from everwrite.types.json.json_text import decode_json, dump_json
 from everwrite.errors import JsonError
 
 cdef enum:

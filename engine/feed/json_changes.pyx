@@ -5,12 +5,12 @@ from libc.stdint cimport INT64_MAX, int64_t
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Change, Part, part_next
 from everwrite.crdt.json_format cimport JSON_OBJECT, json_is_trace
 from everwrite.crdt.state cimport KIND_JSON, ElementDot, head_count
-from everwrite.keys.json_view cimport JSON_OVERHEAD_MAX, JsonNode, JsonView, json_steps_of
+from everwrite.types.json.json_view cimport JSON_OVERHEAD_MAX, JsonNode, JsonView, json_steps_of
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Reader, reader_of
 
-from everwrite.crdt.json_text import dump_json
+from everwrite.types.json.json_text import dump_json
 from everwrite.errors import TooLargeError
 
 

@@ -17,9 +17,9 @@ from everwrite.feed.json_changes cimport edited_values
 from everwrite.feed.page cimport (
     COLLECTIONS, ELEMENT_BYTES, Effects, Page, _is_mixed, _next_element, _open_elements, _read_effects, _shown_value,
 )
-from everwrite.keys.bit_writes cimport op_bits_begin, read_bits, size_with_bits
+from everwrite.types.strings.bit_writes cimport op_bits_begin, read_bits, size_with_bits
 from everwrite.keys.delete_wins cimport is_defeated
-from everwrite.keys.streams cimport Summary, op_stream_load
+from everwrite.types.streams.streams cimport Summary, op_stream_load
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, Slice, empty_slice, load_u32_big, reader_of, slice_of

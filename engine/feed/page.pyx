@@ -15,7 +15,7 @@ from everwrite.crdt.clock cimport (
 )
 from everwrite.crdt.databases cimport without_database
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.field_expiry cimport field_deadline
+from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.key_map cimport KeyMap, lists_key
 from everwrite.crdt.kind_traits cimport TYPE_KINDS
 from everwrite.crdt.partitions cimport partition_set
@@ -28,10 +28,10 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.stream_format cimport STREAM_ENTRY, StreamId, load_id
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.feed.json_changes cimport document_text, edited_values
-from everwrite.keys.bit_writes cimport show_with_bits
+from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.registers cimport extreme_shown
+from everwrite.types.registers.registers cimport extreme_shown
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes

@@ -14,10 +14,10 @@ from everwrite.crdt.clock cimport (
 from everwrite.crdt.state cimport KIND_NONE, SPACE_USER, Head, put_entry_key, head_decode, head_free, head_init
 from everwrite.feed.mirror_page cimport MirrorPage
 from everwrite.feed.page cimport Page
-from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_PIECE
-from everwrite.replica.frame_iterator cimport LogFrame, next_body, next_change, next_dot, open_frame
-from everwrite.replica.holdings cimport FILLED
-from everwrite.replica.log_reader cimport read_log
+from everwrite.keys.changes.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_PIECE
+from everwrite.replica.log.frame_iterator cimport LogFrame, next_body, next_change, next_dot, open_frame
+from everwrite.replica.sharding.holdings cimport FILLED
+from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes

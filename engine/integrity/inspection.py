@@ -10,7 +10,7 @@ from everwrite.errors import CorruptionError, FormatError, LogCutError, StorageE
 from everwrite.fs.files import Files
 from everwrite.integrity.invariants import check_frames
 from everwrite.integrity.report import Damage, Report
-from everwrite.replica.frames import KnownFrameReader
+from everwrite.replica.log.frames import KnownFrameReader
 from everwrite.storage.manifest import TableInfo
 from everwrite.storage.table_verify import verify_table
 from everwrite.util.quantities import plural

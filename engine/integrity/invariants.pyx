@@ -10,7 +10,7 @@ from everwrite.bindings.frozen cimport FrozenStore
 from everwrite.crdt.change cimport Change, change_check
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport LEAF_BITS
-from everwrite.crdt.field_expiry cimport first_indexed, ttl_deadline
+from everwrite.crdt.ttl.field_expiry cimport first_indexed, ttl_deadline
 from everwrite.crdt.kind_traits cimport element_counts
 from everwrite.crdt.packs cimport pack_decode, pack_may_have_rows
 from everwrite.crdt.scores cimport element_score, sortable
@@ -21,10 +21,10 @@ from everwrite.crdt.state cimport (
     encoded_element_live, head_count, head_deadline, head_decode, head_find, head_free, head_init, head_is_cleared,
     head_kind, is_element_kind,
 )
-from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_LAST, FRAME_PURGE
-from everwrite.keys.pending_index cimport pending_index_check
+from everwrite.keys.changes.change_log cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_LAST, FRAME_PURGE
+from everwrite.types.streams.pending_index cimport pending_index_check
 from everwrite.keys.ranks cimport SPAN_MAX
-from everwrite.replica.frame_iterator cimport LogFrame, next_change, next_dot, open_frame
+from everwrite.replica.log.frame_iterator cimport LogFrame, next_change, next_dot, open_frame
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.sorted_run cimport RunRecord, run_read
 from everwrite.util.coding cimport (

@@ -9,17 +9,17 @@ from libc.stdint cimport uint8_t, uint64_t
 from everwrite.crdt.change cimport Change, change_parse, change_validate, is_state
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_free, vector_init, vector_raise
 from everwrite.crdt.partitions cimport PartitionSet
-from everwrite.keys.change_log cimport (
+from everwrite.keys.changes.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_JOIN, FRAME_LAST, FRAME_UNHELD,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards, merge_change
-from everwrite.replica.frame_iterator cimport (
+from everwrite.replica.log.frame_iterator cimport (
     LogFrame, Pieces, assemble_frame, next_body, next_change, next_dot, open_frame, pieces_free, pieces_init,
 )
-from everwrite.replica.frames cimport replay_frame
-from everwrite.replica.holdings cimport FILLED
-from everwrite.replica.log_reader cimport read_log
+from everwrite.replica.log.frames cimport replay_frame
+from everwrite.replica.sharding.holdings cimport FILLED
+from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
@@ -30,7 +30,7 @@ from everwrite.util.status cimport Status, check
 from everwrite.wal.reader cimport WalReader
 
 from everwrite.errors import CorruptionError
-from everwrite.replica.frames import refuse_newer_frame, room_for
+from everwrite.replica.log.frames import refuse_newer_frame, room_for
 
 
 def read_frames(Store store not None, uint64_t start, uint64_t limit, size_t bytes_max, bytes gap not None):

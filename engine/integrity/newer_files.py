@@ -12,8 +12,8 @@ from everwrite.fs.files import Files
 from everwrite.integrity.inspection import place
 from everwrite.integrity.invariants import skip_frames
 from everwrite.integrity.node_state import JOURNAL
-from everwrite.replica.frames import KnownFrameReader
 from everwrite.replica.identity import decode_identity
+from everwrite.replica.log.frames import KnownFrameReader
 from everwrite.storage import manifest as manifests
 from everwrite.storage.checked_table import CheckedTable
 from everwrite.wal.reader import segment_starts

@@ -25,15 +25,15 @@ from everwrite.crdt.state cimport (
     head_row,
 )
 from everwrite.fs.files cimport Files
-from everwrite.keys.change_log cimport FRAME_HOLDINGS, FRAME_PIECE, FRAME_PURGE
+from everwrite.keys.changes.change_log cimport FRAME_HOLDINGS, FRAME_PIECE, FRAME_PURGE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards, lacks_base, merge_change
 from everwrite.keys.packing cimport spill_pack
-from everwrite.replica.frame_iterator cimport (
+from everwrite.replica.log.frame_iterator cimport (
     LogFrame, Pieces, assemble_frame, next_body, open_frame, pieces_free, pieces_init,
 )
-from everwrite.replica.frames cimport join_begin, log_pieces
-from everwrite.replica.holdings cimport FILLED, forget_key, next_purged_key
+from everwrite.replica.log.frames cimport join_begin, log_pieces
+from everwrite.replica.sharding.holdings cimport FILLED, forget_key, next_purged_key
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.table_writer cimport TableWriter
 from everwrite.util.checksum cimport crc32c
@@ -41,7 +41,7 @@ from everwrite.util.coding cimport Reader, Slice, buffer_slice, get_u8, load_u64
 from everwrite.util.status cimport Status, check
 from everwrite.wal.format cimport WAL_FRAME_BYTES, WAL_HEADER_BYTES, WAL_PAYLOAD_LIMIT, FrameHeader, wal_load_frame
 
-from everwrite.replica.inbound import FRAME_STATES_BYTES
+from everwrite.replica.receiving.inbound import FRAME_STATES_BYTES
 from everwrite.storage.manifest import TableInfo
 
 

@@ -11,8 +11,8 @@ from everwrite.fs.files import Files
 from everwrite.integrity.inspection import fault_of, place, table_name
 from everwrite.integrity.invariants import skip_frames
 from everwrite.integrity.table_patch import LiveTables
-from everwrite.replica.frames import KnownFrameReader
 from everwrite.replica.identity import decode_identity
+from everwrite.replica.log.frames import KnownFrameReader
 from everwrite.replica.store import Store
 from everwrite.storage import manifest as manifests
 from everwrite.storage.checked_table import CheckedTable, is_damage

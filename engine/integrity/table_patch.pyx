@@ -17,17 +17,17 @@ from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.integrity.lost_keys cimport KeyRanges, LostKeyFilter, MergedTables
-from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_PIECE
+from everwrite.keys.changes.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_PIECE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport apply_change
 from everwrite.replica.checkpoint cimport encode_checkpoint, restore_checkpoint
-from everwrite.replica.frame_iterator cimport (
+from everwrite.replica.log.frame_iterator cimport (
     LogFrame, Pieces, assemble_frame, next_body, next_change, next_dot, open_frame, pieces_free, pieces_init,
 )
-from everwrite.replica.frames cimport replay_frame
-from everwrite.replica.holdings cimport forget_key
-from everwrite.replica.horizon cimport Settling
-from everwrite.replica.log_reader cimport LogReader
+from everwrite.replica.log.frames cimport replay_frame
+from everwrite.replica.sharding.holdings cimport forget_key
+from everwrite.replica.space.horizon cimport Settling
+from everwrite.replica.log.log_reader cimport LogReader
 from everwrite.replica.recovery cimport rebuild_memory
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport Lsm
@@ -38,7 +38,7 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, check, fault_corrupt
 
-from everwrite.replica.frames import room_for
+from everwrite.replica.log.frames import room_for
 from everwrite.storage import manifest as manifests
 
 __all__ = ["LiveTables", "TablePatch", "changed_keys"]

@@ -10,8 +10,8 @@ from everwrite.fs.files import Files
 from everwrite.integrity.inspection import Meter, check_file, check_log, check_table, fault_of, place, table_name
 from everwrite.integrity.invariants import check_entries
 from everwrite.integrity.report import Damage, Report
-from everwrite.replica.digest_rebuild import rebuild
 from everwrite.replica.identity import decode_identity
+from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.replica.store import Store
 from everwrite.storage import manifest as manifests
 

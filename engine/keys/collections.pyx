@@ -3,13 +3,13 @@
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.expired_fields cimport count_expired_fields
+from everwrite.crdt.ttl.expired_fields cimport count_expired_fields
 from everwrite.crdt.state cimport MAX_KEY, MAX_VALUE, Kind, Row, element_live, head_count, rows_find, show_element
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_element, put_element_total,
     put_removals, sum_checked,
 )
-from everwrite.keys.field_ttls cimport begin_fields, load_field, put_field_removal, put_field_ttl
+from everwrite.types.hashes.field_ttls cimport begin_fields, load_field, put_field_removal, put_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice, empty_slice
 from everwrite.util.decimals cimport parse_integer

@@ -17,9 +17,9 @@ from everwrite.crdt.state cimport (
     KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_LAST, KIND_MULTI, KIND_SET, KIND_STRING, SPACE_USER, Head, head_count,
     head_deadline, head_find, head_kind, head_string_live, rows_sum, wide_t,
 )
-from everwrite.keys.bit_writes cimport show_with_bits
+from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.keys.elements cimport kind_content, put_written, sweep_kinds
-from everwrite.keys.json_conflicts cimport put_json_edits
+from everwrite.types.json.json_conflicts cimport put_json_edits
 from everwrite.keys.keyspace cimport Keyspace, Notes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_slice, put_u8, put_u64, reader_of,

@@ -9,7 +9,7 @@ from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.state cimport (
     ELEMENT_KINDS, SPACE_USER, Head, Replacement, Row, head_context, head_row, reset_row, rows_find,
 )
-from everwrite.crdt.ttl_writes cimport prune_ttl_writes
+from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes
 from everwrite.keys.conflicts cimport RULE_DELETE, note_defeated_register
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.replacements cimport discard_writes

@@ -16,16 +16,16 @@ from everwrite.crdt.state cimport (
     head_evicted, head_expired, head_kind, head_live_kinds, head_string_live, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
-from everwrite.keys.coalescing cimport coalesce_delta
+from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT, FrameKind
+from everwrite.keys.changes.coalescing cimport coalesce_delta
 from everwrite.keys.delete_wins cimport stamp_delta, stamps_writes
 from everwrite.keys.elements cimport cover_elements
 from everwrite.keys.growth_guard cimport adds_data
 from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.lifetime_writes cimport record_delete, record_restart
+from everwrite.keys.ttl.lifetime_writes cimport record_delete, record_restart
 from everwrite.keys.merge cimport merge_change
-from everwrite.keys.order_checks cimport EMPTIED_AT, EXPIRED_AT
+from everwrite.keys.races.order_checks cimport EMPTIED_AT, EXPIRED_AT
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, put_varint, slice_of, store_varint,

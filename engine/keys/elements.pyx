@@ -6,7 +6,7 @@ from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_H
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.digest cimport element_item, no_sum, sum_add, sum_subtract
 from everwrite.crdt.element_cursor cimport aim_at_elements, find_element, walk_element
-from everwrite.crdt.expired_fields cimport FieldUpdate, after_field_update, before_field_update
+from everwrite.crdt.ttl.expired_fields cimport FieldUpdate, after_field_update, before_field_update
 from everwrite.crdt.join cimport CHANGED, CONFLICT, Seen, join_element
 from everwrite.crdt.kind_traits cimport JOINED_KINDS, KINDS_WITH_ROWS, element_counts
 from everwrite.crdt.scores cimport SCORE_SIZE, element_score, store_score
@@ -19,9 +19,9 @@ from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.delete_wins cimport forget_stable_delete
 from everwrite.keys.footprint cimport element_footprint
 from everwrite.keys.freeing cimport defer_clear, finish_clear, reset_element
-from everwrite.keys.json_conflicts cimport mark_json_losers
-from everwrite.keys.json_runs cimport json_run_is_gone
-from everwrite.keys.json_view cimport json_content, put_json_written
+from everwrite.types.json.json_conflicts cimport mark_json_losers
+from everwrite.types.json.json_runs cimport json_run_is_gone
+from everwrite.types.json.json_view cimport json_content, put_json_written
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport before_clear, element_after, element_before
 from everwrite.keys.packing cimport choose_packing, clear_pack, store_element

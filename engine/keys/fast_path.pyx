@@ -13,13 +13,13 @@ from everwrite.crdt.state cimport (
     ANEW_COUNTER_BYTES, KIND_BITS, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER,
     PLAIN_TOMBSTONE, SPACE_USER, Sum, head_count, head_decode, head_expired, head_is_plain, head_plain_value,
 )
-from everwrite.keys.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
+from everwrite.keys.changes.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
 from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.growth_guard cimport is_user_data
-from everwrite.keys.key_changes cimport KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange
+from everwrite.keys.changes.key_changes cimport KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.race_checks cimport check_plain_races
+from everwrite.keys.races.race_checks cimport check_plain_races
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, load_u64, reader_left, reader_of, slice_of, store_u64,

@@ -6,7 +6,7 @@ from everwrite.crdt.json_format cimport JSON_RUN_ITEMS, json_has_bit, json_order
 from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport Element, Kind
 from everwrite.crdt.stream_format cimport STREAM_ENTRY
-from everwrite.keys.json_runs cimport RunMask, json_masks_of, json_run_write
+from everwrite.types.json.json_runs cimport RunMask, json_masks_of, json_run_write
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_varint, reader_left, reader_of
 from everwrite.util.decimals cimport parse_integer
 

@@ -5,12 +5,12 @@ from libc.stdint cimport int64_t
 from everwrite.crdt.change cimport put_bounded_expiry, put_expiry
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport TtlWrite, head_deadline, head_kind
-from everwrite.crdt.ttl_writes cimport ttl_write_fits
-from everwrite.keys.bit_writes cimport op_outlast_eviction
+from everwrite.crdt.ttl.ttl_writes cimport ttl_write_fits
+from everwrite.types.strings.bit_writes cimport op_outlast_eviction
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_eviction, put_tombstone, reset_increments
 from everwrite.keys.fast_path cimport delete_quick
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.lifetime_writes cimport record_conditional_ttl
+from everwrite.keys.ttl.lifetime_writes cimport record_conditional_ttl
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 

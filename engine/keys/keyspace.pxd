@@ -21,10 +21,10 @@ from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport KIND_LAST, MAX_KEY, SHOWN_BYTES, Element, Head, Sum
 from everwrite.crdt.write_ranges cimport WriteRanges
-from everwrite.keys.assumptions cimport ASSUMED_POP, Assumptions
-from everwrite.keys.change_log cimport ChangeLog
+from everwrite.keys.races.assumptions cimport ASSUMED_POP, Assumptions
+from everwrite.keys.changes.change_log cimport ChangeLog
 from everwrite.keys.error_state cimport ErrorState
-from everwrite.keys.key_changes cimport KeyChanges
+from everwrite.keys.changes.key_changes cimport KeyChanges
 from everwrite.storage.lsm cimport Lsm, Pin
 from everwrite.storage.undo cimport Undo
 from everwrite.storage.walk cimport Walk
@@ -145,7 +145,7 @@ cdef class Keyspace:
     cdef Horizon horizon                # what every member is known to hold: part of every key's context
     # By scope (b"": common), a horizon's vector and its `stability.holders`. Replaced as a whole, under the lock.
     cdef dict held_by
-    cdef object fences                  # its `Fences` (replica/fences.pyx) while it has any, else None
+    cdef object fences                  # its `Fences` (replica/receiving/fences.pyx) while it has any, else None
     cdef Vector nothing
     cdef LeafSet unfilled               # leaves of which this store may lack anything: there, the horizon says nothing
     cdef KeyFilter unheld               # keys of which the same holds, also for `applied`; None: there are none
@@ -170,13 +170,13 @@ cdef class Keyspace:
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region
     cdef bint defers_clears             # the store's user calls `op_free`; see freeing.pxd
     cdef bint writes_json_runs          # every replica can read them; see json_runs.pxd
-    cdef bint writes_lifetimes          # every replica can read them; see crdt/lifetimes.pxd
+    cdef bint writes_lifetimes          # every replica can read them; see crdt/ttl/lifetimes.pxd
     cdef size_t pack_bytes              # of the largest pack; 0: nothing is packed. See packing.pxd.
     cdef bint all_freed                 # it is known to have no work
     cdef Buffer increment_hints         # see increment_hints.pxd
     cdef int64_t field_time_ms          # see `field_time`; 0: not read yet
 
-    # ---- ordered writes; see replica/ordered_writes.pyx ----
+    # ---- ordered writes; see replica/log/ordered_writes.pyx ----
     cdef WriteRanges uncommitted
     cdef bint commits_unknown           # a node has used this store, and has not set `uncommitted` since it was opened
     cdef WriteRanges void_writes        # blanked on arrival

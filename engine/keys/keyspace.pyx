@@ -9,7 +9,7 @@ from everwrite.crdt.clock cimport HybridClock, Vector, vector_covers, vector_fre
 from everwrite.crdt.collector cimport drop_retired_rows
 from everwrite.crdt.digest cimport leaves_new
 from everwrite.crdt.element_cursor cimport aim_at_elements, find_element
-from everwrite.crdt.expired_fields cimport visible_kind
+from everwrite.crdt.ttl.expired_fields cimport visible_kind
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
 from everwrite.crdt.placement cimport PlacementRule
@@ -18,10 +18,10 @@ from everwrite.crdt.state cimport (
     head_free, head_init, head_is_cleared, head_kind, put_entry_key, show,
 )
 from everwrite.crdt.write_ranges cimport WriteRanges
-from everwrite.keys.bit_writes cimport show_with_bits
-from everwrite.keys.change_log cimport ChangeLog
+from everwrite.types.strings.bit_writes cimport show_with_bits
+from everwrite.keys.changes.change_log cimport ChangeLog
 from everwrite.keys.freeing cimport reset_element
-from everwrite.keys.key_changes cimport KeyChanges
+from everwrite.keys.changes.key_changes cimport KeyChanges
 from everwrite.storage.lsm cimport pin_init, pin_release
 from everwrite.storage.undo cimport undo_free, undo_init
 from everwrite.storage.walk cimport Walk, walk_prepare, walk_use_run

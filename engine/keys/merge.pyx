@@ -11,9 +11,9 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.databases cimport count_reserved, reserved_range_of
 from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, leaf_replace
-from everwrite.crdt.field_expiry cimport first_indexed
+from everwrite.crdt.ttl.field_expiry cimport first_indexed
 from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_replacement, join_rows
-from everwrite.crdt.lifetimes cimport (
+from everwrite.crdt.ttl.lifetimes cimport (
     collect_lifetimes, head_lifetimes, join_lifetimes, lifetimes_decode, lifetimes_free, lifetimes_init,
     newest_ttl_write, no_ttl_write, raise_ttl_write,
 )
@@ -24,7 +24,7 @@ from everwrite.crdt.state cimport (
     head_collection, head_context, head_count, head_deadline, head_decode, head_encode, head_evicted, head_kind,
     head_row, head_write_dot, put_expiry_key, reset_row,
 )
-from everwrite.crdt.ttl_writes cimport prune_ttl_writes, ttl_setter
+from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes, ttl_setter
 from everwrite.keys.conflicts cimport (
     RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
@@ -32,17 +32,17 @@ from everwrite.keys.delete_wins cimport (
     defeat_after, defeat_before_delta, defeat_before_state, forget_stable_delete, is_defeated,
 )
 from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
-from everwrite.keys.expired_tally cimport tally_head
+from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.keys.freeing cimport defer_resets
 from everwrite.keys.increment_hints cimport hinted_elements, update_hint
-from everwrite.keys.json_conflicts cimport note_json_losers
-from everwrite.keys.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
+from everwrite.types.json.json_conflicts cimport note_json_losers
+from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.order_checks cimport check_element_order, check_order
+from everwrite.keys.races.order_checks cimport check_element_order, check_order
 from everwrite.keys.order_index cimport make_order_key
-from everwrite.keys.override_races cimport check_overridden_state, check_override_notice
+from everwrite.keys.races.override_races cimport check_overridden_state, check_override_notice
 from everwrite.keys.packing cimport choose_packing, own_pack
-from everwrite.keys.race_checks cimport check_element_race, check_nx_race, check_races, check_state_races
+from everwrite.keys.races.race_checks cimport check_element_race, check_nx_race, check_races, check_state_races
 from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.sizes cimport describe_head
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch

@@ -1,15 +1,15 @@
-"""The order of elements, and of field TTLs (crdt/field_expiry.pxd); see order_index.pxd."""
+"""The order of elements, and of field TTLs (crdt/ttl/field_expiry.pxd); see order_index.pxd."""
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.field_expiry cimport put_field_index_key, ttl_deadline
+from everwrite.crdt.ttl.field_expiry cimport put_field_index_key, ttl_deadline
 from everwrite.crdt.scores cimport element_score, sortable, store_sortable
 from everwrite.crdt.state cimport (
     KIND_FIELD_TTL, KIND_JSON, KIND_LAST, KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM, LEVELS_CLEARED, SPACE_ORDER,
     Collection, collection_key, element_decode, head_find,
 )
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.pending_index cimport pending_index_after, pending_index_before
+from everwrite.types.streams.pending_index cimport pending_index_after, pending_index_before
 from everwrite.keys.ranks cimport rank_drop, rank_note
 from everwrite.util.coding cimport Buffer, Slice, buffer_slice, put_bytes, slice_of
 from everwrite.util.status cimport Status

@@ -14,16 +14,16 @@ from everwrite.crdt.state cimport (
     show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.assumptions cimport key_cell
-from everwrite.keys.bit_writes cimport show_with_bits, size_with_bits
+from everwrite.keys.races.assumptions cimport key_cell
+from everwrite.types.strings.bit_writes cimport show_with_bits, size_with_bits
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_DELETE, note_discarded
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport merge_element
 from everwrite.keys.increment_hints cimport lacks_increments
-from everwrite.keys.json_view cimport json_content
+from everwrite.types.json.json_view cimport json_content
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.order_checks cimport EFFECT_OUTSIDE, depend_on, effect_bit
-from everwrite.keys.strings cimport set_register
+from everwrite.keys.races.order_checks cimport EFFECT_OUTSIDE, depend_on, effect_bit
+from everwrite.types.strings.strings cimport set_register
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_slice, slice_of,

@@ -8,7 +8,7 @@ from libc.string cimport memcmp
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport KIND_MAP, element_live, head_find
 from everwrite.keys.collections cimport op_cardinality
-from everwrite.keys.field_ttls cimport load_live_field
+from everwrite.types.hashes.field_ttls cimport load_live_field
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open_from
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_slice, empty_slice, put_bytes, put_u8

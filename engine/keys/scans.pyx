@@ -4,8 +4,8 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
 
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.expired_fields cimport next_visible_field
-from everwrite.crdt.field_expiry cimport fields_due
+from everwrite.crdt.ttl.expired_fields cimport next_visible_field
+from everwrite.crdt.ttl.field_expiry cimport fields_due
 from everwrite.crdt.state cimport (
     KIND_MAP, SPACE_USER, element_free, element_init, element_live, head_decode, head_expired, head_free, head_init,
     put_entry_key, show_element,

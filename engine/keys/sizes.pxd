@@ -8,7 +8,7 @@ Thread safety: needs the lock.
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.state cimport Element, Head
-from everwrite.keys.key_changes cimport KeyChange
+from everwrite.keys.changes.key_changes cimport KeyChange
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 

@@ -4,7 +4,7 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.state cimport Head, head_deadline, head_evicted, head_kind
 from everwrite.keys.footprint cimport table_footprint
-from everwrite.keys.key_changes cimport KEY_LIVE, KeyChange
+from everwrite.keys.changes.key_changes cimport KEY_LIVE, KeyChange
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_slice, get_slice, get_u8, put_slice, put_u8, reader_of, slice_compare, slice_equal,

@@ -1,7 +1,7 @@
 """Lets the merge of a full state take its elements from a shadow keyspace, which has joined them ahead in steps.
 
 The shadow's map is a view of the store. Its memtable must hold all that the join changes of the key's entries as the
-store has them now, and its loaded head must be the key's. replica/large_join.pyx provides that.
+store has them now, and its loaded head must be the key's. replica/receiving/large_join.pyx provides that.
 
 Thread safety: an offer holds for the calling thread, which needs the store's lock.
 """

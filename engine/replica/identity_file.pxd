@@ -1,6 +1,6 @@
 """The IDENTITY file of an open store, which persists the upper bound of its clock."""
 
-from everwrite.keys.change_log cimport ClockBound
+from everwrite.keys.changes.change_log cimport ClockBound
 from everwrite.keys.error_state cimport ErrorState
 
 

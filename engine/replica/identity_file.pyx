@@ -7,7 +7,7 @@ import threading
 from dataclasses import replace
 
 from everwrite.crdt.clock cimport HybridClock
-from everwrite.keys.change_log cimport ClockBound
+from everwrite.keys.changes.change_log cimport ClockBound
 from everwrite.keys.error_state cimport NO_SPACE_FOR_IDENTITY, ErrorState
 
 from everwrite.replica.identity import closed_identity, encode_identity

@@ -19,17 +19,17 @@ from everwrite.keys.freeing cimport op_free
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_position
 from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
-from everwrite.replica.log_reader cimport log_has
+from everwrite.replica.log.log_reader cimport log_has
 from everwrite.util.status cimport Status
 
 from everwrite.errors import ClosedError, CorruptionError, LogCutError, ReadOnlyError, StorageError
 from everwrite.keys.error_state import RETRY_SECONDS
-from everwrite.replica import log_retention
+from everwrite.replica.log import log_retention
 from everwrite.replica.background import new_worker, start_tending
 from everwrite.replica.checkpoint import flushed_horizon
-from everwrite.replica.disk_budget import POLL_SECONDS, DiskBudget, Footprint
-from everwrite.replica.garbage import estimate_garbage, garbage_of, garbage_shares, new_collector
-from everwrite.replica.reclaimer import Reclaimer
+from everwrite.replica.space.disk_budget import POLL_SECONDS, DiskBudget, Footprint
+from everwrite.replica.space.garbage import estimate_garbage, garbage_of, garbage_shares, new_collector
+from everwrite.replica.space.reclaimer import Reclaimer
 from everwrite.storage import manifest as manifests
 from everwrite.storage.checked_table import is_damage
 from everwrite.storage.compactor import Compactor

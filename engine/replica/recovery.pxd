@@ -2,7 +2,7 @@
 
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.identity_file cimport IdentityFile
-from everwrite.replica.staging cimport Staging
+from everwrite.replica.receiving.staging cimport Staging
 
 
 # Fill an empty keyspace from the locked directory `path`. `tables`: options of `Lsm`. `store_id` is that of a new or

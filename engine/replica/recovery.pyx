@@ -16,18 +16,18 @@ from everwrite.crdt.partitions cimport leaf_set_free
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_SYSTEM, Sum
 from everwrite.crdt.visibility cimport Visibility
-from everwrite.keys.change_log cimport FRAME_RECORD
-from everwrite.keys.expired_tally cimport tally_reset
+from everwrite.keys.changes.change_log cimport FRAME_RECORD
+from everwrite.keys.ttl.expired_tally cimport tally_reset
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_checkpoint, restore_checkpoint
-from everwrite.replica.frame_iterator cimport Pieces, open_frame, pieces_free, pieces_init
-from everwrite.replica.frames cimport replay_frame
+from everwrite.replica.log.frame_iterator cimport Pieces, open_frame, pieces_free, pieces_init
+from everwrite.replica.log.frames cimport replay_frame
 from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
-from everwrite.replica.log_reader cimport read_log
-from everwrite.replica.relocation cimport relocate
-from everwrite.replica.staging cimport Staging
-from everwrite.replica.state_records cimport note_replayed_record
-from everwrite.replica.watched_lsm cimport WatchedLsm
+from everwrite.replica.log.log_reader cimport read_log
+from everwrite.replica.sharding.relocation cimport relocate
+from everwrite.replica.receiving.staging cimport Staging
+from everwrite.replica.receiving.state_records cimport note_replayed_record
+from everwrite.replica.receiving.watched_lsm cimport WatchedLsm
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status, check
@@ -35,7 +35,7 @@ from everwrite.wal.reader cimport WalReader
 
 from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.files import PosixFiles
-from everwrite.replica.frames import KnownFrameReader
+from everwrite.replica.log.frames import KnownFrameReader
 from everwrite.replica.identity import Identity, decode_identity, next_identity, place_of, rollback_name, start_slot
 from everwrite.storage import manifest as manifests
 from everwrite.util.resources import is_disk_full

@@ -24,10 +24,10 @@ from everwrite.crdt.state cimport (
     element_decode, element_encode, element_free, element_init, head_decode, head_encode, head_free, head_init,
 )
 from everwrite.keys.elements cimport encode_state
-from everwrite.keys.json_view cimport json_sliced, json_steps_of
+from everwrite.types.json.json_view cimport json_sliced, json_steps_of
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport apply_change
-from everwrite.replica.holdings cimport forget_key
+from everwrite.replica.sharding.holdings cimport forget_key
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (

@@ -3,20 +3,20 @@
 from libc.stdint cimport INT64_MAX, SIZE_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, Change, change_check, change_parse
-from everwrite.crdt.expired_fields cimport next_visible_field
-from everwrite.crdt.field_expiry cimport field_deadline
+from everwrite.crdt.ttl.expired_fields cimport next_visible_field
+from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.kind_traits cimport JOINED_KINDS
 from everwrite.crdt.state cimport Kind, element_live, head_count, head_deadline
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
+from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.elements cimport kind_content, put_next_written, put_written
-from everwrite.keys.field_ttls cimport put_field_ttl
+from everwrite.types.hashes.field_ttls cimport put_field_ttl
 from everwrite.keys.generic cimport op_clear, op_expire_at
-from everwrite.keys.json_edits cimport op_json_write
+from everwrite.types.json.json_edits cimport op_json_write
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.siblings cimport op_siblings
-from everwrite.keys.strings cimport op_get, op_set
+from everwrite.types.strings.siblings cimport op_siblings
+from everwrite.types.strings.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport (

@@ -8,20 +8,20 @@ No component refers back to the store, so a store that is dropped without `close
 from libc.stdint cimport uint64_t
 
 from everwrite.crdt.clock cimport HybridClock
-from everwrite.keys.bounded_counters cimport BoundedCounters
-from everwrite.keys.change_log cimport ChangeLog
-from everwrite.keys.deques cimport Deques
+from everwrite.types.bounded_counters.bounded_counters cimport BoundedCounters
+from everwrite.keys.changes.change_log cimport ChangeLog
+from everwrite.types.lists.deques cimport Deques
 from everwrite.keys.error_state cimport ErrorState
-from everwrite.keys.hyperloglog cimport Sketches
+from everwrite.types.hyperloglog.hyperloglog cimport Sketches
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.sampling cimport Sampler
-from everwrite.keys.sequences cimport Sequences
+from everwrite.types.lists.sequences cimport Sequences
 from everwrite.replica.commit cimport Committer
 from everwrite.replica.identity_file cimport IdentityFile
-from everwrite.replica.inbound cimport Receiver
+from everwrite.replica.receiving.inbound cimport Receiver
 from everwrite.replica.maintenance cimport Maintenance
-from everwrite.replica.purge cimport Purger
-from everwrite.replica.recent_batches cimport RecentBatches
+from everwrite.replica.sharding.purge cimport Purger
+from everwrite.replica.sending.recent_batches cimport RecentBatches
 
 
 cdef class Store:

@@ -5,20 +5,20 @@ from typing import Self
 
 from typing_extensions import disjoint_base
 
-from everwrite.crdt.expiry_bound import ExpiryBound
 from everwrite.crdt.guarded_clock import GuardedClock
 from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.crdt.need import Dependency, Need
 from everwrite.crdt.placement import PlacementRule
+from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.fs.files import Files
-from everwrite.keys.expiry import ReapScan
-from everwrite.replica.disk_budget import DiskBudget
-from everwrite.replica.expiry_conflicts import ExpiryConflicts
+from everwrite.keys.ttl.expiry import ReapScan
 from everwrite.replica.identity import Identity, PlacementState, Predecessor
-from everwrite.replica.resync_cursor import ResyncCursor
-from everwrite.replica.state_parts import StateParts
-from everwrite.replica.stream import Stream
+from everwrite.replica.repair.state_parts import StateParts
+from everwrite.replica.sending.resync_cursor import ResyncCursor
+from everwrite.replica.sending.stream import Stream
+from everwrite.replica.space.disk_budget import DiskBudget
+from everwrite.replica.ttl.expiry_conflicts import ExpiryConflicts
 
 @disjoint_base
 class Store:

@@ -21,32 +21,32 @@ from everwrite.crdt.packs cimport PACK_BYTES_MAX
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_SYSTEM
-from everwrite.keys.bounded_counters cimport BoundedCounters
-from everwrite.keys.change_log cimport ChangeLog
-from everwrite.keys.deques cimport Deques
+from everwrite.types.bounded_counters.bounded_counters cimport BoundedCounters
+from everwrite.keys.changes.change_log cimport ChangeLog
+from everwrite.types.lists.deques cimport Deques
 from everwrite.keys.error_state cimport NO_SPACE_FOR_IDENTITY, ErrorState
-from everwrite.keys.expiry cimport ReapBound, ReapScan, op_next_expiry, op_reap, reap_due
-from everwrite.keys.hyperloglog cimport Sketches
+from everwrite.keys.ttl.expiry cimport ReapBound, ReapScan, op_next_expiry, op_reap, reap_due
+from everwrite.types.hyperloglog.hyperloglog cimport Sketches
 from everwrite.keys.freeing cimport op_free
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.sampling cimport Sampler
-from everwrite.keys.sequences cimport Sequences
+from everwrite.types.lists.sequences cimport Sequences
 from everwrite.replica.checkpoint cimport flushed_position
 from everwrite.replica.commit cimport Committer, uncertain
-from everwrite.replica.dependencies cimport positions_of_transactions
-from everwrite.replica.frames cimport note_gap
-from everwrite.replica.holdings cimport FILLED, UNFILLED, unfilled_partitions
-from everwrite.replica.horizon cimport raise_horizon
+from everwrite.replica.receiving.dependencies cimport positions_of_transactions
+from everwrite.replica.log.frames cimport note_gap
+from everwrite.replica.sharding.holdings cimport FILLED, UNFILLED, unfilled_partitions
+from everwrite.replica.space.horizon cimport raise_horizon
 from everwrite.replica.identity_file cimport IdentityFile
-from everwrite.replica.inbound cimport Receiver
-from everwrite.replica.log_reader cimport read_log
+from everwrite.replica.receiving.inbound cimport Receiver
+from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.maintenance cimport Maintenance
-from everwrite.replica.partition_stats cimport partition_sizes, partition_sum
-from everwrite.replica.purge cimport Purger
-from everwrite.replica.recent_batches cimport RecentBatches
+from everwrite.replica.sharding.partition_stats cimport partition_sizes, partition_sum
+from everwrite.replica.sharding.purge cimport Purger
+from everwrite.replica.sending.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport recover, start_packing
-from everwrite.replica.relocation cimport relocate
-from everwrite.replica.resync cimport wanted_partitions
+from everwrite.replica.sharding.relocation cimport relocate
+from everwrite.replica.sending.resync cimport wanted_partitions
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
@@ -57,13 +57,13 @@ from everwrite.crdt.selection import select_changes
 from everwrite.errors import ClosedError, EverwriteError, LogCutError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.background import close_in_forks
-from everwrite.replica.garbage import estimate_garbage
-from everwrite.replica.pull_ahead import needs_ahead
+from everwrite.replica.space.garbage import estimate_garbage
+from everwrite.replica.receiving.pull_ahead import needs_ahead
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.options import choice_of, number_of, path_of
 from everwrite.storage import manifest as manifests
-from everwrite.replica.resync import read_state, resync_batches
-from everwrite.replica.stream import Stream
+from everwrite.replica.sending.resync import read_state, resync_batches
+from everwrite.replica.sending.stream import Stream
 from everwrite.wal.recovery import SEGMENT_BYTES_MIN
 
 DURABILITIES = ("always", "interval", "os")

@@ -33,8 +33,8 @@ from everwrite.integrity.newer_files import refuse_newer_files
 from everwrite.integrity.report import Damage, Report
 from everwrite.integrity.salvage import Absences, SalvageStore, whole_frames, write_table
 from everwrite.integrity.table_salvage import scanned_blocks
-from everwrite.replica.frames import refuse_newer_frame
 from everwrite.replica.identity import Identity, PlacementState, decode_identity, encode_identity
+from everwrite.replica.log.frames import refuse_newer_frame
 from everwrite.storage import manifest as manifests
 from everwrite.storage.table_scan import TableScan
 from everwrite.storage.table_verify import readable_entries, table_flushes, verify_table

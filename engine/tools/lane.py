@@ -27,7 +27,7 @@ from everwrite.crdt.content import NO_CONTENT, KeyContent
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import ConfigError
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.replica.read_repair import question_about
+from everwrite.replica.repair.read_repair import question_about
 
 __all__ = ["Addition", "Part", "Shown", "additions", "beyond", "replay"]
 

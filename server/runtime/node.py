@@ -54,9 +54,9 @@ from everwrite.server.control.region_health.agent_check import AgentCheck
 from everwrite.server.control.region_health.endpoints import own_listeners
 from everwrite.server.control.rings.auto_join import AutoJoin
 from everwrite.server.control.traffic.node_nameserver import NodeNames
-from everwrite.server.replication.protocol.owner_file import OwnerFile
-from everwrite.server.replication.protocol.ring_setup import own_ring_node
-from everwrite.server.replication.protocol.rollback_guard import check_folder
+from everwrite.server.replication.protocol.identity.owner_file import OwnerFile
+from everwrite.server.replication.protocol.identity.rollback_guard import check_folder
+from everwrite.server.replication.protocol.ring.ring_setup import own_ring_node
 from everwrite.server.replication.protocol.version_file import load_version
 from everwrite.server.replication.replicator.background_pace import Throttle
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
@@ -81,7 +81,7 @@ from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.runtime.subsystems.scattering import Scattering
 from everwrite.server.runtime.subsystems.search import assemble_search
 from everwrite.server.runtime.subsystems.web import DRAIN_HTTP_SECONDS, Web
-from everwrite.server.services.web.lab_routes import LabHost
+from everwrite.server.services.web.routes.lab_routes import LabHost
 from everwrite.storage.checked_table import is_unreadable_table
 from everwrite.wal.watermark import current_boot_id
 

@@ -31,9 +31,9 @@ from tests.cluster.stopped import REPLICAS, check_stopped
 from tests.cluster.timed_load import timed_clients
 from tests.cluster.transaction_load import History, running_clients, send
 from tests.support import eventually
+from tests.support.models.serializability import Call, violations
+from tests.support.models.workloads import WORKLOADS, Workload
 from tests.support.sampling import FIRST_SEED
-from tests.support.serializability import Call, violations
-from tests.support.workloads import WORKLOADS, Workload
 
 __all__ = ["Report", "run"]
 

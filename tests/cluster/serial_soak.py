@@ -22,7 +22,7 @@ import psutil
 from tests.cluster.processes import REGIONS, Lab, running_lab
 from tests.reference.serial_history import Call, explained
 from tests.support import eventually
-from tests.support.quorum_peers import value_of
+from tests.support.doubles.quorum_peers import value_of
 from tests.support.sampling import FIRST_SEED
 from tests.support.serving import Peer
 

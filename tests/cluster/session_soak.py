@@ -18,7 +18,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from everwrite.server.requests.quorum.remote import request_of
+from everwrite.server.requests.rpc.remote import request_of
 from tests.cluster.processes import REGIONS, Lab, running_lab
 from tests.support import eventually
 from tests.support.sampling import FIRST_SEED

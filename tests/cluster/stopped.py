@@ -9,7 +9,7 @@ from pathlib import Path
 import everwrite
 from everwrite.server.common.placement.file import RingFile, decode_rings
 from everwrite.server.common.placement.ring import PARTITIONS, Ring, RingNode, initial_ring
-from tests.simulation.engine_store import EngineStore
+from tests.simulation.harness.engine_store import EngineStore
 
 __all__ = ["REPLICAS", "check_stopped"]
 

@@ -14,7 +14,7 @@ from typing import Any
 from tests.cluster.processes import Node
 from tests.cluster.quorum_load import Client
 from tests.cluster.transaction_load import Answer, send
-from tests.support.workloads import Request
+from tests.support.models.workloads import Request
 
 __all__ = ["TimedClients", "timed_clients"]
 

@@ -17,8 +17,8 @@ import redis
 from tests.cluster.processes import READY_SECONDS, Node
 from tests.cluster.quorum_load import NOT_APPLIED, Client, NotApplied, Unknown
 from tests.support import eventually
-from tests.support.serializability import Call
-from tests.support.workloads import Request, Workload, plain
+from tests.support.models.serializability import Call
+from tests.support.models.workloads import Request, Workload, plain
 
 __all__ = ["History", "Traffic", "running_clients", "send"]
 

@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
-from everwrite.server.replication.protocol.tunnel_records import Kind, decode_record
+from everwrite.server.replication.protocol.wire.tunnel_records import Kind, decode_record
 from tests.combination.findings import until
 from tests.support.markers import Frames
 

@@ -1,5 +1,7 @@
 """Import paths of earlier releases."""
 
+import subprocess
+import sys
 from importlib import import_module
 
 import pytest
@@ -19,11 +21,32 @@ def test_an_old_path_is_the_moved_module(old, new):
 
 @pytest.mark.parametrize(("old", "new"), MOVED_PACKAGES.items())
 def test_modules_moved_with_their_package(old, new):
-    old, new = f"everwrite.server.{old}.", f"everwrite.server.{new}."
-    moved = [name for name in MODULES if name.startswith(new)]
+    new = f"everwrite.server.{new}"
+    old, new = f"everwrite.server.{old}.", f"{MOVED.get(new, new)}."
+    moved = [name for name in MODULES if name.startswith(new) and ".presets." not in name]
     assert moved
     for name in moved:
-        assert import_module(name.replace(new, old)) is import_module(name)
+        assert import_module(old + name.rpartition(".")[2]) is import_module(name)
         assert import_module(name).__spec__.name == name
     with pytest.raises(ModuleNotFoundError, match=f"{old}absent"):
         import_module(f"{old}absent")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("crdt.json_text", "types.json.json_text"),
+        ("replica.disk_budget", "replica.space.disk_budget"),
+        ("server.quorum.remote", "server.requests.rpc.remote"),
+        ("server.requests.eviction.service", "server.control.eviction.service"),
+        ("server.requests.search.definitions", "server.search.schema.definitions"),
+        ("server.tools.cmdline.login", "server.tools.cmdline.support.login"),
+    ],
+)
+def test_modules_of_split_packages_keep_their_paths(old, new):
+    assert import_module(f"everwrite.{old}") is import_module(f"everwrite.{new}")
+
+
+def test_a_running_node_of_release_0_5_can_start_its_resolver_worker():
+    code = "import runpy; print(runpy.run_module('everwrite.server.requests.conflicts.resolver_worker')['__doc__'])"
+    assert "handlers" in subprocess.check_output([sys.executable, "-c", code], text=True)

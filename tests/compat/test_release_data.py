@@ -19,7 +19,7 @@ import everwrite
 from everwrite.crdt.tokens import decode_token
 from everwrite.replica.identity import decode_identity, encode_identity, place_of
 from everwrite.server.common.settings import certs
-from everwrite.server.replication.protocol.messages import Commits, TenureNews
+from everwrite.server.replication.protocol.wire.messages import Commits, TenureNews
 from everwrite.server.tools.sink.coordination import Topics
 from everwrite.storage import manifest
 from tests.cluster.processes import HOST, Node, client, http_get, running_node

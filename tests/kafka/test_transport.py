@@ -8,8 +8,8 @@ from contextlib import ExitStack, closing
 import pytest
 import redis
 
-from everwrite.server.replication.protocol.tunnel_records import Kind, Sequencer, decode_record
-from everwrite.server.replication.replicator.tunnel import CALLERS_MAX
+from everwrite.server.replication.protocol.wire.tunnel_records import Kind, Sequencer, decode_record
+from everwrite.server.replication.replicator.network.tunnel import CALLERS_MAX
 from tests.cluster.processes import HOST, Region, everwrite, http_get
 from tests.support import eventually, free_port
 from tests.support.kafka import running_broker

@@ -13,7 +13,7 @@ import pytest
 from everwrite.crdt import parts
 from everwrite.fs.files import PosixFiles
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.server.replication.protocol import codec
+from everwrite.server.replication.protocol.wire import codec
 from tests.project.sources import module_of, sources
 from tests.support import ROOT, lines_of
 from tests.support.compiled import patch_compiled
@@ -21,7 +21,7 @@ from wheels.native.generation import Generator
 from wheels.native.sources import Source
 from wheels.native.stale_files import remove_stale_files
 from wheels.native.translation import Translation
-from wheels.native.units import UnitError, plan_units, read_sources
+from wheels.native.units import UnitError, package_of, plan_units, read_sources
 
 
 @pytest.fixture
@@ -198,7 +198,7 @@ def test_a_traceback_names_the_original_file_and_line():
     with pytest.raises(TypeError) as caught:
         codec.encode_frame(object())
     frame = traceback.extract_tb(caught.tb)[-1]
-    assert Path(frame.filename) == Path("server/replication/protocol/codec.pyx")
+    assert Path(frame.filename) == Path("server/replication/protocol/wire/codec.pyx")
     assert "_encode(message)" in lines_of(ROOT / frame.filename)[frame.lineno - 1]
 
 
@@ -210,7 +210,7 @@ def test_each_file_is_a_module_with_its_own_definitions():
         assert ("__all__" in vars(module)) == ("__all__" in source.definitions)
         assert set(getattr(module, "__all__", ())) <= set(vars(module))
         assert not [name for name, value in vars(module).items() if "._native" in getattr(value, "__module__", "")]
-        published |= {(module.__package__, name) for name in vars(module)}
+        published |= {(package_of(module.__name__), name) for name in vars(module)}
     # A definition that the build overlooked would also have escaped its check for conflicts.
     for name, extension in list(sys.modules.items()):
         package, _, last = name.rpartition(".")

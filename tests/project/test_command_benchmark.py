@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bench.command_patterns import PATTERNS, data_commands
+from bench.harness.command_patterns import PATTERNS, data_commands
 
 
 def test_every_data_command_has_a_pattern() -> None:

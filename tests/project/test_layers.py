@@ -3,23 +3,29 @@
 import ast
 import importlib.util
 import re
+from collections import Counter
 
 import pytest
 
 from everwrite._moved import current_path
 from tests.project.sources import module_of, sources
+from tests.support import ROOT
 
+# Packages that are joined by `+` share a layer.
 ENGINE = (
-    "_extensions _moved errors util fs wal storage crdt keys replica bindings documents integrity feed api tools "
-    "reconcile"
+    "_units _extensions _moved errors util fs wal storage crdt keys+types replica bindings documents integrity feed "
+    "api tools reconcile"
 )
 SERVER = {
     "common": "util process placement dns settings planning",
     "replication": "protocol leadership replicator",
-    "commands": "rdb resp handlers table auth scripting",
-    "requests": "connections routing eviction reactor pubsub quorum homes conflicts scatter sessions deferred search",
-    "control": "operations healing region_health config_sync database_moves residency planning erasure rings traffic",
-    "services": "feed inspection admin discovery backup web",
+    "commands": "rdb resp+races handlers+types table auth scripting",
+    "requests": "connections routing eviction reactor pubsub rpc overload quorum homes scatter sessions deferred",
+    "search": "steps values messages schema indexing+querying+aggregation serving",
+    "control": (
+        "operations eviction healing region_health config_sync database_moves residency planning erasure rings traffic"
+    ),
+    "services": "conflicts feed inspection admin discovery backup web",
     "runtime": "subsystems node",
     "tools": "transfer assessment deployment sink labs cmdline",
 }
@@ -37,10 +43,20 @@ LAYERS = [
     "everwrite.pytest_plugin",
     "everwrite.__main__",
 ]
+RANKS = {
+    f"{layer.rpartition('.')[0]}.{name}".lstrip("."): rank
+    for rank, layer in enumerate(LAYERS)
+    for name in layer.rpartition(".")[2].split("+")
+}
+MODULES_PER_FOLDER_MAX = 40
 # `everwrite.Client` is a lazy re-export.
 EXCEPTIONS = {("everwrite", "everwrite.client")}
 # Packages that resolve old import paths as attributes.
-RESOLVING = {"everwrite", "everwrite.server", "everwrite.server.commands", "everwrite.server.services"}
+RESOLVING = {
+    "everwrite",
+    "everwrite.server",
+    *(f"everwrite.server.{name}" for name in ("commands", "requests", "services")),
+}
 FILES = sources(".py", ".pyi", ".pyx", ".pxd")
 MODULES = {module_of(path) for path in FILES}
 IMPORT = re.compile(r"^ *(?:from +([\w.]+) +)?c?import +(\([^)]*\)|.*)", re.MULTILINE)
@@ -59,8 +75,8 @@ def imported(text, package):
 
 def rank(module):
     layer = ".".join(module.split(".")[: 4 if module.startswith("everwrite.server.") else 2])
-    assert layer in LAYERS, f"{module} belongs to no layer"
-    return LAYERS.index(layer)
+    assert layer in RANKS, f"{module} belongs to no layer"
+    return RANKS[layer]
 
 
 def test_imports_follow_the_layer_order():
@@ -71,6 +87,22 @@ def test_imports_follow_the_layer_order():
         names = imported(path.read_text(encoding="utf-8"), module_of(path.with_name("__init__.py")))
         upward |= {(module, name) for name in names if rank(name) > own}
     assert upward == EXCEPTIONS
+
+
+def test_sources_import_no_old_paths():
+    names = {name for path in FILES for name in imported(path.read_text(encoding="utf-8"), "everwrite")}
+    assert not {name for name in names if current_path(name)}
+
+
+def test_no_folder_has_too_many_modules():
+    modules = {
+        path.with_suffix("")
+        for top in ("engine", "server", "tests", "bench")
+        for path in (ROOT / top).rglob("*")
+        if path.suffix in (".py", ".pyx", ".pxd") and path.stem != "__init__"
+    }
+    counts = Counter(str(module.parent.relative_to(ROOT)) for module in modules)
+    assert not {folder: count for folder, count in counts.items() if count > MODULES_PER_FOLDER_MAX}, "split it by job"
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import argparse
 import gc
 import sys
 
-from tests.simulation.runner import MODES, STORES, run_seed, run_seeds
+from tests.simulation.harness.runner import MODES, STORES, run_seed, run_seeds
 from tests.support.sampling import FIRST_SEED
 
 

@@ -13,10 +13,10 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from tests.simulation.config_world import check_leaders
-from tests.simulation.config_world import storm as configuration_storm
-from tests.simulation.health_world import storm as health_storm
-from tests.simulation.home_world import storm as home_storm
+from tests.simulation.scenarios.config_world import check_leaders
+from tests.simulation.scenarios.config_world import storm as configuration_storm
+from tests.simulation.scenarios.health_world import storm as health_storm
+from tests.simulation.scenarios.home_world import storm as home_storm
 from tests.support.sampling import FIRST_SEED
 
 

@@ -10,9 +10,9 @@ import sys
 from collections import Counter
 from collections.abc import Iterable
 
-from tests.simulation.cluster import SKEW_MS
-from tests.simulation.disks import EngineDisk
-from tests.simulation.levels import GlobalScenario, SerialScenario
+from tests.simulation.harness.cluster import SKEW_MS
+from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.scenarios.levels import GlobalScenario, SerialScenario
 from tests.support.sampling import FIRST_SEED
 
 __all__ = ["check"]

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from everwrite.server.control.region_health.health import Health, State
-from everwrite.server.replication.protocol import send_window
-from everwrite.server.replication.protocol.outbox import Outbox
-from tests.simulation import bandwidth
-from tests.simulation.health_world import Cluster
-from tests.simulation.runner import SeedFailed, run_covering, run_seeds
+from everwrite.server.replication.protocol.wire import send_window
+from everwrite.server.replication.protocol.wire.outbox import Outbox
+from tests.simulation.harness.runner import SeedFailed, run_covering, run_seeds
+from tests.simulation.scenarios import bandwidth
+from tests.simulation.scenarios.health_world import Cluster
 from tests.support.compiled import patch_compiled
 from tests.support.sampling import seed_range, sized
 

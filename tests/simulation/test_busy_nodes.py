@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulation.lease_region import Region
-from tests.simulation.leases import LEASE_SETTINGS, LeaseNode, LeaseScenario
+from tests.simulation.scenarios.lease_region import Region
+from tests.simulation.scenarios.leases import LEASE_SETTINGS, LeaseNode, LeaseScenario
 from tests.support.sampling import seeds
 
 BUSY_TIMEOUT, ELECTION_SECONDS = 9.0, 3.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
-from tests.simulation.runner import SeedFailed, run_covering, run_seeds
+from tests.simulation.harness.runner import SeedFailed, run_covering, run_seeds
 from tests.support.sampling import seed_range, sized
 
 
@@ -27,6 +27,6 @@ def test_the_simulator_finds_a_node_that_follows_every_step_or_none(
 
 @pytest.mark.slow
 def test_the_simulator_finds_a_store_that_stays_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.simulation.clocks.ClockNode.repair", lambda _: None)
+    monkeypatch.setattr("tests.simulation.scenarios.clocks.ClockNode.repair", lambda _: None)
     with pytest.raises(SeedFailed, match="still differ"):
         run_seeds("clocks", "engine", range(50))

@@ -10,10 +10,10 @@ from everwrite.server.requests.deferred import home_writes
 from everwrite.server.requests.deferred.messages import Answer
 from everwrite.server.requests.homes.forwarding import HomeForwarder
 from everwrite.server.requests.quorum.read_tracker import Shown
-from tests.simulation.disks import EngineDisk
-from tests.simulation.homes import KEYS, PREFIX, HomeScenario
-from tests.simulation.levels import GlobalScenario, SerialScenario
-from tests.simulation.runner import run_covering, run_seeds
+from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.harness.runner import run_covering, run_seeds
+from tests.simulation.scenarios.homes import KEYS, PREFIX, HomeScenario
+from tests.simulation.scenarios.levels import GlobalScenario, SerialScenario
 from tests.support.sampling import seed_range, sized
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,8 @@ import pytest
 from everwrite.replica.store import take_timestamp
 from everwrite.server.requests.homes.drain_end import PAUSE_SECONDS, WAIT_SECONDS
 from everwrite.server.requests.homes.moves import Move
-from tests.simulation.disks import EngineDisk
-from tests.simulation.homes import KEYS, HomeScenario
+from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.scenarios.homes import KEYS, HomeScenario
 from tests.support.sampling import seed_range, sized
 
 pytestmark = pytest.mark.slow

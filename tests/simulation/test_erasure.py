@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from everwrite.crdt.clock import covers
-from everwrite.server.commands.handlers.erasures import Erasure, orders_in
+from everwrite.server.commands.handlers.internal.erasures import Erasure, orders_in
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.erasure import agent, service
-from tests.simulation.disks import DATA, EngineDisk
-from tests.simulation.residency import ResidencyNode
+from tests.simulation.harness.disks import DATA, EngineDisk
+from tests.simulation.scenarios.residency import ResidencyNode
+from tests.simulation.scenarios.volumes import set_place
 from tests.simulation.test_residency import Three
-from tests.simulation.volumes import set_place
 from tests.support.sampling import seeds
 
 pytestmark = pytest.mark.slow

@@ -23,13 +23,13 @@ from everwrite.crdt.need import Need
 from everwrite.crdt.stability import announcement_name, encode_announcement
 from everwrite.errors import GapError, NotAnIntegerError, Unavailable, WrongTypeError
 from everwrite.reconcile import Initiator, Responder
-from everwrite.replica.fences import Fences, refuse_late_states
-from everwrite.replica.updated_keys import logged_keys
-from everwrite.server.commands.handlers import overriding
-from everwrite.server.commands.handlers.overriding import Override, late_values, override_key, scratch_store
+from everwrite.replica.log.updated_keys import logged_keys
+from everwrite.replica.receiving.fences import Fences, refuse_late_states
+from everwrite.server.commands.handlers.internal import overriding
+from everwrite.server.commands.handlers.internal.overriding import Override, late_values, override_key, scratch_store
 from everwrite.server.control.database_moves.late_writes import LateWrites
 from everwrite.server.replication.protocol.reports import OriginEntry
-from everwrite.server.replication.replicator.fill_horizon import FillHorizon
+from everwrite.server.replication.replicator.repair.fill_horizon import FillHorizon
 from everwrite.server.requests.homes.fence_guard import FenceGuard
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import complete

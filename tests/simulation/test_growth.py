@@ -16,8 +16,8 @@ from everwrite.server.control.region_health.polling import Polling
 from everwrite.server.replication.protocol.dialler import Dialler
 from everwrite.server.replication.protocol.peer import PeerAddress, PeerTable
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.replicator import gateways
-from tests.simulation.growth import Cluster, settled
+from everwrite.server.replication.replicator.topology import gateways
+from tests.simulation.scenarios.growth import Cluster, settled
 from tests.support.sampling import seeds, sized
 
 

@@ -10,7 +10,7 @@ import pytest
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor
 from everwrite.server.requests.homes.lease_holder import HomeHolder, Round
 from everwrite.server.requests.homes.moves import Move
-from tests.simulation.home_world import FAILOVER_SECONDS, PREFIX, World, storm
+from tests.simulation.scenarios.home_world import FAILOVER_SECONDS, PREFIX, World, storm
 
 
 def served(seed: int = 1) -> World:

@@ -15,9 +15,9 @@ from everwrite.server.common.placement.ring import PARTITIONS_MIN
 from everwrite.server.replication.leadership.machine import Leases
 from everwrite.server.replication.protocol.effects import Acknowledged, LeadersChanged, RegionChanged
 from tests.reference.vocabulary import covers
-from tests.simulation.lease_region import KEY, Region
-from tests.simulation.request_path import RequestPath
-from tests.simulation.runner import run_covering, run_seed, run_seeds
+from tests.simulation.harness.request_path import RequestPath
+from tests.simulation.harness.runner import run_covering, run_seed, run_seeds
+from tests.simulation.scenarios.lease_region import KEY, Region
 from tests.support.sampling import parts, seed_range, seeds
 
 
@@ -253,7 +253,7 @@ def test_a_node_that_cannot_reach_the_leader_relays_through_another() -> None:
 def test_a_write_that_a_new_replica_got_by_filling_is_found_at_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its leader is lost, so no log brings it to the replica that missed it, which leads next."""
     # With many keys, anti-entropy takes longer than the ring change.
-    monkeypatch.setattr("everwrite.server.replication.replicator.anti_entropy.Comparisons._add", lambda *_: None)
+    monkeypatch.setattr("everwrite.server.replication.replicator.repair.anti_entropy.Comparisons._add", lambda *_: None)
     region = Region(4, spares=1)
     scenario, lost = region.scenario, region.leader
     holder, lacking = (node for node in scenario.holders(KEY) if node is not lost)

@@ -10,12 +10,12 @@ from everwrite.server.common.placement.topology import Place, gateway_of
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE, Release
 from everwrite.server.control.region_health.health_signals import LocalEvidence
 from everwrite.server.replication.leadership import machine
-from everwrite.server.replication.protocol.interleaved_resync import InterleavedResync
-from tests.simulation.cluster import ClusterNode
-from tests.simulation.disks import EngineDisk
-from tests.simulation.progress import BOUND_SECONDS, Stalled
-from tests.simulation.returns import ReturnScenario
-from tests.simulation.runner import run_seeds
+from everwrite.server.replication.protocol.catchup.interleaved_resync import InterleavedResync
+from tests.simulation.checkers.progress import BOUND_SECONDS, Stalled
+from tests.simulation.harness.cluster import ClusterNode
+from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.harness.runner import run_seeds
+from tests.simulation.scenarios.returns import ReturnScenario
 from tests.support.sampling import seed_range, seeds, sized
 
 

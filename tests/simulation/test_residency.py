@@ -10,9 +10,9 @@ from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.planning.plans import Draft
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.residency import Residency
-from tests.simulation.disks import EngineDisk
-from tests.simulation.residency import MARKERS, ResidencyNode, ResidencyScenario
-from tests.simulation.runner import run_covering
+from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.harness.runner import run_covering
+from tests.simulation.scenarios.residency import MARKERS, ResidencyNode, ResidencyScenario
 from tests.support.sampling import seed_range, sized
 
 pytestmark = pytest.mark.slow

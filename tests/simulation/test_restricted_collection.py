@@ -4,10 +4,10 @@ import pytest
 
 from everwrite.crdt.clock import covers
 from everwrite.server.common.placement.residency import Phase, Plan
-from everwrite.server.replication.replicator.garbage_collection import Collection
-from tests.simulation.disks import EngineDisk
-from tests.simulation.restricted_collection import WRITES, OutageScenario
-from tests.simulation.runner import run_seeds
+from everwrite.server.replication.replicator.cleanup.garbage_collection import Collection
+from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.harness.runner import run_seeds
+from tests.simulation.scenarios.restricted_collection import WRITES, OutageScenario
 from tests.support.sampling import seed_range
 
 pytestmark = pytest.mark.slow

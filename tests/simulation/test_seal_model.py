@@ -18,7 +18,7 @@ from everwrite.server.replication.leadership.ledger import Ledger, Writes, cut_b
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.takeover import Report
-from everwrite.server.replication.protocol.messages import Tenure, TenureNews
+from everwrite.server.replication.protocol.wire.messages import Tenure, TenureNews
 from tests.support.sampling import seed_range, sized
 
 PARTITION: Final = 1

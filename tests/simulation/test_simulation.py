@@ -16,19 +16,19 @@ from everwrite.bindings import siblings
 from everwrite.bindings.siblings import resolve
 from everwrite.crdt.stability import Stability
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
-from everwrite.server.replication.replicator.backfills import Backfills
-from everwrite.server.replication.replicator.expiry import Expiry
+from everwrite.server.replication.replicator.cleanup.expiry import Expiry
 from everwrite.server.replication.replicator.region import Completeness
+from everwrite.server.replication.replicator.topology.backfills import Backfills
 from tests.reference.history import History, Pulled
 from tests.reference.model import Counter, newer_register
 from tests.reference.model_store import LOGICAL_BITS, TICK, ModelStore
 from tests.reference.replica import Replica
 from tests.reference.vocabulary import Dot, Kind, Request, Vector, Verb, covers
-from tests.simulation import direct
-from tests.simulation.direct import DirectScenario
-from tests.simulation.disks import EngineDisk
-from tests.simulation.runner import SeedFailed, run_covering, run_seed, run_seeds
-from tests.simulation.world import START_MS
+from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.harness.runner import SeedFailed, run_covering, run_seed, run_seeds
+from tests.simulation.harness.world import START_MS
+from tests.simulation.scenarios import direct
+from tests.simulation.scenarios.direct import DirectScenario
 from tests.support import ROOT
 from tests.support.compiled import patch_compiled
 from tests.support.sampling import parts, seed_range, sized
@@ -317,7 +317,7 @@ def always_complete(fill: object, own: str, gone: object = ()) -> bool:
 
 @pytest.mark.soak
 def test_the_simulator_finds_a_fill_that_counts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("everwrite.server.replication.replicator.fills._Fill.is_complete", always_complete)
+    monkeypatch.setattr("everwrite.server.replication.replicator.repair.fills._Fill.is_complete", always_complete)
     with pytest.raises(SeedFailed, match=r"acknowledged (before|by a quorum)|must (show|answer)|unlike \[\d"):
         run_seeds("sharded", "engine", range(SHARDED_CANARY_SEED, SHARDED_CANARY_SEED + 150))
 

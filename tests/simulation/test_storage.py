@@ -10,12 +10,12 @@ from everwrite.fs.files import PosixFiles
 from everwrite.server.common.placement.file import encode_rings
 from everwrite.server.replication.leadership.log_damage import STOP_AFTER_SECONDS
 from everwrite.server.replication.leadership.replica_sets import encode_mask
-from everwrite.server.requests.conflicts.journal import Journal
-from tests.simulation.disks import DATA
-from tests.simulation.lease_region import KEY, Region
-from tests.simulation.runner import run_covering, run_seeds
-from tests.simulation.storage import NODE_FILES, StorageScenario
-from tests.simulation.storage_faults import FAULTS, FILE_KINDS, JOURNAL_FILES, REAL_FAULTS, damage, paths_of
+from everwrite.server.services.conflicts.journal import Journal
+from tests.simulation.harness.disks import DATA
+from tests.simulation.harness.runner import run_covering, run_seeds
+from tests.simulation.harness.storage_faults import FAULTS, FILE_KINDS, JOURNAL_FILES, REAL_FAULTS, damage, paths_of
+from tests.simulation.scenarios.lease_region import KEY, Region
+from tests.simulation.scenarios.storage import NODE_FILES, StorageScenario
 from tests.support.sampling import seed_range, seeds
 
 UNTOUCHED = b"tally-0"
@@ -98,7 +98,7 @@ def test_damage_to_one_of_two_copies_loses_no_write(kind, fault, members):
 
 @pytest.mark.slow
 def test_a_flipped_bit_is_noticed_after_a_power_cut_too(monkeypatch):
-    monkeypatch.setattr("tests.simulation.storage_faults.TAIL_BYTES", 40)  # within the frame of the last write
+    monkeypatch.setattr("tests.simulation.harness.storage_faults.TAIL_BYTES", 40)  # within the frame of the last write
     region, reply = damage_the_second_copy("log", "bit flip", end="power cut")
     assert reply is None
     assert_intact(region, 2)

@@ -5,11 +5,11 @@ import pytest
 from everwrite.bindings.access import keep_system_resident
 from everwrite.crdt.clock import covers
 from everwrite.server.replication.protocol.protocol import State
-from tests.simulation.disks import DATA
-from tests.simulation.lease_region import KEY, Region
-from tests.simulation.runner import run_covering, run_seeds
-from tests.simulation.storage_faults import FAULTS, table_paths
-from tests.simulation.table_faults import TableScenario
+from tests.simulation.harness.disks import DATA
+from tests.simulation.harness.runner import run_covering, run_seeds
+from tests.simulation.harness.storage_faults import FAULTS, table_paths
+from tests.simulation.scenarios.lease_region import KEY, Region
+from tests.simulation.scenarios.table_faults import TableScenario
 from tests.support.sampling import seed_range
 from tests.support.small_parts import use_small_parts
 

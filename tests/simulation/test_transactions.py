@@ -10,24 +10,24 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.crdt.digest import partition_of
-from everwrite.replica.state_parts import parts_of
+from everwrite.replica.repair.state_parts import parts_of
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.replication.leadership.ledger import Ledger
 from everwrite.server.replication.leadership.outcomes import Verdict
 from everwrite.server.replication.leadership.tenures import Tenures
-from everwrite.server.replication.protocol.membership import Link
+from everwrite.server.replication.protocol.ring.membership import Link
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.requests.quorum import reply_recovery
 from tests.reference.vocabulary import Request, Verb, covers
-from tests.simulation.disks import EngineDisk
-from tests.simulation.lease_region import KEY, WARM_SECONDS, Region
-from tests.simulation.leases import LeaseNode, LeasePlan
-from tests.simulation.runner import run_covering
-from tests.simulation.sharded import BITS
-from tests.simulation.transactions import SHAPES, TAKEOVER_STEPS, TransactionScenario
+from tests.simulation.harness.disks import EngineDisk
+from tests.simulation.harness.runner import run_covering
+from tests.simulation.scenarios.lease_region import KEY, WARM_SECONDS, Region
+from tests.simulation.scenarios.leases import LeaseNode, LeasePlan
+from tests.simulation.scenarios.sharded import BITS
+from tests.simulation.scenarios.transactions import SHAPES, TAKEOVER_STEPS, TransactionScenario
+from tests.support.models.workloads import WORKLOADS
 from tests.support.sampling import parts, seed_range, seeds
 from tests.support.small_parts import use_small_parts
-from tests.support.workloads import WORKLOADS
 
 
 def started(nodes: int, factor: int, seed: int) -> TransactionScenario:

@@ -4,10 +4,10 @@ from copy import copy
 
 import pytest
 
-from tests.simulation.lease_region import KEY, Region
-from tests.simulation.runner import run_covering, run_seeds
-from tests.simulation.storage import StorageNode
-from tests.simulation.volumes import RESTART_SECONDS, VolumeScenario, put_back, set_place, take_snapshot
+from tests.simulation.harness.runner import run_covering, run_seeds
+from tests.simulation.scenarios.lease_region import KEY, Region
+from tests.simulation.scenarios.storage import StorageNode
+from tests.simulation.scenarios.volumes import RESTART_SECONDS, VolumeScenario, put_back, set_place, take_snapshot
 from tests.support.sampling import seed_range
 
 pytestmark = pytest.mark.slow

@@ -3,7 +3,7 @@
 import pytest
 
 from everwrite.server.requests.routing.batches import set_batch_number
-from tests.simulation.lease_region import Region
+from tests.simulation.scenarios.lease_region import Region
 
 
 @pytest.mark.slow

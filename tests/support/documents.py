@@ -7,8 +7,8 @@ from typing import Any
 
 from everwrite.api.database import Database
 from everwrite.bindings.json_access import Documents, read_text
-from everwrite.crdt.json_text import parse_json
 from everwrite.documents.paths import compile_path
+from everwrite.types.json.json_text import parse_json
 
 KEY = b"doc"
 # The options of a store that keeps to the formats of release 0.4, and so has an element for each item.

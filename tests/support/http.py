@@ -11,8 +11,8 @@ import h11
 import trio
 import trio.testing
 
-from everwrite.server.services.web.adapter import ClientDisconnected, HttpServer
-from everwrite.server.services.web.limits import Limits
+from everwrite.server.services.web.transport.adapter import ClientDisconnected, HttpServer
+from everwrite.server.services.web.transport.limits import Limits
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 

@@ -10,7 +10,7 @@ from everwrite.crdt.placement import PlacementRule
 from everwrite.replica.identity import PlacementState
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.ring import RingNode, initial_ring
-from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.ring.membership import RingSetup
 from tests.support.bootstrap import PARTITIONS, StoreNode
 from tests.support.replication import Network, Node
 

@@ -12,7 +12,6 @@ from functools import partial
 from everwrite.errors import EverwriteError
 from everwrite.server.common.placement.file import RingStorage
 from everwrite.server.common.placement.region_paths import Topology
-from everwrite.server.replication.protocol import codec
 from everwrite.server.replication.protocol.effects import (
     Acknowledged,
     Answered,
@@ -33,13 +32,14 @@ from everwrite.server.replication.protocol.effects import (
     SendFrame,
     SetTimer,
 )
-from everwrite.server.replication.protocol.membership import RingSetup
-from everwrite.server.replication.protocol.messages import Message
 from everwrite.server.replication.protocol.peer import PeerAddress
 from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire import codec
+from everwrite.server.replication.protocol.wire.messages import Message
 from everwrite.server.replication.replicator.replication import Replicator
-from tests.support.fake_store import EPOCH_MS, FakeStore
+from tests.support.doubles.fake_store import EPOCH_MS, FakeStore
 
 PACKET_BYTES = 1000
 

@@ -9,11 +9,11 @@ from everwrite.bindings import access
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.auth.rules import DEFAULT, OPEN_DEFAULT
 from everwrite.server.commands.handlers.index_catalog import record_of
-from everwrite.server.requests.search.indexes import Indexes
-from everwrite.server.requests.search.messages import Context, Partial
-from everwrite.server.requests.search.options import parse_options
-from everwrite.server.requests.search.shard import Shard, merged_reply
-from everwrite.server.requests.search.steps import Allowance
+from everwrite.server.search.indexing.indexes import Indexes
+from everwrite.server.search.messages import Context, Partial
+from everwrite.server.search.querying.options import parse_options
+from everwrite.server.search.serving.shard import Shard, merged_reply
+from everwrite.server.search.steps import Allowance
 
 # Three shards of eight partitions.
 SHARES = [b"\x13", b"\x0c", b"\xe0"]

@@ -22,30 +22,28 @@ from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import Value, changed, check
 from everwrite.server.common.settings.policies import Policies
+from everwrite.server.control.eviction.service import Eviction
 from everwrite.server.control.region_health.endpoints import Place
 from everwrite.server.replication.protocol.reply_log import ReplyLog
 from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.requests.conflicts.journal import Journal
-from everwrite.server.requests.conflicts.resolvers import Resolvers
 from everwrite.server.requests.connections.client import Client
 from everwrite.server.requests.deferred.home_runs import HomeRuns
 from everwrite.server.requests.deferred.home_writes import HomeWrites
 from everwrite.server.requests.deferred.intake import Intake
 from everwrite.server.requests.deferred.stages import Stages
-from everwrite.server.requests.eviction.service import Eviction
 from everwrite.server.requests.homes.fence_guard import FenceGuard
 from everwrite.server.requests.homes.generations import Generations
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.local_quorum import LocalReplicas
-from everwrite.server.requests.quorum.node_choice import NodeChoice
-from everwrite.server.requests.quorum.outbound import Outbound
-from everwrite.server.requests.quorum.region_calls import Reach
-from everwrite.server.requests.quorum.remote import Remote
 from everwrite.server.requests.quorum.serial import Serial
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
+from everwrite.server.requests.rpc.node_choice import NodeChoice
+from everwrite.server.requests.rpc.outbound import Outbound
+from everwrite.server.requests.rpc.region_calls import Reach
+from everwrite.server.requests.rpc.remote import Remote
 from everwrite.server.requests.scatter.sweeps import Sweeps
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.requests.sessions.fetches import Fetches
@@ -57,10 +55,12 @@ from everwrite.server.services.admin.eviction_hooks import add_eviction
 from everwrite.server.services.admin.info import RegionInfo
 from everwrite.server.services.admin.pubsub_hooks import add_pubsub
 from everwrite.server.services.admin.script_kills import ScriptKills
+from everwrite.server.services.conflicts.journal import Journal
+from everwrite.server.services.conflicts.resolvers import Resolvers
 from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS
-from tests.support.fake_ring import FakeRing
-from tests.support.homes import HomeParts
+from tests.support.doubles.fake_ring import FakeRing
+from tests.support.doubles.homes import HomeParts
 
 # A garbage collection of the test process can pause a request for tenths of a second.
 TIMEOUT_SECONDS = 2.0

@@ -8,7 +8,7 @@ from tests.support.compiled import patch_compiled
 def use_small_parts(monkeypatch: pytest.MonkeyPatch, part_bytes: int) -> None:
     """States above two parts are read from a snapshot, and those above three are spooled to a file."""
     patch_compiled(monkeypatch, "everwrite.crdt.parts.PART_BYTES", part_bytes)
-    patch_compiled(monkeypatch, "everwrite.replica.state_parts.SMALL_STATE_BYTES", 2 * part_bytes)
+    patch_compiled(monkeypatch, "everwrite.replica.repair.state_parts.SMALL_STATE_BYTES", 2 * part_bytes)
     patch_compiled(monkeypatch, "everwrite.storage.spool.SPOOL_MEMORY_BYTES", 3 * part_bytes)
-    patch_compiled(monkeypatch, "everwrite.replica.frames.PIECE_BYTES", 2 * part_bytes + 1)
-    patch_compiled(monkeypatch, "everwrite.replica.large_join.JOIN_STEP_BYTES", max(2 * part_bytes, 1000))
+    patch_compiled(monkeypatch, "everwrite.replica.log.frames.PIECE_BYTES", 2 * part_bytes + 1)
+    patch_compiled(monkeypatch, "everwrite.replica.receiving.large_join.JOIN_STEP_BYTES", max(2 * part_bytes, 1000))

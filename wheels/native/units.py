@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import builtins
+import runpy
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from wheels.native.sources import Source
 
 # A module that imports one of these is kept apart, so that the rest of its package loads quickly.
 SLOW_IMPORTS = frozenset({"numpy"})
+# The engine cannot be imported before it is built.
+package_of: Callable[[str], str] = runpy.run_path(str(Path(__file__).parents[2] / "engine/_units.py"))["package_of"]
 
 
 class UnitError(Exception):
@@ -32,20 +35,16 @@ class Unit:
         return sum(len(source.text) for source in self.implementations)
 
 
-def package_of(module: str) -> str:
-    """The import name of a module's package."""
-    return module.rpartition(".")[0]
-
-
 def read_sources(packages: Mapping[str, Path]) -> list[Source]:
-    """The Cython files of the packages, given by import name, and the Python files beside them."""
-    return [
-        Source(path, f"{package}.{path.stem}")
+    """The Cython files of the packages, given by import name, and the Python files that share a package with them."""
+    files = {
+        path: f"{package}.{path.stem}"
         for package, folder in packages.items()
-        if any(folder.glob("*.pyx")) or any(folder.glob("*.pxd"))
         for path in sorted(folder.iterdir())
         if path.suffix in (".py", ".pyx", ".pxd")
-    ]
+    }
+    compiled = {package_of(module) for path, module in files.items() if path.suffix != ".py"}
+    return [Source(path, module) for path, module in files.items() if package_of(module) in compiled]
 
 
 def _siblings_imported(sources: Iterable[Source]) -> dict[str, set[str]]:

@@ -4,8 +4,8 @@ from libc.math cimport ceil
 from libc.stdint cimport INT64_MAX, int64_t
 
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.list_commands cimport move_item, pop_many_items, pop_one_item, side_argument
-from everwrite.server.commands.handlers.sorted_set_commands cimport pop_many_members, pop_one_member
+from everwrite.server.commands.types.lists.list_commands cimport move_item, pop_many_items, pop_one_item, side_argument
+from everwrite.server.commands.types.sorted_sets.sorted_set_commands cimport pop_many_members, pop_one_member
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.resp.resp cimport reply_error, reply_null
 from everwrite.server.commands.resp.values cimport parse_double, reply_null_array

@@ -1,15 +1,17 @@
-"""The command table: loads the rows of every family in `table/` into the native dispatcher."""
+"""The command table: loads the rows of every family into the native dispatcher."""
 
 from __future__ import annotations
 
 import importlib
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Final
 
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers import store_calls
 from everwrite.server.commands.handlers.rows import Native, Row
-from everwrite.server.commands.resp import assuming, depending, dispatch
+from everwrite.server.commands.races import assuming, depending
+from everwrite.server.commands.resp import dispatch
 
 __all__ = [
     "BY_NAME",
@@ -26,39 +28,46 @@ __all__ = [
     "with_stored_keys",
 ]
 
-# The modules in `table/`, each with the group that COMMAND DOCS names.
+# The modules of `commands` that have rows, each with the group that COMMAND DOCS names.
 FAMILIES: Final = {
-    "strings": "string",
-    "keys": "generic",
-    "hashes": "hash",
-    "hash_fields": "hash",
-    "sets": "set",
-    "lists": "list",
-    "sorted_sets": "sorted-set",
-    "geo": "geo",
-    "bitmaps": "bitmap",
-    "hyperloglog": "hyperloglog",
-    "streams": "stream",
-    "documents": "json",
-    "search": "search",
-    "transactions": "transactions",
-    "blocking": "blocking",
-    "scripting": "scripting",
-    "pubsub": "pubsub",
-    "connection": "connection",
-    "server": "server",
-    "acl": "acl",
-    "sentinel": "sentinel",
-    "cluster": "cluster",
-    "extensions": "everwrite",
+    "types.strings.rows": "string",
+    "table.keys": "generic",
+    "types.hashes.rows": "hash",
+    "types.hashes.field_rows": "hash",
+    "types.sets.rows": "set",
+    "types.lists.rows": "list",
+    "types.sorted_sets.rows": "sorted-set",
+    "types.sorted_sets.geo_rows": "geo",
+    "types.strings.bitmap_rows": "bitmap",
+    "types.hyperloglog.rows": "hyperloglog",
+    "types.streams.rows": "stream",
+    "types.json.rows": "json",
+    "table.search": "search",
+    "table.transactions": "transactions",
+    "table.blocking": "blocking",
+    "table.scripting": "scripting",
+    "table.pubsub": "pubsub",
+    "table.connection": "connection",
+    "table.server": "server",
+    "table.acl": "acl",
+    "table.sentinel": "sentinel",
+    "table.cluster": "cluster",
+    "table.extensions": "everwrite",
 }
 # As in Redis, HELP has one of these categories if all other subcommands have it.
 _TOPICS: Final = frozenset({"@connection", "@keyspace", "@scripting", "@stream"})
+_COMMANDS: Final = Path(__file__).parents[1]
+# Import names by the short names that rows use.
+_NATIVE_MODULES: Final = {
+    path.stem: ".".join(["everwrite.server.commands", *path.relative_to(_COMMANDS).with_suffix("").parts])
+    for folder in ("handlers", "types")
+    for path in (_COMMANDS / folder).rglob("*.pyx")
+}
 
 
 def _rows_of(family: str) -> Iterator[Row]:
     """The rows of a family, and a HELP subcommand for each container that has none."""
-    rows: Sequence[Row] = importlib.import_module(f"everwrite.server.commands.table.{family}").ROWS
+    rows: Sequence[Row] = importlib.import_module(f"everwrite.server.commands.{family}").ROWS
     yield from rows
     names = {row.name for row in rows}
     for row in rows:
@@ -74,8 +83,7 @@ def _handler_of(row: Row) -> object:
         return None
     module, function = row.run if isinstance(row.run, Native) else row.shortcut or Native("store_calls", "run_python")
     function = function or "run_" + row.name.replace("|", "_").replace("-", "_").replace(".", "_")
-    module = module if "." in module else f"everwrite.server.commands.handlers.{module}"
-    return importlib.import_module(module).__pyx_capi__[function]
+    return importlib.import_module(_NATIVE_MODULES.get(module, module)).__pyx_capi__[function]
 
 
 def _load() -> dict[Row, str]:

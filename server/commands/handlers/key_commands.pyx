@@ -8,7 +8,7 @@ from libc.string cimport strlen, strncasecmp
 from everwrite.crdt.kind_traits cimport element_counts
 from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, IF_LESS, IF_SET, Kind, head_count
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_finish
-from everwrite.keys.bit_writes cimport bit_write_bytes, op_bits_begin
+from everwrite.types.strings.bit_writes cimport bit_write_bytes, op_bits_begin
 from everwrite.keys.collections cimport op_cardinality
 from everwrite.keys.footprint cimport element_footprint, table_footprint
 from everwrite.keys.generic cimport (
@@ -33,7 +33,7 @@ from everwrite.server.commands.resp.replies cimport (
 from everwrite.server.commands.resp.resp cimport (
     reply_bulk, reply_error, reply_integer, reply_null, reply_ok, reply_raw, reply_simple,
 )
-from everwrite.server.commands.resp.steps cimport StepFlag, note_deletion, step_flags
+from everwrite.server.commands.races.steps cimport StepFlag, note_deletion, step_flags
 from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, last_fault

@@ -9,13 +9,13 @@ from everwrite.crdt.databases cimport (
 )
 from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.crdt.key_map cimport KeyTable, listed_id, lists_key, mixes_scopes, owning_instance, stored_id, view_of
-from everwrite.keys.expired_tally cimport TALLY_STEP, tally_advance
+from everwrite.keys.ttl.expired_tally cimport TALLY_STEP, tally_advance
 from everwrite.keys.generic cimport op_delete, op_type
 from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open
 from everwrite.replica.rewriting cimport op_copy
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.key_commands cimport delete_key, is_type_name
-from everwrite.server.commands.handlers.once_commands cimport MARK_BYTES, record_end
+from everwrite.server.commands.handlers.internal.once_commands cimport MARK_BYTES, record_end
 from everwrite.server.commands.handlers.replacing cimport end_replacement
 from everwrite.server.commands.resp.cursors cimport cursors_add, cursors_find
 from everwrite.server.commands.resp.dispatch cimport (

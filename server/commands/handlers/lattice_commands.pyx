@@ -8,7 +8,7 @@ from everwrite.crdt.state cimport KIND_BOUNDED, KIND_MULTI, KIND_STRING, head_de
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.generic cimport op_expire_at, op_type
 from everwrite.keys.keyspace cimport SetFlag
-from everwrite.keys.siblings cimport op_sibling_write, op_siblings
+from everwrite.types.strings.siblings cimport op_sibling_write, op_siblings
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup
 from everwrite.server.commands.resp.replies cimport is_word, reply_not_integer, reply_status, reply_syntax_error

@@ -8,7 +8,7 @@ from everwrite.keys.collections cimport op_cardinality
 from everwrite.keys.generic cimport op_type
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
-from everwrite.keys.strings cimport op_get
+from everwrite.types.strings.strings cimport op_get
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.key_commands cimport type_name_of
 from everwrite.server.commands.resp.dispatch cimport Call

@@ -5,7 +5,7 @@ is done only once a reply grows at a rate that would take it past the limit.
 """
 
 from everwrite.crdt.key_map cimport KeyTable
-from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
+from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command
 from everwrite.server.commands.resp.resp cimport Reply, ReplyFailure

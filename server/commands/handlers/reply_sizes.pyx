@@ -6,7 +6,7 @@ from everwrite.crdt.key_map cimport KeyTable
 from everwrite.crdt.state cimport Kind
 from everwrite.keys.collections cimport op_map_get
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
-from everwrite.keys.strings cimport op_get
+from everwrite.types.strings.strings cimport op_get
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command, maps_keys, stored_arguments
 from everwrite.server.commands.resp.resp cimport ReplyFailure

@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterator
 from typing import Any, Final
 
-from everwrite.crdt.json_text import DEPTH_MAX, dump_json
 from everwrite.server.commands.rdb.values import Document, RdbError, Unsupported
+from everwrite.types.json.json_text import DEPTH_MAX, dump_json
 
 __all__ = ["TYPE_NAME", "VERSION", "ModuleItem", "document_of"]
 

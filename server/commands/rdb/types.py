@@ -10,12 +10,12 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from everwrite.crdt.json_text import decode_json
 from everwrite.errors import JsonError
 from everwrite.server.commands.rdb import commands, hyperloglog, payloads, redis_json
 from everwrite.server.commands.rdb.commands import Command
 from everwrite.server.commands.rdb.key_reader import KeyReader, Words
 from everwrite.server.commands.rdb.values import Document, Hash, List, Set, SortedSet, Stream, Value
+from everwrite.types.json.json_text import decode_json
 
 __all__ = ["BY_KIND", "BY_NAME", "TYPES", "ValueType", "commands_of", "type_of"]
 

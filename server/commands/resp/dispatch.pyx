@@ -9,16 +9,16 @@ from everwrite.crdt.databases cimport INSTANCE_PREFIX_BYTES, database_number, da
 from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.crdt.key_map cimport KeyTable
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
-from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
+from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.assuming cimport run_assuming
+from everwrite.server.commands.races.assuming cimport run_assuming
 from everwrite.server.commands.resp.key_gate cimport KeyGate
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits, oom_error
 from everwrite.server.commands.resp.replies cimport (
     is_word, reply_error_about, reply_sent, reply_status, reply_wrong_arity,
 )
 from everwrite.server.commands.resp.resp cimport ReplyFailure, reply_error, reply_raw
-from everwrite.server.commands.resp.steps cimport (
+from everwrite.server.commands.races.steps cimport (
     StepFlag, forget_undone_deletions, has_steps, mark_step, steps_begin, steps_end,
 )
 from everwrite.util.arguments cimport bytes_slice, bytes_slices

@@ -9,7 +9,7 @@ from libc.string cimport strlen, strstr
 from everwrite.crdt.clock cimport vector_covers
 from everwrite.crdt.state cimport SPACE_SYSTEM, Row
 from everwrite.keys.atomic cimport Savepoint, atomic_begin, atomic_end, atomic_mark, atomic_rewind
-from everwrite.keys.coalescing cimport coalescing_begin, coalescing_end
+from everwrite.keys.changes.coalescing cimport coalescing_begin, coalescing_end
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.store_calls cimport StoreCall, reply_disk_fault
 from everwrite.server.commands.resp.dispatch cimport Call, client_key

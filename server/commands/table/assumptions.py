@@ -1,4 +1,4 @@
-"""What commands rely on, so that a race with another region can be reported; see resp/assuming.pxd.
+"""What commands rely on, so that a race with another region can be reported; see races/assuming.pxd.
 
 Pops, SET NX, APPEND, SETRANGE, WATCH and XREAD make their assumptions in their handlers.
 """

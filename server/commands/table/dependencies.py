@@ -1,4 +1,4 @@
-"""The effects of other regions' changes on which each write command depends; see keys/order_checks.pxd.
+"""The effects of other regions' changes on which each write command depends; see keys/races/order_checks.pxd.
 
 A command that is not listed gives the same result on any value, as pushes and SADD do, or is in assumptions.py.
 """
@@ -10,7 +10,7 @@ class Dependency(NamedTuple):
     """Effects that would have changed a command's result.
 
     Attributes:
-        effects: Names of `Effect`s, separated by blanks; see resp/depending.pyx.
+        effects: Names of `Effect`s, separated by blanks; see races/depending.pyx.
         of: Whose effects. The `elements` are every `step`th argument from `first` on (0: only that one). The
             `sources` are the keys other than the target. `reply`: it shows the value to its transaction. The others
             add the dependency on a range that the command

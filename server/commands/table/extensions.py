@@ -1,6 +1,7 @@
 """Rows of the command table: the commands that only Everwrite has."""
 
-from everwrite.server.commands.handlers import erasures, loading, merges, overriding, rest_commands
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.internal import erasures, loading, overriding, rest_commands
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
 
 ROWS: tuple[Row, ...] = (

@@ -44,13 +44,13 @@ from everwrite.server.common.settings.instance_settings import with_instances_of
 from everwrite.server.common.settings.policies import Policies, Policy
 from everwrite.server.common.settings.ring_settings import ordered, with_rings_of
 from everwrite.server.common.util.spawning import spawn
-from everwrite.server.replication.protocol.request_kinds import CONFIG
-from everwrite.server.requests.quorum.rpc import InTurn, Outcome, Request, call_peers
+from everwrite.server.replication.protocol.wire.request_kinds import CONFIG
+from everwrite.server.requests.rpc.rpc import InTurn, Outcome, Request, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.control.region_health.health_agent import HealthAgent
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.common.util.cadence import next_poll
 

@@ -25,7 +25,7 @@ from everwrite.server.control.region_health.health import State
 if TYPE_CHECKING:
     from everwrite.server.common.settings.policies import Policies
     from everwrite.server.control.region_health.health_agent import HealthAgent
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.quorum.coordinator import Coordination
 
 __all__ = ["EtcdAgent", "Gateway"]

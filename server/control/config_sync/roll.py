@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from everwrite.server.common.settings.global_config import Roll, voter
-from everwrite.server.replication.protocol.expulsions import expelled_stores
+from everwrite.server.replication.protocol.identity.expulsions import expelled_stores
 from everwrite.server.replication.protocol.reports import origin_names
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.replication.protocol.membership import Membership
     from everwrite.server.replication.protocol.peer import PeerTable
+    from everwrite.server.replication.protocol.ring.membership import Membership
 
 __all__ = ["newest_stores", "roll_of"]
 

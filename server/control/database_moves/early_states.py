@@ -19,13 +19,13 @@ from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.database_keys import client_key, database_of, database_prefix, recorded_key
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import WriteTimeout
-from everwrite.replica.updated_keys import logged_keys, updated_keys
+from everwrite.replica.log.updated_keys import logged_keys, updated_keys
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import Ahead, States
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.protocol.request_kinds import INSTANCES
-from everwrite.server.requests.quorum.rpc import Request, call_peers, everybody
+from everwrite.server.replication.protocol.wire.request_kinds import INSTANCES
+from everwrite.server.requests.rpc.rpc import Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.moves import Fence, Move
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.rpc import Call
+    from everwrite.server.requests.rpc.rpc import Call
 
 __all__ = ["EarlyStates"]
 

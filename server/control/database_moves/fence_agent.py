@@ -14,13 +14,13 @@ from msgspec.structs import replace
 
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import EverwriteError, Unavailable, shown_key
-from everwrite.server.commands.handlers.overriding import Override
+from everwrite.server.commands.handlers.internal.overriding import Override
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.late_sets import LateSet
 from everwrite.server.control.database_moves.late_writes import LateWrites
 from everwrite.server.control.database_moves.messages import Late
 from everwrite.server.control.operations.runner import UNTIL_WOKEN, LongOperation, Runner
-from everwrite.server.replication.protocol.request_kinds import INSTANCES
+from everwrite.server.replication.protocol.wire.request_kinds import INSTANCES
 from everwrite.server.requests.homes.home_table import Stage
 from everwrite.server.requests.homes.moves import Fence, Move, name_of
 

@@ -13,13 +13,13 @@ from everwrite.server.common.settings.global_settings import Settings, regional_
 from everwrite.server.control.database_moves.messages import Current, News
 from everwrite.server.replication.protocol.peer import PeerTable, called
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.protocol.request_kinds import INSTANCES
-from everwrite.server.requests.quorum.rpc import Call, InTurn, Request, call_peers
+from everwrite.server.replication.protocol.wire.request_kinds import INSTANCES
+from everwrite.server.requests.rpc.rpc import Call, InTurn, Request, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
-    from everwrite.server.replication.protocol.messages import Hello
+    from everwrite.server.replication.protocol.wire.messages import Hello
 
 __all__ = ["FirstSettings"]
 

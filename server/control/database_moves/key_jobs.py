@@ -15,25 +15,25 @@ from everwrite.bindings import access
 from everwrite.bindings.contents import read_content
 from everwrite.bindings.late_writes import written_after
 from everwrite.crdt.database_keys import RECORD_MARK, database_prefix, recorded_key, reserved_range_end
+from everwrite.server.commands.handlers.internal.loading import Words
+from everwrite.server.commands.handlers.internal.once_commands import moved_record
+from everwrite.server.commands.handlers.internal.overriding import late_values, scratch_store
 from everwrite.server.commands.handlers.key_sizes import measure_keys
-from everwrite.server.commands.handlers.loading import Words
-from everwrite.server.commands.handlers.once_commands import moved_record
-from everwrite.server.commands.handlers.overriding import late_values, scratch_store
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.batches import batches_of
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import Done, Job, LateKey, ListLate, Measure
-from everwrite.server.replication.protocol.request_kinds import INSTANCES
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes
-from everwrite.server.requests.quorum.remote import request_of
-from everwrite.server.requests.quorum.rpc import Outcome, call_peers, everybody
+from everwrite.server.replication.protocol.wire.request_kinds import INSTANCES
+from everwrite.server.requests.rpc.remote import request_of
+from everwrite.server.requests.rpc.rpc import Outcome, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.control.database_moves.late_sets import LateSet
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["KeyJobs", "batches"]
 

@@ -12,14 +12,14 @@ from everwrite.crdt.clock import covers
 from everwrite.crdt.key_filter import ALL_KEYS
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import LogCutError, TooLargeError
-from everwrite.server.commands.handlers.overriding import KEPT_BYTES_MAX
+from everwrite.server.commands.handlers.internal.overriding import KEPT_BYTES_MAX
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.key_jobs import batches
 from everwrite.server.control.database_moves.messages import Late
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.replica.fences import Fences
+    from everwrite.replica.receiving.fences import Fences
 
 __all__ = ["LateWrites"]
 

@@ -41,9 +41,9 @@ from everwrite.server.control.database_moves.messages import (
     Transfer,
 )
 from everwrite.server.control.database_moves.overview import Overview
-from everwrite.server.replication.protocol.request_kinds import INSTANCES
+from everwrite.server.replication.protocol.wire.request_kinds import INSTANCES
 from everwrite.server.requests.homes.moves import name_of
-from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers
+from everwrite.server.requests.rpc.rpc import InTurn, Request, call_peers
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.database_moves.late_sets import LateSets
     from everwrite.server.control.database_moves.transfers import Transfers
     from everwrite.server.requests.homes.homes import Homes
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["Standby"]
 

@@ -16,9 +16,9 @@ import trio
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.database_keys import RECORD_MARK
 from everwrite.errors import EverwriteError, StorageError
-from everwrite.replica.erasing import drop_old_keys, purge_tombstones, stored_names
-from everwrite.replica.shredding import drop_keys
-from everwrite.server.commands.handlers.erasures import (
+from everwrite.replica.space.erasing import drop_old_keys, purge_tombstones, stored_names
+from everwrite.replica.space.shredding import drop_keys
+from everwrite.server.commands.handlers.internal.erasures import (
     POSTED,
     Erasure,
     Mark,
@@ -35,7 +35,7 @@ from everwrite.server.replication.protocol.replicated_store import rolled_back_o
 from everwrite.server.replication.protocol.reports import origin_names
 
 if TYPE_CHECKING:
-    from everwrite.server.commands.handlers.loading import Words
+    from everwrite.server.commands.handlers.internal.loading import Words
     from everwrite.server.control.healing.shredding import Shredding
     from everwrite.server.replication.replicator.replication import Replicator
     from everwrite.server.requests.homes.home_table import HomeTable

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from everwrite.errors import CorruptionError, StorageError
-from everwrite.server.commands.handlers.erasures import Erasure, Order, Stage, orders_in
+from everwrite.server.commands.handlers.internal.erasures import Erasure, Order, Stage, orders_in
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.replication.protocol.reports import known_stores
 

@@ -12,7 +12,7 @@ import trio
 
 from everwrite.crdt.database_keys import DATABASES, database_number
 from everwrite.errors import ConfigError, StorageError
-from everwrite.server.commands.handlers.erasures import Erasure, Order, Repeat, Stage, orders_in, post_order
+from everwrite.server.commands.handlers.internal.erasures import Erasure, Order, Repeat, Stage, orders_in, post_order
 from everwrite.server.common.placement.barrier import participants
 from everwrite.server.common.util.cadence import poll_interval
 from everwrite.server.control.operations.runner import LongOperation, Runner
@@ -21,7 +21,7 @@ from everwrite.server.replication.protocol.reports import origin_names
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.control.erasure.agent import ErasureAgent
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
 
 __all__ = ["ErasureStatus", "Erasures"]
 

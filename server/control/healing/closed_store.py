@@ -20,7 +20,12 @@ from everwrite.server.control.healing.fetching import RepairRun, ask_peer
 from everwrite.server.control.healing.healer import HealingRecord, TableFaults
 from everwrite.server.control.healing.quarantine import Quarantine, needs_new_store
 from everwrite.server.replication.protocol.peer import PeerAddress
-from everwrite.server.replication.replicator.refetch import DAMAGED_TOO, LOG_TOO_SHORT, ask_to_rebuild, held_leaves
+from everwrite.server.replication.replicator.repair.refetch import (
+    DAMAGED_TOO,
+    LOG_TOO_SHORT,
+    ask_to_rebuild,
+    held_leaves,
+)
 
 __all__ = ["ASK_AGAIN_SECONDS", "REBUILD_AFTER_SECONDS", "ClosedStoreRepair"]
 

@@ -18,12 +18,12 @@ from everwrite.integrity.table_repair import TableRepair
 from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.node_config import NodeConfig
 from everwrite.server.common.util.addresses import split_address
-from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX, FrameDecoder, encode_frame
-from everwrite.server.replication.protocol.messages import Message, Refetch
 from everwrite.server.replication.protocol.peer import PeerAddress
-from everwrite.server.replication.replicator.connection import CONNECTION_ERRORS
-from everwrite.server.replication.replicator.refetch import refetch
-from everwrite.server.replication.replicator.tls_socket import TlsSocket
+from everwrite.server.replication.protocol.wire.codec import FRAME_BYTES_MAX, FrameDecoder, encode_frame
+from everwrite.server.replication.protocol.wire.messages import Message, Refetch
+from everwrite.server.replication.replicator.network.connection import CONNECTION_ERRORS
+from everwrite.server.replication.replicator.network.tls_socket import TlsSocket
+from everwrite.server.replication.replicator.repair.refetch import refetch
 
 __all__ = ["RepairRun", "ask_peer"]
 

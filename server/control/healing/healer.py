@@ -17,7 +17,7 @@ from everwrite.integrity.table_repair import TableRepair, remove_scratch
 from everwrite.server.common.settings.node_config import NodeConfig
 from everwrite.server.control.healing.fetching import RepairRun
 from everwrite.server.replication.protocol.peer import PeerAddress
-from everwrite.server.replication.replicator.refetch import held_leaves
+from everwrite.server.replication.replicator.repair.refetch import held_leaves
 from everwrite.server.replication.replicator.replication import Replicator
 from everwrite.util.status import last_table_fault
 

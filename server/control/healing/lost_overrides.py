@@ -14,18 +14,18 @@ import trio
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import StorageError, shown_key
-from everwrite.replica.exchange import contexts
-from everwrite.server.commands.handlers.overriding import Override
+from everwrite.replica.repair.exchange import contexts
+from everwrite.server.commands.handlers.internal.overriding import Override
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.protocol.request_kinds import LOST_WRITES
-from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers
+from everwrite.server.replication.protocol.wire.request_kinds import LOST_WRITES
+from everwrite.server.requests.rpc.rpc import InTurn, Request, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.commands.handlers.loading import Words
+    from everwrite.server.commands.handlers.internal.loading import Words
     from everwrite.server.replication.leadership.remote_losses import RemoteLosses
     from everwrite.server.replication.replicator.arrivals import Arrivals
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["LostOverrides"]
 

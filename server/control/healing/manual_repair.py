@@ -10,7 +10,7 @@ import trio
 from everwrite.errors import EverwriteError
 from everwrite.server.control.healing.healer import Healer
 from everwrite.server.control.healing.scrubber import Scrubber
-from everwrite.server.replication.replicator.transport import Transport
+from everwrite.server.replication.replicator.network.transport import Transport
 
 __all__ = ["ManualRepair"]
 

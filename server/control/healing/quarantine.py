@@ -15,7 +15,7 @@ from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.integrity.backup import checkpoint_position
 from everwrite.integrity.node_state import REBUILDING, mirror_name
-from everwrite.replica import log_retention
+from everwrite.replica.log import log_retention
 from everwrite.storage import manifest as manifests
 from everwrite.storage.checked_table import is_damage, is_failed_read
 from everwrite.wal.reader import segment_starts

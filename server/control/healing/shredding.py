@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from everwrite.replica.shredding import Shredder
+from everwrite.replica.space.shredding import Shredder
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

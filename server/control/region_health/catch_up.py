@@ -17,7 +17,7 @@ from typing import Final
 from everwrite.crdt.clock import merge
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.replicator.repairs import Repairs
+from everwrite.server.replication.replicator.repair.repairs import Repairs
 from everwrite.server.replication.replicator.replication import Replicator
 
 __all__ = ["Agreement", "Arrears"]

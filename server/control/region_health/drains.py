@@ -19,15 +19,15 @@ import trio
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.control.operations.runner import UNTIL_WOKEN, LongOperation, Runner
-from everwrite.server.replication.protocol.request_kinds import HAND_OVER
-from everwrite.server.requests.quorum.rpc import Request, call_peers, everybody
+from everwrite.server.replication.protocol.wire.request_kinds import HAND_OVER
+from everwrite.server.requests.rpc.rpc import Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.server.requests.homes.drain_switch import DrainSwitch
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.moves import Move
     from everwrite.server.requests.quorum.counter_rights import Rights
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["Drains"]
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from everwrite.server.common.settings.node_config import NodeConfig
 from everwrite.server.common.util.addresses import ANY_HOST, split_address
 from everwrite.server.control.region_health.listeners import Listeners, listeners_of
-from everwrite.server.replication.protocol.ring_setup import own_address
+from everwrite.server.replication.protocol.ring.ring_setup import own_address
 
 __all__ = ["Place", "RoundTrips", "client_address", "own_listeners", "place_lines"]
 

@@ -19,7 +19,7 @@ from everwrite.server.common.util.cadence import next_beat, next_poll, poll_inte
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
 
 __all__ = ["FullDisks", "needs_full_replica"]
 

@@ -49,8 +49,8 @@ from everwrite.server.control.region_health.local_health import LocalHealth
 from everwrite.server.control.region_health.polling import Polling
 from everwrite.server.replication.leadership.slow_disk import SlowDisk, may_be_slow
 from everwrite.server.replication.protocol.failure_detector import SILENT_SECONDS
-from everwrite.server.replication.protocol.request_kinds import HEALTH
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.replication.protocol.wire.request_kinds import HEALTH
+from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.util.quantities import plural
 from everwrite.util.resources import out_of_descriptors
 

@@ -27,9 +27,9 @@ from everwrite.server.common.placement.plan import left_to_move
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.control.region_health.catch_up import STUCK_SECONDS
 from everwrite.server.control.region_health.health import Health
-from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import has_run
+from everwrite.server.replication.protocol.ring.membership import Membership
 
 __all__ = ["InitialSync"]
 

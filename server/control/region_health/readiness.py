@@ -15,7 +15,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
 
 if TYPE_CHECKING:
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.quorum.coordinator import Coordination
 
 __all__ = ["Readiness", "ReplicaCheck"]

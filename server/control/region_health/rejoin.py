@@ -15,12 +15,12 @@ from typing import Final
 
 from everwrite.crdt.clock import merge
 from everwrite.server.control.region_health.catch_up import STUCK_SECONDS
-from everwrite.server.replication.protocol.membership import Membership
-from everwrite.server.replication.protocol.messages import Hello
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import has_run
+from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import Hello
 
 __all__ = ["Rejoin"]
 

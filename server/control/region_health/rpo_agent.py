@@ -21,8 +21,8 @@ from everwrite.errors import EverwriteError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.region_health.rpo import Account, Missed, Phase
-from everwrite.server.replication.protocol.messages import Batch, Message, Relayed
 from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.wire.messages import Batch, Message, Relayed
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:

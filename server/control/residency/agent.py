@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from everwrite.crdt.clock import covers
 from everwrite.crdt.horizons import Horizon
 from everwrite.errors import ConfigError
-from everwrite.replica.shredding import purge_keys
+from everwrite.replica.space.shredding import purge_keys
 from everwrite.server.common.placement.barrier import awaited_nodes, participants
 from everwrite.server.common.placement.residency import NO_PLAN, Phase, excluded, stored_nowhere
 from everwrite.server.common.settings.global_config import IMPOSED_EPOCHS

@@ -26,10 +26,10 @@ from everwrite.crdt.clock import covers, merge
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.common.placement.residency import excluded, stored_nowhere
 from everwrite.server.common.placement.ring import Ring, quorum_of
-from everwrite.server.replication.protocol.request_kinds import PROVE
 from everwrite.server.replication.protocol.residency import Residency
+from everwrite.server.replication.protocol.wire.request_kinds import PROVE
 from everwrite.server.replication.replicator.background_pace import SLOWDOWN_MAX
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.rpc.rpc import Outcome
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -1,4 +1,4 @@
-"""Pins databases and buckets while the cluster runs: the shell of `protocol/online_pins.py`."""
+"""Pins databases and buckets while the cluster runs: the shell of `protocol/ring/online_pins.py`."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from everwrite.server.common.placement.barrier import participants
 from everwrite.server.common.settings.global_settings import Settings, regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.control.operations.runner import LongOperation, Runner
-from everwrite.server.replication.protocol.online_pins import with_pins
+from everwrite.server.replication.protocol.ring.online_pins import with_pins
 
 if TYPE_CHECKING:
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
+    from everwrite.server.replication.replicator.network.transport import Transport
     from everwrite.server.replication.replicator.replication import Replicator
-    from everwrite.server.replication.replicator.transport import Transport
 
 __all__ = ["Pinning", "scope_pins"]
 

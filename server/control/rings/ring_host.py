@@ -20,9 +20,9 @@ from everwrite.server.control.region_health.failed_regions import end_failure
 from everwrite.server.control.rings.convergence import Convergence
 from everwrite.server.control.rings.former_nodes import record_change
 from everwrite.server.replication.leadership.leadership import Leadership
-from everwrite.server.replication.protocol.expulsions import expel, expelled_stores, stores_of
+from everwrite.server.replication.protocol.identity.expulsions import expel, expelled_stores, stores_of
+from everwrite.server.replication.replicator.network.transport import Transport
 from everwrite.server.replication.replicator.replication import Replicator
-from everwrite.server.replication.replicator.transport import Transport
 from everwrite.server.requests.homes.homes import Homes
 
 __all__ = ["LocalComparing", "LocalRegions", "LocalRing"]

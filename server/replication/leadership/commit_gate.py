@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from everwrite.errors import EverwriteError
-from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.server.replication.leadership.ledger import Writes
 from everwrite.server.replication.leadership.log_damage import LogDamage
-from everwrite.server.replication.protocol.committed_states import Substitute
+from everwrite.server.replication.protocol.catchup.committed_states import Substitute
 from everwrite.server.replication.protocol.effects import Effect, SendFrame
-from everwrite.server.replication.protocol.membership import Link
 from everwrite.server.replication.protocol.protocol import State
+from everwrite.server.replication.protocol.ring.membership import Link
 
 __all__ = ["HOLD_SECONDS", "POLL_SECONDS", "Awaited", "CommitGate"]
 

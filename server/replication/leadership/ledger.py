@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
-from everwrite.server.replication.protocol.messages import Seal, Tenure, TenureNews, Voters
+from everwrite.server.replication.protocol.wire.messages import Seal, Tenure, TenureNews, Voters
 
 __all__ = ["ENDLESS", "Ledger", "Writes", "cut_bounds", "majority_position", "write_ranges"]
 

@@ -10,9 +10,9 @@ import math
 from typing import Final
 
 from everwrite.errors import LogCutError, StorageError
-from everwrite.replica.ordered_writes import OrderedWrites
-from everwrite.server.replication.protocol.membership import Membership
-from everwrite.server.replication.protocol.redundancy import is_dispensable
+from everwrite.replica.log.ordered_writes import OrderedWrites
+from everwrite.server.replication.protocol.ring.membership import Membership
+from everwrite.server.replication.protocol.ring.redundancy import is_dispensable
 from everwrite.wal.damage import LogDamageError
 
 __all__ = ["STOP_AFTER_SECONDS", "LogDamage"]

@@ -37,11 +37,11 @@ from everwrite.server.replication.leadership.tails import Tail, readers
 from everwrite.server.replication.leadership.takeover import Report, Takeover
 from everwrite.server.replication.leadership.tenures import Tenures
 from everwrite.server.replication.protocol.effects import Effect, LeadersChanged, Log, SendFrame
-from everwrite.server.replication.protocol.membership import Link, Membership
-from everwrite.server.replication.protocol.messages import LeaseGrant, LeaseRequest, Message, RingNews, RingVote
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.ring.membership import Link, Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import LeaseGrant, LeaseRequest, Message, RingNews, RingVote
 from everwrite.util.quantities import plural
 
 __all__ = ["Leases"]

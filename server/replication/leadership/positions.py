@@ -8,9 +8,9 @@ import msgspec
 
 from everwrite.crdt.clock import merge
 from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
-from everwrite.server.replication.protocol.messages import LogPrefixes
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.wire.messages import LogPrefixes
 
 __all__ = ["Positions", "as_prefixes"]
 

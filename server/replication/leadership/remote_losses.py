@@ -18,12 +18,12 @@ from everwrite.bindings.discarded import LOST
 from everwrite.bindings.overrides import key_positions
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import LogCutError, ReadOnlyError, StorageError
-from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.leadership.ledger import Writes, write_ranges
 from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
 from everwrite.server.replication.leadership.void_writes import VoidWrites
-from everwrite.server.replication.protocol.messages import TenureNews
+from everwrite.server.replication.protocol.wire.messages import TenureNews
 
 __all__ = ["RemoteLosses"]
 

@@ -8,7 +8,7 @@ from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.ledger import Ledger, cut_bounds
 from everwrite.server.replication.leadership.replica_sets import Members, ReplicaSets, decode_mask, majority
 from everwrite.server.replication.leadership.takeover import Report, split_by_position
-from everwrite.server.replication.protocol.messages import Seal, Tenure, TenureNews, Voters
+from everwrite.server.replication.protocol.wire.messages import Seal, Tenure, TenureNews, Voters
 
 __all__ = ["Sealing"]
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.replica_sets import Members, ReplicaSets
 from everwrite.server.replication.leadership.takeover import Report, split_by_position
-from everwrite.server.replication.protocol.messages import Seal
+from everwrite.server.replication.protocol.wire.messages import Seal
 
 __all__ = ["Tail", "minority_tails", "readers"]
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from everwrite.crdt.clock import covers
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets, decode_mask, majority
-from everwrite.server.replication.protocol.messages import LogPrefixes
+from everwrite.server.replication.protocol.wire.messages import LogPrefixes
 
 __all__ = ["Report", "Takeover", "split_by_position"]
 

@@ -15,7 +15,7 @@ import msgspec
 
 from everwrite.api.database import Database
 from everwrite.errors import ReadOnlyError
-from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, CommitGate
@@ -28,16 +28,16 @@ from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.tails import Tail, minority_tails
 from everwrite.server.replication.leadership.takeover import Report
 from everwrite.server.replication.leadership.void_writes import KeepVoid, VoidWrites
-from everwrite.server.replication.protocol.ack_record import AckRecord
-from everwrite.server.replication.protocol.committed_states import REBALANCE_REPLAY_BYTES, CommittedStates
+from everwrite.server.replication.protocol.catchup.committed_states import REBALANCE_REPLAY_BYTES, CommittedStates
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
-from everwrite.server.replication.protocol.membership import Link, Membership
-from everwrite.server.replication.protocol.messages import Commits, Message, TenureNews
+from everwrite.server.replication.protocol.identity.ack_record import AckRecord
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.reply_log import ReplyLog
+from everwrite.server.replication.protocol.ring.membership import Link, Membership
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import Commits, Message, TenureNews
 
 __all__ = ["Tenures"]
 

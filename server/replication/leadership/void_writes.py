@@ -18,15 +18,15 @@ from everwrite.bindings import access
 from everwrite.bindings.contents import read_content
 from everwrite.bindings.discarded import DOUBTFUL, LOST, ROLLBACK, Discarded
 from everwrite.errors import CorruptionError, LogCutError, StorageError
-from everwrite.replica.exchange import contexts
-from everwrite.replica.ordered_writes import OrderedWrites
-from everwrite.replica.updated_keys import updated_keys
+from everwrite.replica.log.ordered_writes import OrderedWrites
+from everwrite.replica.log.updated_keys import updated_keys
+from everwrite.replica.repair.exchange import contexts
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.leadership.ledger import ENDLESS, Ledger, Writes, majority_position, write_ranges
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets, decode_mask, encode_mask
-from everwrite.server.replication.protocol.ack_record import AckRecord
 from everwrite.server.replication.protocol.effects import Effect, Log
-from everwrite.server.replication.protocol.messages import LogPrefixes
+from everwrite.server.replication.protocol.identity.ack_record import AckRecord
+from everwrite.server.replication.protocol.wire.messages import LogPrefixes
 from everwrite.util.quantities import plural
 
 __all__ = ["KeepVoid", "VoidWrites"]

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from everwrite.crdt.guarded_clock import GuardedClock
-from everwrite.server.replication.protocol.messages import Goodbye, Heartbeat, Hello, Message
 from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.wire.messages import Goodbye, Heartbeat, Hello, Message
 
 __all__ = ["ClockWatch"]
 

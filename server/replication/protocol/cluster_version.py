@@ -16,9 +16,9 @@ from everwrite.errors import PeerError
 from everwrite.server.common.placement.file import RingStorage
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE, Release
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
-from everwrite.server.replication.protocol.membership import Link, Membership
-from everwrite.server.replication.protocol.messages import Basis, Hello, Version, VersionNews
+from everwrite.server.replication.protocol.ring.membership import Link, Membership
 from everwrite.server.replication.protocol.version_file import OLDEST_VERSION, load_version, save_version
+from everwrite.server.replication.protocol.wire.messages import Basis, Hello, Version, VersionNews
 
 __all__ = ["ClusterVersion"]
 

@@ -13,7 +13,7 @@ import msgspec
 
 from everwrite.server.common.placement.file import RingStorage
 from everwrite.server.common.placement.ring import Ring
-from everwrite.server.replication.protocol.messages import Forward, Forwarded
+from everwrite.server.replication.protocol.wire.messages import Forward, Forwarded
 
 __all__ = [
     "Acknowledged",

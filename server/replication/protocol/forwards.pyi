@@ -2,10 +2,10 @@ from collections.abc import Callable, Iterable
 from typing import Final, final
 
 from everwrite.server.replication.protocol.effects import Effect
-from everwrite.server.replication.protocol.messages import Forward
 from everwrite.server.replication.protocol.peer import PeerTable
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.wire.messages import Forward
 
 __all__ = ["Forwards"]
 

@@ -18,12 +18,13 @@ import logging
 import msgspec.structs
 
 from everwrite.errors import PeerError
-from everwrite.server.replication.protocol import effects, messages, request_kinds
-from everwrite.server.replication.protocol import request_flags
+from everwrite.server.replication.protocol import effects
+from everwrite.server.replication.protocol.wire import messages, request_kinds
+from everwrite.server.replication.protocol.wire import request_flags
 from everwrite.server.replication.protocol.effects import Close, ForwardLost, Log
-from everwrite.server.replication.protocol.messages import Goodbye
+from everwrite.server.replication.protocol.wire.messages import Goodbye
 from everwrite.server.replication.protocol.peer import called
-from everwrite.server.replication.protocol.request_kinds import ACROSS, KINDS, answers
+from everwrite.server.replication.protocol.wire.request_kinds import ACROSS, KINDS, answers
 
 __all__ = ["Forwards"]
 

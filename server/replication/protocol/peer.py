@@ -12,14 +12,14 @@ from typing import Any, Final, NamedTuple
 from everwrite.errors import PeerError
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.util.addresses import split_address
+from everwrite.server.replication.protocol.catchup.transfers import Transfers
 from everwrite.server.replication.protocol.causes import refusal_kind
 from everwrite.server.replication.protocol.cursor_waits import region_positions
-from everwrite.server.replication.protocol.messages import Route
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.protocol.transfers import Transfers
+from everwrite.server.replication.protocol.wire.messages import Route
 
 __all__ = ["Peer", "PeerAddress", "PeerTable", "Refusal", "called"]
 

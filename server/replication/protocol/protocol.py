@@ -13,8 +13,8 @@ import enum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from everwrite.errors import PeerError
-from everwrite.server.replication.protocol.expulsions import check_expelled
-from everwrite.server.replication.protocol.messages import (
+from everwrite.server.replication.protocol.identity.expulsions import check_expelled
+from everwrite.server.replication.protocol.wire.messages import (
     PROTOCOL_VERSION,
     Ack,
     Answer,
@@ -63,7 +63,7 @@ from everwrite.server.replication.protocol.messages import (
 )
 
 if TYPE_CHECKING:
-    from everwrite.server.replication.protocol.rollback_guard import OwnLog
+    from everwrite.server.replication.protocol.identity.rollback_guard import OwnLog
     from everwrite.server.replication.protocol.session import Session
 
 __all__ = [

@@ -5,10 +5,10 @@ from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.need import Damaged, Dependency
 from everwrite.errors import EverwriteError
 from everwrite.server.replication.protocol.failure_detector import FailureDetector
-from everwrite.server.replication.protocol.messages import Message, Relayed, Route
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import Message, Relayed, Route
 
 __all__ = ["REFUSALS", "SETTLE_INTERVAL", "Receiver", "wanted_part"]
 

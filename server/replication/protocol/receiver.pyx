@@ -20,12 +20,12 @@ from collections import deque
 from everwrite.crdt.need import Damaged, Dependency, Joining, Prerequisite
 from everwrite.crdt.parts import position_of
 from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, StorageError, TooLargeError, shown_key
-from everwrite.replica.exchange import check_part_follows, join_in_steps
+from everwrite.replica.repair.exchange import check_part_follows, join_in_steps
 from everwrite.server.common.placement.ring import includes
-from everwrite.server.replication.protocol import messages
+from everwrite.server.replication.protocol.wire import messages
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
-from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX
-from everwrite.server.replication.protocol.messages import (
+from everwrite.server.replication.protocol.wire.codec import FRAME_BYTES_MAX
+from everwrite.server.replication.protocol.wire.messages import (
     Heartbeat, KeyState, PartsTaken, Pull, Relayed, Reroute, Resync, ResyncEnd, Route, Want,
 )
 from everwrite.server.replication.protocol.protocol import Local, State, check_clock
@@ -142,7 +142,7 @@ cdef class Receiver:
         # The batch that is partly applied, the change in it that lacks its key's state, and what was asked for.
         self._paused = None
         self._need = None
-        # See replicator/log_order.py: the update that the first held batch waits for, whom to tell of it, and the
+        # See topology/log_order.py: the update that the first held batch waits for, whom to tell of it, and the
         # stores whose updates are not awaited (None: all).
         self.dependency = self.on_blocked = self.waived = None
         self._superseded = 0  # the sender repeats the batches up to this one

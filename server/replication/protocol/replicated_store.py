@@ -12,9 +12,9 @@ import msgspec
 
 from everwrite.crdt.need import Dependency, Need
 from everwrite.replica.identity import Predecessor, rollback_name
-from everwrite.replica.read_repair import Conversation
-from everwrite.replica.resync_cursor import ResyncCursor
-from everwrite.replica.state_parts import StateParts
+from everwrite.replica.repair.read_repair import Conversation
+from everwrite.replica.repair.state_parts import StateParts
+from everwrite.replica.sending.resync_cursor import ResyncCursor
 
 __all__ = ["ReplicatedStore", "Stream", "has_kept_log", "rolled_back_origin"]
 

@@ -82,7 +82,7 @@ class Reporter:
     A node whose earlier incarnations may have lost a tail stays silent until every configured peer has said how far it
     holds them and that much is back and durable; before that, its vector would let others collect what it has yet to
     relearn. Meanwhile it reports without the rings of the unheard regions, if it `may_omit` these for some keys.
-    While any node waits for reports, they also name the `absent` nodes; see replicator/absence.py.
+    While any node waits for reports, they also name the `absent` nodes; see replicator/cleanup/absence.py.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class Reporter:
         absent: Callable[[], dict[str, int]],
     ) -> None:
         self.recovered = False
-        self.paused = False  # what the vector covers isn't all here yet: see replicator/bootstrap.py
+        self.paused = False  # what the vector covers isn't all here yet: see replicator/repair/bootstrap.py
         self.uncommitted = False  # it waits for a commit, which must not block the caller
         self.clock_ms = 0  # the wall clock in the newest report
         self.wanted_ms = 0  # the clock that this node asks the others to report

@@ -18,17 +18,17 @@ from msgspec.structs import replace
 from everwrite.crdt.clock import merge
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError
-from everwrite.replica.withholding import mark_unheld, unheld_keys, withhold
+from everwrite.replica.sending.withholding import mark_unheld, unheld_keys, withhold
 from everwrite.server.common.placement.region_paths import MESH, Topology
 from everwrite.server.common.placement.residency import NO_PLAN, Phase, Plan, excluded, left_out, unshared
-from everwrite.server.replication.protocol.messages import Hello, Message, Pull, ResidencyNews
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.wire.messages import Hello, Message, Pull, ResidencyNews
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.replication.protocol.membership import Link
+    from everwrite.server.replication.protocol.ring.membership import Link
 
 __all__ = ["Progress", "Residency", "awaits_survey", "plan_in"]
 

@@ -1,12 +1,12 @@
 from typing import Any, Final, final
 
 from everwrite.server.common.placement.topology import Selection, Stalls
-from everwrite.server.replication.protocol.committed_states import CommittedStates
-from everwrite.server.replication.protocol.messages import Hello, Message, Route
+from everwrite.server.replication.protocol.catchup.committed_states import CommittedStates
+from everwrite.server.replication.protocol.catchup.transfers import Transfers
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.protocol.transfers import Transfers
+from everwrite.server.replication.protocol.wire.messages import Hello, Message, Route
 
 __all__ = ["REPAIRS_SHARE", "Sender"]
 

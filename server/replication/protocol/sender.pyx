@@ -17,15 +17,15 @@ from everwrite.crdt.batch import STATES, encode_batch, is_claim
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import split_state
 from everwrite.errors import LogCutError, PeerError, StorageError
-from everwrite.replica.state_parts import StateParts, parts_of
+from everwrite.replica.repair.state_parts import StateParts, parts_of
 from everwrite.server.common.placement.topology import Selection, Stalls
-from everwrite.server.replication.protocol import messages
-from everwrite.server.replication.protocol.backlog import Backlog
+from everwrite.server.replication.protocol.wire import messages
+from everwrite.server.replication.protocol.catchup.backlog import Backlog
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
-from everwrite.server.replication.protocol.committed_states import RESYNC_WAIT, Substitute
-from everwrite.server.replication.protocol.interleaved_resync import InterleavedResync
-from everwrite.server.replication.protocol.large_answers import LargeAnswer, LargeAnswers
-from everwrite.server.replication.protocol.messages import (
+from everwrite.server.replication.protocol.catchup.committed_states import RESYNC_WAIT, Substitute
+from everwrite.server.replication.protocol.catchup.interleaved_resync import InterleavedResync
+from everwrite.server.replication.protocol.catchup.large_answers import LargeAnswer, LargeAnswers
+from everwrite.server.replication.protocol.wire.messages import (
     OVERWRITTEN, Answer, Ask, Heartbeat, KeyState, PartsTaken, Pull, Reroute, Resync, ResyncEnd, Route, Want,
 )
 from everwrite.server.replication.protocol.protocol import Local, State, check_clock

@@ -3,9 +3,9 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
-from everwrite.server.replication.protocol.codec cimport FrameDecoder
+from everwrite.server.replication.protocol.wire.codec cimport FrameDecoder
 from everwrite.server.replication.protocol.failure_detector cimport FailureDetector
-from everwrite.server.replication.protocol.link_clock cimport LinkClock
+from everwrite.server.replication.protocol.wire.link_clock cimport LinkClock
 
 
 @cython.final

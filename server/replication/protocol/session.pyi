@@ -2,11 +2,11 @@ from collections.abc import Mapping
 from typing import final
 
 from everwrite.server.common.settings.version import Release
-from everwrite.server.replication.protocol.link_clock import LinkClock
-from everwrite.server.replication.protocol.messages import Hello, Message, Route, Version
 from everwrite.server.replication.protocol.protocol import Event, Identity, Role, State
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.link_clock import LinkClock
+from everwrite.server.replication.protocol.wire.messages import Hello, Message, Route, Version
 
 __all__ = ["Session"]
 

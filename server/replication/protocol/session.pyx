@@ -2,14 +2,14 @@
 
 cimport cython
 
-from everwrite.server.replication.protocol.codec cimport FrameDecoder, encode_frame
-from everwrite.server.replication.protocol.link_clock cimport LinkClock
+from everwrite.server.replication.protocol.wire.codec cimport FrameDecoder, encode_frame
+from everwrite.server.replication.protocol.wire.link_clock cimport LinkClock
 
 from everwrite.errors import LocalProtocolError, PeerError, ProtocolError
-from everwrite.server.replication.protocol import messages
-from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX, OversizedError, Reassembler
+from everwrite.server.replication.protocol.wire import messages
+from everwrite.server.replication.protocol.wire.codec import FRAME_BYTES_MAX, OversizedError, Reassembler
 from everwrite.server.replication.protocol.protocol import TRANSITIONS, Local, State, event_name
-from everwrite.server.replication.protocol.request_kinds import ANSWERED
+from everwrite.server.replication.protocol.wire.request_kinds import ANSWERED
 
 __all__ = ["Session"]
 

@@ -40,7 +40,7 @@ class ReplicationSettings:
     asks_max: int = 32  # questions to the same replicas under way at once; what comes meanwhile goes together
     speculation_min: float = 0.002  # before one more replica is asked
     position_wait: float = 0.05  # for the log to bring what an answer has named, before its state is asked for
-    # See replicator/bootstrap.py: reconciliations with other nodes.
+    # See replicator/repair/bootstrap.py: reconciliations with other nodes.
     reconcile_bytes_per_second: float = 16 << 20
     reconcile_wait: float = 5.0  # before a peer is told that this node hasn't come as far as it takes for granted
     request_timeout: float = 2.0  # how long a write that a node has under way may be waiting for acknowledgements

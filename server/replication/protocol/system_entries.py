@@ -17,7 +17,7 @@ class OriginEntry(msgspec.Struct):
 class ReportEntry(msgspec.Struct):
     """How far a store has come, durably, and by which rings (region: epoch) it says so, for garbage collection.
 
-    The other fields are for the removal of expired keys: see `everwrite.crdt.expiry_bound.ClockReport`.
+    The other fields are for the removal of expired keys: see `everwrite.crdt.ttl.expiry_bound.ClockReport`.
     `absent` has, by REGION/NODE, the timestamp since which the store has had no connection with a node.
     """
 
@@ -42,7 +42,7 @@ class FilledEntry(msgspec.Struct, array_like=True):
 
     `epoch` is that of the ring that it was made by, `restricted` whether streams carried less than everything, and
     `patched` whether something was filled, since the last survey. For `unverified` and `lacking`, see
-    replicator/horizon_trust.py. `lacking` includes the partitions that are being refilled; release 0.3 omits it.
+    replicator/repair/horizon_trust.py. `lacking` includes the partitions that are being refilled; release 0.3 omits it.
     """
 
     origin: int

@@ -13,7 +13,7 @@ import msgspec
 from everwrite.errors import FormatError
 from everwrite.server.common.placement.file import RingStorage
 from everwrite.server.common.settings.version import RELEASE, Release
-from everwrite.server.replication.protocol.messages import Basis, Version
+from everwrite.server.replication.protocol.wire.messages import Basis, Version
 
 __all__ = ["ALL_FEATURES", "OLDEST_VERSION", "load_version", "save_version"]
 

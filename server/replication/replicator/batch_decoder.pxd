@@ -7,7 +7,7 @@ Thread safety: the methods are for the event loop.
 
 cimport cython
 
-from everwrite.replica.decoded_batch cimport DecodedBatch
+from everwrite.replica.receiving.decoded_batch cimport DecodedBatch
 from everwrite.replica.store cimport Store
 
 

@@ -7,8 +7,8 @@ import threading
 
 from everwrite.crdt.batch cimport BATCH_CHANGES, BATCH_SELECTED
 from everwrite.crdt.clock cimport vector_merge
-from everwrite.replica.batch_prefetch cimport load_groups
-from everwrite.replica.decoded_batch cimport DecodedBatch
+from everwrite.replica.receiving.batch_prefetch cimport load_groups
+from everwrite.replica.receiving.decoded_batch cimport DecodedBatch
 from everwrite.replica.store cimport Store
 from everwrite.server.replication.replicator.syncer cimport eventfd_write
 from everwrite.util.status cimport check

@@ -20,7 +20,8 @@ from functools import partial
 from everwrite.bindings.write_counts import logged_bytes
 from everwrite.crdt.need import Dependency
 from everwrite.errors import EverwriteError
-from everwrite.server.replication.protocol import effects, messages
+from everwrite.server.replication.protocol import effects
+from everwrite.server.replication.protocol.wire import messages
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.replicator.background_pace import SLOWDOWN_MAX, Throttle
 

@@ -15,27 +15,27 @@ from everwrite.server.replication.protocol.effects import (
     Delivered,
     DialMonitor,
 )
-from everwrite.server.replication.protocol.membership import Membership
-from everwrite.server.replication.protocol.messages import (
-    Hello,
-)
+from everwrite.server.replication.protocol.identity.rollback_guard import OwnLog, SoleProcesses
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
-from everwrite.server.replication.protocol.placement_agreement import PlacementAgreement
 from everwrite.server.replication.protocol.protocol import Identity, Role, State, check_greeting
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
-from everwrite.server.replication.protocol.rollback_guard import OwnLog, SoleProcesses
+from everwrite.server.replication.protocol.ring.membership import Membership
+from everwrite.server.replication.protocol.ring.placement_agreement import PlacementAgreement
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES
-from everwrite.server.replication.replicator.bootstrap import Filling
+from everwrite.server.replication.protocol.wire.messages import (
+    Hello,
+)
 from everwrite.server.replication.replicator.data_path import DataPath
-from everwrite.server.replication.replicator.fill_horizon import FillHorizon
-from everwrite.server.replication.replicator.gateways import Gateways
 from everwrite.server.replication.replicator.link_driver import LinkDriver
 from everwrite.server.replication.replicator.links import Links
-from everwrite.server.replication.replicator.relays import Relays
+from everwrite.server.replication.replicator.repair.bootstrap import Filling
+from everwrite.server.replication.replicator.repair.fill_horizon import FillHorizon
+from everwrite.server.replication.replicator.topology.gateways import Gateways
+from everwrite.server.replication.replicator.topology.relays import Relays
 
 
 @dataclass(eq=False, repr=False)

@@ -19,14 +19,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from everwrite.errors import PeerError
-from everwrite.keys.change_cursor import ChangeCursor
+from everwrite.keys.changes.change_cursor import ChangeCursor
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.effects import CachesChanged, Effect, KeysChanged, SendFrame
-from everwrite.server.replication.protocol.membership import Membership
-from everwrite.server.replication.protocol.messages import Changed, Message, Watch
 from everwrite.server.replication.protocol.peer import PeerTable
 from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.wire.messages import Changed, Message, Watch
 
 __all__ = ["Watching"]
 

@@ -12,23 +12,23 @@ from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.server.replication.protocol.effects import (
     SendFrame,
 )
-from everwrite.server.replication.protocol.messages import (
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import (
     Ask,
     Message,
     Reroute,
     Resync,
     Want,
 )
-from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.sender import Sender
-from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.replicator.backfills import Backfills
 from everwrite.server.replication.replicator.data_path import DataPath
-from everwrite.server.replication.replicator.gateways import STANDBY, Gateways
 from everwrite.server.replication.replicator.links import Links
 from everwrite.server.replication.replicator.region import Region
-from everwrite.server.replication.replicator.relays import Relays
-from everwrite.server.replication.replicator.rests import Rests
+from everwrite.server.replication.replicator.topology.backfills import Backfills
+from everwrite.server.replication.replicator.topology.gateways import STANDBY, Gateways
+from everwrite.server.replication.replicator.topology.relays import Relays
+from everwrite.server.replication.replicator.topology.rests import Rests
 
 STALL_SECONDS: Final = 1.0
 # Of the region's heartbeat interval: how early a heartbeat to another region may leave.

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from everwrite.server.replication.protocol.catchup.saved_resyncs import SavedResyncs
 from everwrite.server.replication.protocol.dialler import Dialler
 from everwrite.server.replication.protocol.effects import (
     Close,
@@ -14,21 +15,20 @@ from everwrite.server.replication.protocol.effects import (
     Monitored,
     SendFrame,
 )
-from everwrite.server.replication.protocol.expulsions import consequences
 from everwrite.server.replication.protocol.forwards import Forwards
-from everwrite.server.replication.protocol.messages import (
-    Goodbye,
-)
+from everwrite.server.replication.protocol.identity.expulsions import consequences
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
-from everwrite.server.replication.protocol.saved_resyncs import SavedResyncs
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import (
+    Goodbye,
+)
 from everwrite.server.replication.replicator.data_path import DataPath
-from everwrite.server.replication.replicator.gateways import STANDBY
 from everwrite.server.replication.replicator.region import Region
+from everwrite.server.replication.replicator.topology.gateways import STANDBY
 
 
 @dataclass(eq=False, repr=False)

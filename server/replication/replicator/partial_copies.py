@@ -10,12 +10,19 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from everwrite.server.replication.protocol.membership import Membership
-from everwrite.server.replication.protocol.messages import OVERWRITTEN, Heartbeat, KeyState, Message, Resync, ResyncEnd
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import (
+    OVERWRITTEN,
+    Heartbeat,
+    KeyState,
+    Message,
+    Resync,
+    ResyncEnd,
+)
 
 __all__ = ["PartialCopies"]
 

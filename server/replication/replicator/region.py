@@ -14,18 +14,18 @@ from typing import Final
 import msgspec
 
 from everwrite.errors import PeerError, ReadOnlyError
-from everwrite.replica.read_repair import Conversation
+from everwrite.replica.repair.read_repair import Conversation
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.protocol.effects import Answered, Effect, Log, RegionChanged, SendFrame
-from everwrite.server.replication.protocol.membership import Membership
-from everwrite.server.replication.protocol.messages import Answer, Ask
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.position_waits import Awaited, PositionWaits
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore, has_kept_log
 from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import Answer, Ask
 from everwrite.server.replication.replicator.replica_reads import RegionAsks, Step
 
 __all__ = ["Completeness", "Region"]

@@ -30,6 +30,7 @@ from everwrite.server.replication.leadership.holder import Holder
 from everwrite.server.replication.leadership.machine import Leases
 from everwrite.server.replication.leadership.tenures import Tenures
 from everwrite.server.replication.leadership.void_writes import KeepVoid
+from everwrite.server.replication.protocol.catchup.saved_resyncs import SavedResyncs
 from everwrite.server.replication.protocol.causes import cause_of
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.server.replication.protocol.cluster_version import ClusterVersion
@@ -43,8 +44,17 @@ from everwrite.server.replication.protocol.effects import (
     SendFrame,
 )
 from everwrite.server.replication.protocol.forwards import Forwards
-from everwrite.server.replication.protocol.membership import Membership, RingSetup
-from everwrite.server.replication.protocol.messages import (
+from everwrite.server.replication.protocol.identity.rollback_guard import OwnLog
+from everwrite.server.replication.protocol.peer import Peer, PeerAddress, PeerTable
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.reports import Reporter, announce_origin, origin_names
+from everwrite.server.replication.protocol.ring.membership import Membership, RingSetup
+from everwrite.server.replication.protocol.ring.placement_agreement import PlacementAgreement
+from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import (
     CALM,
     Answer,
     Backfill,
@@ -73,39 +83,29 @@ from everwrite.server.replication.protocol.messages import (
     VersionNews,
     WatchRoutes,
 )
-from everwrite.server.replication.protocol.peer import Peer, PeerAddress, PeerTable
-from everwrite.server.replication.protocol.placement_agreement import PlacementAgreement
-from everwrite.server.replication.protocol.protocol import Identity
-from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
-from everwrite.server.replication.protocol.reports import Reporter, announce_origin, origin_names
-from everwrite.server.replication.protocol.rollback_guard import OwnLog
-from everwrite.server.replication.protocol.saved_resyncs import SavedResyncs
-from everwrite.server.replication.protocol.sender import Sender
-from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.replicator.absence import Absence
-from everwrite.server.replication.replicator.backfills import Backfills
 from everwrite.server.replication.replicator.background_pace import BackgroundPace
-from everwrite.server.replication.replicator.bootstrap import Filling
+from everwrite.server.replication.replicator.cleanup.absence import Absence
+from everwrite.server.replication.replicator.cleanup.expiry import Expiry
+from everwrite.server.replication.replicator.cleanup.garbage_collection import Collection
 from everwrite.server.replication.replicator.data_path import DataPath
-from everwrite.server.replication.replicator.expiry import Expiry
-from everwrite.server.replication.replicator.fill_horizon import FillHorizon
-from everwrite.server.replication.replicator.garbage_collection import Collection
-from everwrite.server.replication.replicator.gateways import Gateways
 from everwrite.server.replication.replicator.handshake import Handshake
 from everwrite.server.replication.replicator.invalidation import Watching
 from everwrite.server.replication.replicator.link_driver import LinkDriver
 from everwrite.server.replication.replicator.links import Links
-from everwrite.server.replication.replicator.log_order import LogOrder
 from everwrite.server.replication.replicator.partial_copies import PartialCopies
-from everwrite.server.replication.replicator.reconciliations import Reconciliations
-from everwrite.server.replication.replicator.refetch import RefetchSource
 from everwrite.server.replication.replicator.region import Region
-from everwrite.server.replication.replicator.relays import Relays
-from everwrite.server.replication.replicator.rests import Rests
+from everwrite.server.replication.replicator.repair.bootstrap import Filling
+from everwrite.server.replication.replicator.repair.fill_horizon import FillHorizon
+from everwrite.server.replication.replicator.repair.reconciliations import Reconciliations
+from everwrite.server.replication.replicator.repair.refetch import RefetchSource
 from everwrite.server.replication.replicator.state_gate import StateGate
 from everwrite.server.replication.replicator.state_recording import StateRecording
 from everwrite.server.replication.replicator.timers import Idleness, Timers
+from everwrite.server.replication.replicator.topology.backfills import Backfills
+from everwrite.server.replication.replicator.topology.gateways import Gateways
+from everwrite.server.replication.replicator.topology.log_order import LogOrder
+from everwrite.server.replication.replicator.topology.relays import Relays
+from everwrite.server.replication.replicator.topology.rests import Rests
 
 __all__ = ["Replicator"]
 

@@ -12,17 +12,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from everwrite.crdt.tokens import lack_of
-from everwrite.server.replication.protocol.membership import Membership
-from everwrite.server.replication.protocol.messages import Answer, Reconcile, Reconciling
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.sender import Sender
-from everwrite.server.replication.replicator.backfills import Backfills
-from everwrite.server.replication.replicator.log_order import is_fetching
+from everwrite.server.replication.protocol.wire.messages import Answer, Reconcile, Reconciling
 from everwrite.server.replication.replicator.partial_copies import PartialCopies
-from everwrite.server.replication.replicator.reconciliations import Reconciliations
 from everwrite.server.replication.replicator.region import Region
+from everwrite.server.replication.replicator.repair.reconciliations import Reconciliations
+from everwrite.server.replication.replicator.topology.backfills import Backfills
+from everwrite.server.replication.replicator.topology.log_order import is_fetching
 
 __all__ = ["StateGate"]
 

@@ -17,11 +17,11 @@ from typing import Final
 from everwrite.crdt.batch import CLAIM_RECORD, CLAIMS, RECORDS, peek_batch
 from everwrite.crdt.need import Dependency, Joining, Need
 from everwrite.errors import ReadOnlyError, StorageError
-from everwrite.replica.state_records import apply_and_record, has_deferred_joins, join_deferred, set_recording
+from everwrite.replica.receiving.state_records import apply_and_record, has_deferred_joins, join_deferred, set_recording
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
-from everwrite.server.replication.protocol.membership import Link, Membership
 from everwrite.server.replication.protocol.receiver import SETTLE_INTERVAL, Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.ring.membership import Link, Membership
 
 __all__ = ["StateRecording"]
 

@@ -50,7 +50,7 @@ cdef enum Bypass:
 
 
 cdef enum RequestFlag:
-    # As in protocol/request_flags.py.
+    # As in protocol/wire/request_flags.py.
     FLAG_LEADERLESS = 1
     FLAG_ASK = 2
     FLAG_RELAY = 4
@@ -80,7 +80,7 @@ cdef enum BatchRefusal:
     # Why the rest of a batch goes back to its sender.
     BATCH_ACCEPTED = 0
     BATCH_NOT_SERVED = 1
-    BATCH_WOULD_DEFER = 2       # see protocol/request_flags.py, also for the next two
+    BATCH_WOULD_DEFER = 2       # see protocol/wire/request_flags.py, also for the next two
     BATCH_REPLIES_FULL = 3
     BATCH_REPLY_WITHHELD = 4
 

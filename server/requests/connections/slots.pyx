@@ -4,7 +4,7 @@ from libc.stdint cimport int64_t, uint8_t
 from libc.stdlib cimport free, malloc
 from libc.string cimport memset, strlen
 
-from everwrite.server.commands.handlers.once_commands cimport run_once
+from everwrite.server.commands.handlers.internal.once_commands cimport run_once
 from everwrite.server.commands.resp.dispatch cimport Command, Family
 from everwrite.server.requests.connections.connection cimport (
     FLAG_BOUNDED, FLAG_CALL_WRITES, FLAG_CONGESTED, FLAG_PACED, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX,

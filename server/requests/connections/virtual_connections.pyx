@@ -11,7 +11,7 @@ from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.sockets cimport socket_pause
 from everwrite.util.coding cimport Slice, buffer_reserve, put_bytes
 
-from everwrite.server.replication.protocol.request_flags import REPLIES_FULL, REPLY_WITHHELD, WOULD_DEFER
+from everwrite.server.replication.protocol.wire.request_flags import REPLIES_FULL, REPLY_WITHHELD, WOULD_DEFER
 
 cdef enum:
     RESERVED_OUTPUT_BYTES_MAX = 64 << 10

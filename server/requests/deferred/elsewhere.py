@@ -13,15 +13,15 @@ from msgspec.structs import replace
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
 from everwrite.server.commands.resp.resp import Error, encode
-from everwrite.server.replication.protocol.request_kinds import ELSEWHERE
+from everwrite.server.replication.protocol.wire.request_kinds import ELSEWHERE
 from everwrite.server.requests.deferred.home_runs import undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Command
-from everwrite.server.requests.quorum.error_replies import error_reply
-from everwrite.server.requests.quorum.rpc import Request, Server, call_one, seconds_until
+from everwrite.server.requests.rpc.error_replies import error_reply
+from everwrite.server.requests.rpc.rpc import Request, Server, call_one, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.server.requests.homes.residency_gate import ResidencyGate
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["Elsewhere"]
 

@@ -19,13 +19,13 @@ from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import database_number, database_of, database_prefix, is_regional_id
 from everwrite.crdt.tokens import lack_of, positions_in
 from everwrite.errors import Behind, EverwriteError
-from everwrite.replica.read_repair import question_about
+from everwrite.replica.repair.read_repair import question_about
 from everwrite.server.commands.handlers.command_table import has_flag, keys_of, row_of
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import RespParser
 from everwrite.server.commands.scripting.catalog import Catalog, sha_of
 from everwrite.server.requests.deferred.messages import Command, Origin
-from everwrite.server.requests.quorum.rpc import not_done
+from everwrite.server.requests.rpc.rpc import not_done
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

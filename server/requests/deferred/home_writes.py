@@ -23,16 +23,16 @@ from everwrite.errors import EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
 from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE
+from everwrite.server.replication.protocol.wire.request_kinds import HOME_PIPELINE
 from everwrite.server.requests.deferred.batch_limits import BYTES_MAX, BatchLimits
 from everwrite.server.requests.deferred.home_runs import HomeRuns, keys_in, question_for, undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Batch, Command, Done, Origin, Show, failed
 from everwrite.server.requests.homes.forwarding import THERE_PART, HomeForwarder, not_shown
-from everwrite.server.requests.quorum.error_replies import error_reply
-from everwrite.server.requests.quorum.remote import Remote, request_of
 from everwrite.server.requests.quorum.repair_waits import once_repaired
-from everwrite.server.requests.quorum.rpc import InTurn, Request, Server, call_peers, no_answer, not_done, seconds_until
 from everwrite.server.requests.reactor.pipelined import split_replies
+from everwrite.server.requests.rpc.error_replies import error_reply
+from everwrite.server.requests.rpc.remote import Remote, request_of
+from everwrite.server.requests.rpc.rpc import InTurn, Request, Server, call_peers, no_answer, not_done, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client

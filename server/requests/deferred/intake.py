@@ -23,15 +23,15 @@ from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.fair_shares import host_of
 from everwrite.server.common.util.spawning import spawn
-from everwrite.server.replication.protocol.request_kinds import ELSEWHERE, HOME, HOME_PIPELINE, SESSION
+from everwrite.server.replication.protocol.wire.request_kinds import ELSEWHERE, HOME, HOME_PIPELINE, SESSION
 from everwrite.server.requests.deferred.elsewhere import Elsewhere
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
 from everwrite.server.requests.deferred.splitting import Split
-from everwrite.server.requests.quorum.admission_queue import BUSY
-from everwrite.server.requests.quorum.error_replies import error_reply
-from everwrite.server.requests.quorum.remote import request_of
-from everwrite.server.requests.quorum.rpc import no_answer, seconds_until
+from everwrite.server.requests.overload.admission_queue import BUSY
 from everwrite.server.requests.quorum.serial import refusal_of
+from everwrite.server.requests.rpc.error_replies import error_reply
+from everwrite.server.requests.rpc.remote import request_of
+from everwrite.server.requests.rpc.rpc import no_answer, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client

@@ -7,8 +7,8 @@ import msgspec
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.commands.handlers.command_table import is_write
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.requests.quorum.error_replies import error_reply
-from everwrite.server.requests.quorum.rpc import no_answer
+from everwrite.server.requests.rpc.error_replies import error_reply
+from everwrite.server.requests.rpc.rpc import no_answer
 
 __all__ = ["Answer", "Batch", "Command", "Done", "Origin", "Show", "failed"]
 

@@ -16,17 +16,17 @@ from everwrite.errors import EverwriteError, TokenError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
-from everwrite.server.replication.protocol.request_flags import BOUNDED
+from everwrite.server.replication.protocol.wire.request_flags import BOUNDED
 from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace, keys_in, question_for, undeclaring
 from everwrite.server.requests.deferred.messages import Answer, Command, failed
 from everwrite.server.requests.deferred.used_keys import UsedKeys
 from everwrite.server.requests.quorum.global_quorum import TIMEOUT_REPLIES, GlobalQuorum
-from everwrite.server.requests.quorum.remote import request_in, request_of
 from everwrite.server.requests.quorum.repair_waits import once_repaired, read_repaired
-from everwrite.server.requests.quorum.rpc import no_answer, seconds_until
 from everwrite.server.requests.quorum.serial import TIMESTAMP_MAX
 from everwrite.server.requests.reactor.events import MessageGate
 from everwrite.server.requests.reactor.pipelined import split_replies
+from everwrite.server.requests.rpc.remote import request_in, request_of
+from everwrite.server.requests.rpc.rpc import no_answer, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
     from everwrite.server.requests.homes.forwarding import HomeForwarder
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.remote import Remote
-    from everwrite.server.requests.quorum.rpc import Server
     from everwrite.server.requests.quorum.serial import Serial
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.remote import Remote
+    from everwrite.server.requests.rpc.rpc import Server
     from everwrite.server.requests.sessions.causal_sessions import Sessions
     from everwrite.server.requests.sessions.watermarks import Watermarks
 

@@ -16,8 +16,8 @@ from everwrite.crdt.databases cimport DATABASES, database_number
 from everwrite.crdt.key_map cimport KeyMap, selecting_number
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport Head
-from everwrite.keys.change_cursor cimport ChangeCursor
-from everwrite.keys.key_changes cimport KeyChange
+from everwrite.keys.changes.change_cursor cimport ChangeCursor
+from everwrite.keys.changes.key_changes cimport KeyChange
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.server.requests.eviction.key_table cimport KeySlot, KeyTable, TableMemory, table_prefetch
 from everwrite.server.requests.routing.leaders cimport PARTITIONS_MAX

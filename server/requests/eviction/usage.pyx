@@ -13,9 +13,9 @@ from everwrite.crdt.state cimport (
     SPACE_USER, element_live, head_decode, head_free, head_init, put_entry_key, put_expiry_key,
 )
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.change_cursor cimport ChangeCursor
+from everwrite.keys.changes.change_cursor cimport ChangeCursor
 from everwrite.keys.footprint cimport element_footprint
-from everwrite.keys.key_changes cimport (
+from everwrite.keys.changes.key_changes cimport (
     KEY_CLEARED, KEY_EVICTED, KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange, changed_key,
 )
 from everwrite.keys.sizes cimport describe_head, first_unmeasured, head_written_at, mark_unmeasured

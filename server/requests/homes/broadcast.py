@@ -10,11 +10,11 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.errors import Unavailable
-from everwrite.server.replication.protocol.request_kinds import HOME_BROADCAST
-from everwrite.server.requests.quorum.rpc import Hedge, Hedged, Request, call_peers, everybody
+from everwrite.server.replication.protocol.wire.request_kinds import HOME_BROADCAST
+from everwrite.server.requests.rpc.rpc import Hedge, Hedged, Request, call_peers, everybody
 
 if TYPE_CHECKING:
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["DRAIN_END", "LEASES", "MOVES", "Answers", "Broadcast"]
 

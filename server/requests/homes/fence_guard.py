@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.crdt.database_keys import recorded_key
-from everwrite.replica.fences import Fences, has_passed_fence
+from everwrite.replica.receiving.fences import Fences, has_passed_fence
 from everwrite.server.requests.homes.homes import refused
 
 if TYPE_CHECKING:

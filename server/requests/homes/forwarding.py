@@ -23,18 +23,18 @@ from everwrite.crdt.tokens import positions_in
 from everwrite.errors import ReadTimeout, Unavailable, WriteTimeout
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.protocol.request_kinds import HOME, MOVE_HOME, POSITIONS, SESSION
+from everwrite.server.replication.protocol.wire.request_kinds import HOME, MOVE_HOME, POSITIONS, SESSION
 from everwrite.server.requests.homes.homes import MOVE_SECONDS, POSITIONS_DECODER, Homes, Moving, refused
 from everwrite.server.requests.homes.moves import Move
-from everwrite.server.requests.quorum.rpc import Request, Server, call_one, call_peers, everybody, seconds_until
 from everwrite.server.requests.quorum.write_waits import await_writes
+from everwrite.server.requests.rpc.rpc import Request, Server, call_one, call_peers, everybody, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["THERE_PART", "HomeForwarder", "not_shown"]
 

@@ -14,7 +14,7 @@ from everwrite.crdt.database_keys import (
     without_generation,
 )
 from everwrite.server.common.settings.instance_settings import Instance, instances_in
-from everwrite.server.requests.quorum.rpc import not_done
+from everwrite.server.requests.rpc.rpc import not_done
 
 if TYPE_CHECKING:
     from everwrite.server.common.settings.global_settings import Settings

@@ -19,18 +19,18 @@ from everwrite.errors import Unavailable
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.settings.effective_rules import Home
 from everwrite.server.common.util.cadence import beat_after
-from everwrite.server.replication.protocol.request_kinds import MOVE_HOME
+from everwrite.server.replication.protocol.wire.request_kinds import MOVE_HOME
 from everwrite.server.requests.connections.connection import get_monotonic_ns
 from everwrite.server.requests.homes.home_table import HomeTable, Stage
 from everwrite.server.requests.homes.moves import Fence, Move, database_with, name_of
-from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody
+from everwrite.server.requests.rpc.rpc import InTurn, Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.replication.protocol.messages import Hello
+    from everwrite.server.replication.protocol.wire.messages import Hello
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["LOOK_SOON_SECONDS", "MOVE_SECONDS", "POSITIONS_DECODER", "UNDO_SECONDS", "Homes", "Moving", "refused"]
 

@@ -38,20 +38,20 @@ from everwrite.server.common.placement.residency import Rule
 from everwrite.server.common.settings.global_settings import Settings, changed, regional_in
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.common.settings.scope_settings import PrefixChange, instance_rows, key_map_of, prefix_changes
-from everwrite.server.replication.protocol.expulsions import expelled_stores
-from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE
+from everwrite.server.replication.protocol.identity.expulsions import expelled_stores
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes, stable_positions
+from everwrite.server.replication.protocol.wire.request_kinds import DATABASE_SCOPE
 from everwrite.server.requests.homes.census import Census, count_ranges
 from everwrite.server.requests.homes.home_table import Layout
-from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody
+from everwrite.server.requests.rpc.rpc import InTurn, Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.homes.generations import Generations
     from everwrite.server.requests.homes.homes import Homes
-    from everwrite.server.requests.quorum.remote import Remote
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["Findings", "RegionalDatabases", "scope_paths"]
 

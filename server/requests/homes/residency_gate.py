@@ -12,7 +12,7 @@ from everwrite.server.common.placement.residency import Phase, excluded
 from everwrite.server.common.settings.residency_settings import forwarded_keys
 
 if TYPE_CHECKING:
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.reactor.frontend import Frontend
 
 __all__ = ["ResidencyGate"]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings import access
 from everwrite.errors import StorageError
-from everwrite.keys.change_cursor import ChangeCursor
+from everwrite.keys.changes.change_cursor import ChangeCursor
 from everwrite.server.commands.handlers.command_table import has_flag
 from everwrite.server.requests.pubsub.notifications import split_database
 from everwrite.server.requests.pubsub.topics import FLUSH, TRACKING, Publication

@@ -26,8 +26,10 @@ from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError
 from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.server.replication.protocol.effects import Effect, PubSubReceived, SendFrame
-from everwrite.server.replication.protocol.membership import Link
-from everwrite.server.replication.protocol.messages import (
+from everwrite.server.replication.protocol.protocol import Role
+from everwrite.server.replication.protocol.ring.membership import Link
+from everwrite.server.replication.protocol.session import Session
+from everwrite.server.replication.protocol.wire.messages import (
     Message,
     Published,
     PublishedAck,
@@ -36,8 +38,6 @@ from everwrite.server.replication.protocol.messages import (
     SubscriptionsAck,
     WatchRoutes,
 )
-from everwrite.server.replication.protocol.protocol import Role
-from everwrite.server.replication.protocol.session import Session
 from everwrite.server.requests.eviction.evictor import withhold_uses
 from everwrite.server.requests.pubsub.recovered import Duplicates
 from everwrite.server.requests.pubsub.residency import names_key, without_key

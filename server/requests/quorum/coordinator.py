@@ -22,7 +22,7 @@ from everwrite.server.replication.protocol.effects import (
     RegionChanged,
     RingChanged,
 )
-from everwrite.server.requests.quorum.admission_queue import Gate
+from everwrite.server.requests.overload.admission_queue import Gate
 from everwrite.server.requests.quorum.leadership import Leadership
 from everwrite.server.requests.routing.hot_cache import HotCache
 
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.placement.ring import Ring
     from everwrite.server.replication.leadership.machine import Leases
-    from everwrite.server.requests.quorum.outbound import Outbound
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.outbound import Outbound
 
 __all__ = ["Coordination"]
 

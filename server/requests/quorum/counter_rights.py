@@ -1,7 +1,7 @@
 """Rights of bounded counters: who runs out of them gets some of another node's, before or when somebody is refused.
 
 A node takes from a counter what it has rights for, and nobody can ever take too much
-(engine/keys/bounded_counters.pxd). How rights are spread decides only whether somebody is refused while others have
+(engine/types/bounded_counters/). How rights are spread decides only whether somebody is refused while others have
 some left. So a node that is about to run out asks the one with the most, which gives half of what it has, or more if
 that is what is wanted at once. After a restart the rights of a node's former incarnation are its own again once
 all that it had given away has come back.
@@ -28,11 +28,11 @@ from everwrite.server.commands.handlers.lattice_commands import (
     reclaimable,
     rights_wanted,
 )
-from everwrite.server.replication.protocol.request_kinds import RIGHTS
+from everwrite.server.replication.protocol.wire.request_kinds import RIGHTS
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["Rights"]
 

@@ -45,14 +45,16 @@ from everwrite.errors import (
     WrongTypeError,
     shown_key,
 )
-from everwrite.replica.read_repair import question_about
+from everwrite.replica.repair.read_repair import question_about
 from everwrite.replica.store import take_timestamp
-from everwrite.server.commands.handlers.windowed import newest_register
+from everwrite.server.commands.handlers.internal.windowed import newest_register
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
+from everwrite.server.replication.protocol.wire.request_kinds import HOLD, REGION
 from everwrite.server.requests.quorum.read_tracker import SHOWN_SECONDS, Shown
-from everwrite.server.requests.quorum.region_calls import (
+from everwrite.server.requests.quorum.repair_waits import once_repaired
+from everwrite.server.requests.quorum.write_waits import await_writes
+from everwrite.server.requests.rpc.region_calls import (
     CheckReplica,
     KeyStates,
     Reach,
@@ -62,9 +64,7 @@ from everwrite.server.requests.quorum.region_calls import (
     majorities,
     required_regions,
 )
-from everwrite.server.requests.quorum.repair_waits import once_repaired
-from everwrite.server.requests.quorum.rpc import RETRY_SECONDS, Quorum, Request, Threshold, call_peers
-from everwrite.server.requests.quorum.write_waits import await_writes
+from everwrite.server.requests.rpc.rpc import RETRY_SECONDS, Quorum, Request, Threshold, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

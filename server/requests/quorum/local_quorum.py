@@ -10,14 +10,14 @@ import trio
 from everwrite.errors import Recovering
 from everwrite.server.commands.handlers.command_table import keys_of
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_flags import ASK, LEADERLESS
-from everwrite.server.requests.quorum.error_replies import exception_of
-from everwrite.server.requests.quorum.remote import request_of
-from everwrite.server.requests.quorum.rpc import no_answer
+from everwrite.server.replication.protocol.wire.request_flags import ASK, LEADERLESS
+from everwrite.server.requests.rpc.error_replies import exception_of
+from everwrite.server.requests.rpc.remote import request_of
+from everwrite.server.requests.rpc.rpc import no_answer
 
 if TYPE_CHECKING:
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["LocalReplicas"]
 

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from everwrite.server.replication.protocol.effects import Answered
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
-    from everwrite.server.requests.quorum.questions import Question, Questions
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.questions import Question, Questions
 
 __all__ = ["QuorumAnswers"]
 

@@ -8,7 +8,7 @@ from typing import TypeVar
 import trio
 
 from everwrite.errors import Recovering, StorageError
-from everwrite.server.requests.quorum.rpc import RETRY_SECONDS, no_answer
+from everwrite.server.requests.rpc.rpc import RETRY_SECONDS, no_answer
 from everwrite.storage.checked_table import is_damage
 
 __all__ = ["once_repaired", "read_repaired"]

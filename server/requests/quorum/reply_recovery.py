@@ -10,13 +10,13 @@ import trio
 
 from everwrite.errors import ProtocolError
 from everwrite.server.replication.leadership.outcomes import MESSAGES, Doubt, Recorded, is_sealed, judge, messages_of
-from everwrite.server.replication.protocol.request_kinds import REPLIES
+from everwrite.server.replication.protocol.wire.request_kinds import REPLIES
 
 if TYPE_CHECKING:
     from everwrite.server.replication.leadership.tenures import Tenures
     from everwrite.server.requests.pubsub.service import PubSub
-    from everwrite.server.requests.quorum.remote import Remote
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["ReplyRecovery"]
 

@@ -22,21 +22,21 @@ import trio
 
 from everwrite.errors import EverwriteError, ReadTimeout, StorageError, Unavailable, WriteTimeout
 from everwrite.server.commands.handlers.command_table import has_flag, is_write
-from everwrite.server.commands.handlers.windowed import run_windowed
+from everwrite.server.commands.handlers.internal.windowed import run_windowed
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.causes import awaits_repair
-from everwrite.server.replication.protocol.request_kinds import ACCEPTOR, OPERATE, SERIAL
-from everwrite.server.requests.quorum.error_replies import error_reply, is_from_damage
-from everwrite.server.requests.quorum.region_calls import (
+from everwrite.server.replication.protocol.wire.request_kinds import ACCEPTOR, OPERATE, SERIAL
+from everwrite.server.requests.quorum.serial_rounds import Replicas, Reserved, Rounds
+from everwrite.server.requests.rpc.error_replies import error_reply, is_from_damage
+from everwrite.server.requests.rpc.region_calls import (
     CheckReplica,
     Reach,
     RegionCalls,
     any_replica,
     required_regions,
 )
-from everwrite.server.requests.quorum.rpc import Server, no_answer
-from everwrite.server.requests.quorum.serial_rounds import Replicas, Reserved, Rounds
+from everwrite.server.requests.rpc.rpc import Server, no_answer
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

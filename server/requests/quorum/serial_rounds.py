@@ -15,14 +15,14 @@ import msgspec
 import trio
 
 from everwrite.errors import ClockDriftError, EverwriteError, Unavailable, WriteTimeout
-from everwrite.replica.read_repair import question_about
+from everwrite.replica.repair.read_repair import question_about
 from everwrite.replica.store import take_timestamp
-from everwrite.server.commands.handlers.windowed import newest_write
+from everwrite.server.commands.handlers.internal.windowed import newest_write
 from everwrite.server.common.placement.ring import quorum_of
-from everwrite.server.replication.protocol.request_kinds import ACCEPTOR, SERIAL
-from everwrite.server.requests.quorum.region_calls import CheckReplica, KeyStates, Reach, RegionCalls, majorities
+from everwrite.server.replication.protocol.wire.request_kinds import ACCEPTOR, SERIAL
 from everwrite.server.requests.quorum.reservations import Reservations, Window, Written
-from everwrite.server.requests.quorum.rpc import Outcome, Quorum, Request, call_peers
+from everwrite.server.requests.rpc.region_calls import CheckReplica, KeyStates, Reach, RegionCalls, majorities
+from everwrite.server.requests.rpc.rpc import Outcome, Quorum, Request, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -8,7 +8,7 @@ that also wait for other regions, in a `MessageGate`, can be overtaken by other 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.keys.change_cursor cimport ChangeCursor
+from everwrite.keys.changes.change_cursor cimport ChangeCursor
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.requests.connections.connection cimport Connection

@@ -1,7 +1,7 @@
 from collections.abc import Container
 from typing import final
 
-from everwrite.keys.change_cursor import ChangeCursor
+from everwrite.keys.changes.change_cursor import ChangeCursor
 from everwrite.server.requests.routing.call_frame import CallFrame
 from everwrite.server.requests.routing.held_replies import HeldReplies
 

@@ -9,12 +9,12 @@ from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport (
     SPACE_EXPIRY, SPACE_USER, head_context, head_deadline, head_evicted, head_kind, put_expiry_key,
 )
-from everwrite.keys.change_cursor cimport ChangeCursor
-from everwrite.keys.expiry cimport expiry_iterator, reap_due
-from everwrite.keys.key_changes cimport KEY_EXPIRED, KEY_OWN, KeyChange, changed_key
+from everwrite.keys.changes.change_cursor cimport ChangeCursor
+from everwrite.keys.ttl.expiry cimport expiry_iterator, reap_due
+from everwrite.keys.changes.key_changes cimport KEY_EXPIRED, KEY_OWN, KeyChange, changed_key
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.once_commands cimport is_record
+from everwrite.server.commands.handlers.internal.once_commands cimport is_record
 from everwrite.server.commands.resp.dispatch cimport (
     COMMANDS_MAX, FAMILY_CONNECTION, FAMILY_READ, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, keys_begin,
     keys_next,

@@ -10,8 +10,8 @@ from everwrite.server.commands.auth.policy import Policy
 from everwrite.server.commands.scripting.interpreter import Interpreter
 from everwrite.server.common.util.stalls import Stalls
 from everwrite.server.replication.protocol.reply_log import ReplyLog
+from everwrite.server.replication.replicator.network.watchdog import Watchdog
 from everwrite.server.replication.replicator.syncer import Syncer
-from everwrite.server.replication.replicator.watchdog import Watchdog
 from everwrite.server.requests.connections.client import Client
 from everwrite.server.requests.connections.client_eviction import EvictedClient
 from everwrite.server.requests.connections.key_samples import KeySamples

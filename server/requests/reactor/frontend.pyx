@@ -21,7 +21,7 @@ from everwrite.server.common.util.alarm cimport Alarm
 from everwrite.server.common.util.poller cimport Interest, poller_add
 from everwrite.server.replication.protocol.reply_log cimport ReplyLog
 from everwrite.server.replication.replicator.syncer cimport Syncer
-from everwrite.server.replication.replicator.watchdog cimport Watchdog
+from everwrite.server.replication.replicator.network.watchdog cimport Watchdog
 from everwrite.server.requests.connections.client cimport session_adopt, session_raise, session_select
 from everwrite.server.requests.connections.connection cimport (
     BYPASS_ALWAYS, BYPASS_NONE, FLAG_BLOCKING, FLAG_RELAY, PENDING_DEFERRED, Connection, Pausing, ServedBatch, Source,
@@ -707,7 +707,7 @@ cdef class Frontend:
         `wrote_at` is the mask of the members that ran forwarded writes among them.
 
         With `roams` commands of keys elsewhere are forwarded; else they, and those after them, are refused. With
-        `bypass` nothing is answered from the cache. `flags`: see protocol/request_flags.py. Returns False when nothing
+        `bypass` nothing is answered from the cache. `flags`: see wire/request_flags.py. Returns False when nothing
         can be taken on now. A `tick` does the work: call it soon. The rules of `user` apply to commands inside these.
         With `expires`, `timeout_ns` limits the batch as a whole: writes that have not started by then fail. With a
         `request_id`, replies are recorded, and commands are refused in tenures that began after `tenure`.

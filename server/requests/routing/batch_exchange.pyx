@@ -28,7 +28,7 @@ from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, slice_of
 
 from everwrite.errors import ProtocolError
-from everwrite.server.replication.protocol.request_flags import REPLIES_FULL, REPLY_WITHHELD, WOULD_DEFER
+from everwrite.server.replication.protocol.wire.request_flags import REPLIES_FULL, REPLY_WITHHELD, WOULD_DEFER
 
 cdef enum:
     PAIR_BYTES = 4                      # of the header of an array of two

@@ -17,7 +17,7 @@ Readers with CLAIM have one per idle time, which is also tried when the next pen
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
-from everwrite.keys.change_cursor cimport ChangeCursor
+from everwrite.keys.changes.change_cursor cimport ChangeCursor
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.commands.resp.resp cimport Parser, Reply

@@ -9,7 +9,7 @@ from libc.string cimport memcmp
 from everwrite.crdt.databases cimport DATABASES, is_database_id, is_instance
 from everwrite.crdt.state cimport KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM
 from everwrite.keys.atomic cimport atomic_begin, atomic_rollback
-from everwrite.keys.change_cursor cimport ChangeCursor, user_key_hash
+from everwrite.keys.changes.change_cursor cimport ChangeCursor, user_key_hash
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next, run_command,

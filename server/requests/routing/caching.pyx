@@ -6,7 +6,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
 from everwrite.crdt.buckets cimport Buckets
-from everwrite.keys.change_cursor cimport user_key_hash
+from everwrite.keys.changes.change_cursor cimport user_key_hash
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command, Family, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.resp cimport Parsed, Parser, parser_free, parser_init, parser_next, parser_restart
 from everwrite.server.requests.connections.client cimport session_take_bypass

@@ -8,7 +8,7 @@ from libc.string cimport memset, strlen
 
 from everwrite.crdt.state cimport SPACE_USER, head_context
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.once_commands cimport run_once
+from everwrite.server.commands.handlers.internal.once_commands cimport run_once
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,
 )

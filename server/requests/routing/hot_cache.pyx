@@ -7,7 +7,7 @@ from libc.string cimport memcmp, memcpy
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
-from everwrite.keys.change_cursor cimport user_key_hash
+from everwrite.keys.changes.change_cursor cimport user_key_hash
 from everwrite.util.coding cimport Slice, load_u64, slice_of
 from everwrite.util.hashing cimport hash64
 

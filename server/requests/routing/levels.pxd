@@ -7,7 +7,7 @@ from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.key_map cimport KeyMap, KeyTable
 from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, Command, arity_fits
 from everwrite.server.commands.resp.resp cimport Parser
-from everwrite.server.replication.replicator.watchdog cimport Watchdog
+from everwrite.server.replication.replicator.network.watchdog cimport Watchdog
 from everwrite.server.requests.connections.connection cimport Connection, capped_wait, monotonic_ns
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM, LEVEL_ONE

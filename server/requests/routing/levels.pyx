@@ -13,7 +13,7 @@ from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,
 )
 from everwrite.server.commands.resp.resp cimport Parser
-from everwrite.server.replication.replicator.watchdog cimport Watchdog
+from everwrite.server.replication.replicator.network.watchdog cimport Watchdog
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, Leaders
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
 from everwrite.util.arguments cimport bytes_slice

@@ -7,9 +7,9 @@ from libc.string cimport strlen
 
 from cpython.bytearray cimport PyByteArray_AS_STRING
 
-from everwrite.replica.read_repair cimport put_question
+from everwrite.replica.repair.read_repair cimport put_question
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.once_commands cimport ID_BYTES, put_record_key, run_once
+from everwrite.server.commands.handlers.internal.once_commands cimport ID_BYTES, put_record_key, run_once
 from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, Command, Family, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.replies cimport reply_status
 from everwrite.server.commands.resp.resp cimport (

@@ -6,7 +6,7 @@ from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memset
 
 from everwrite.server.commands.handlers.keyspace_commands cimport run_scan
-from everwrite.server.commands.handlers.once_commands cimport run_once
+from everwrite.server.commands.handlers.internal.once_commands cimport run_once
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next,
 )

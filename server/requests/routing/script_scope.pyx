@@ -3,7 +3,7 @@
 cimport cython
 
 from everwrite.crdt.clock cimport Vector
-from everwrite.replica.read_repair cimport put_dependencies
+from everwrite.replica.repair.read_repair cimport put_dependencies
 from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
 from everwrite.server.requests.connections.connection cimport BATCH_NOT_SERVED, Connection, monotonic_ns

@@ -3,7 +3,7 @@
 from everwrite.crdt.clock cimport AFTER, EQUAL, Dot, Vector, vector_compare, vector_covers, vector_raise
 from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.crdt.state cimport SPACE_USER, ContextWalk, Row, context_next, context_walk
-from everwrite.replica.read_repair cimport put_dependencies
+from everwrite.replica.repair.read_repair cimport put_dependencies
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,

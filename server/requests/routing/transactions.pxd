@@ -1,6 +1,6 @@
 """MULTI, EXEC and WATCH at the client's node.
 
-Commands are queued as text. EXEC and WATCH become one command each (handlers/group_commands.pxd), which takes the same
+Commands are queued as text. EXEC and WATCH become one command each (internal/group_commands.pxd), which takes the same
 path as any other. The reply to EXEC goes straight to the client unless the transaction has commands that this node
 answers. Then it is *replayed*: its elements are copied to the output, and each of those commands runs in its place.
 """

@@ -6,7 +6,7 @@ from libc.string cimport memset, strlen
 
 from everwrite.crdt.databases cimport without_database
 from everwrite.crdt.key_map cimport KeyMap, stored_id, view_of
-from everwrite.server.commands.handlers.group_commands cimport database_after, runs_at_client
+from everwrite.server.commands.handlers.internal.group_commands cimport database_after, runs_at_client
 from everwrite.server.commands.resp.dispatch cimport (
     Call, Command, KeyWalk, check_call, command_of, keys_begin, keys_next, put_stored_key, reply_unknown,
 )

@@ -20,10 +20,10 @@ from everwrite.errors import ProtocolError, Unavailable
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.leadership.replica_sets import decode_mask
-from everwrite.server.replication.protocol.messages import Mask, Vector
-from everwrite.server.replication.protocol.request_flags import CONTEXT
-from everwrite.server.replication.protocol.request_kinds import COMMANDS, LISTING
-from everwrite.server.requests.quorum.remote import request_in
+from everwrite.server.replication.protocol.wire.messages import Mask, Vector
+from everwrite.server.replication.protocol.wire.request_flags import CONTEXT
+from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS, LISTING
+from everwrite.server.requests.rpc.remote import request_in
 from everwrite.server.requests.scatter.missed_keys import MissedKeys, MissedRequest
 
 if TYPE_CHECKING:
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from everwrite.server.replication.leadership.machine import Leases
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.remote import Remote
-    from everwrite.server.requests.quorum.rpc import Outcome
+    from everwrite.server.requests.rpc.remote import Remote
+    from everwrite.server.requests.rpc.rpc import Outcome
 
 __all__ = ["NO_LEADER", "FreshListings"]
 

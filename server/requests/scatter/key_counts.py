@@ -16,15 +16,15 @@ import trio
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import ProtocolError, Unavailable
-from everwrite.server.replication.protocol.messages import Vector
-from everwrite.server.replication.protocol.request_kinds import KEY_COUNT, POSITIONS
-from everwrite.server.requests.quorum.remote import request_in
-from everwrite.server.requests.quorum.rpc import Quorum, Request, Threshold, call_peers
+from everwrite.server.replication.protocol.wire.messages import Vector
+from everwrite.server.replication.protocol.wire.request_kinds import KEY_COUNT, POSITIONS
+from everwrite.server.requests.rpc.remote import request_in
+from everwrite.server.requests.rpc.rpc import Quorum, Request, Threshold, call_peers
 
 if TYPE_CHECKING:
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.replication.replicator.arrivals import Arrivals
-    from everwrite.server.requests.quorum.rpc import Call
+    from everwrite.server.requests.rpc.rpc import Call
     from everwrite.server.requests.scatter.fresh_listings import FreshListings
 
 __all__ = ["KeyCounts"]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import hiredis
 
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.requests.quorum.error_replies import exception_of
+from everwrite.server.requests.rpc.error_replies import exception_of
 
 if TYPE_CHECKING:
     from everwrite.server.requests.scatter.fresh_listings import FreshListings

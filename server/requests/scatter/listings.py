@@ -13,7 +13,7 @@ import trio
 
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.util.callers import CALLER, call_for
-from everwrite.server.requests.quorum.remote import request_in
+from everwrite.server.requests.rpc.remote import request_in
 from everwrite.server.requests.scatter.fresh_listings import NO_LEADER
 
 if TYPE_CHECKING:

@@ -14,20 +14,20 @@ import trio
 
 from everwrite.crdt.clock import merge
 from everwrite.errors import Unavailable
-from everwrite.replica.updated_keys import updated_keys
+from everwrite.replica.log.updated_keys import updated_keys
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets, encode_mask, majority
-from everwrite.server.replication.protocol.messages import Mask, Vector
-from everwrite.server.replication.protocol.request_kinds import LISTING
-from everwrite.server.requests.quorum.remote import request_of
+from everwrite.server.replication.protocol.wire.messages import Mask, Vector
+from everwrite.server.replication.protocol.wire.request_kinds import LISTING
+from everwrite.server.requests.rpc.remote import request_of
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.replication.leadership.machine import Leases
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["MissedKeys", "MissedRequest"]
 

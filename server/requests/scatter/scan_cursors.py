@@ -15,11 +15,11 @@ import msgspec
 
 from everwrite.errors import ProtocolError
 from everwrite.server.commands.resp.cursors import CursorTable
-from everwrite.server.replication.protocol.request_kinds import CURSOR
+from everwrite.server.replication.protocol.wire.request_kinds import CURSOR
 
 if TYPE_CHECKING:
-    from everwrite.server.requests.quorum.remote import Remote
-    from everwrite.server.requests.quorum.rpc import Outcome
+    from everwrite.server.requests.rpc.remote import Remote
+    from everwrite.server.requests.rpc.rpc import Outcome
 
 __all__ = ["Scan", "ScanCursors"]
 

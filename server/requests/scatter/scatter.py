@@ -18,9 +18,9 @@ from everwrite.server.commands.handlers.command_table import has_flag
 from everwrite.server.commands.resp.resp import Error, encode, reply_elements
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_kinds import WAIT
-from everwrite.server.requests.quorum.remote import request_in
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.replication.protocol.wire.request_kinds import WAIT
+from everwrite.server.requests.rpc.remote import request_in
+from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.server.requests.scatter.key_counts import KeyCounts
 from everwrite.server.requests.scatter.listings import Listings
 from everwrite.server.requests.scatter.scan_cursors import Scan, ScanCursors
@@ -28,8 +28,8 @@ from everwrite.server.requests.scatter.scan_cursors import Scan, ScanCursors
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.remote import Remote
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.remote import Remote
     from everwrite.server.requests.scatter.fresh_listings import FreshListings
 
 __all__ = ["Scatter"]

@@ -21,13 +21,13 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.batches import batches_of
 from everwrite.server.common.util.callers import CALLER, call_for
 from everwrite.server.common.util.fair_shares import FairLimiter, host_of
-from everwrite.server.requests.quorum.remote import request_in
+from everwrite.server.requests.rpc.remote import request_in
 from everwrite.util.resources import default_bytes
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
-    from everwrite.server.requests.quorum.remote import Remote
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["Sweeps"]
 

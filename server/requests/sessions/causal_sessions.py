@@ -17,9 +17,9 @@ import trio
 from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of, positions_in, without_retired
 from everwrite.errors import Behind
-from everwrite.replica.read_repair import seen_by_writers, write_after
+from everwrite.replica.repair.read_repair import seen_by_writers, write_after
 from everwrite.server.common.placement.ring import Ring
-from everwrite.server.replication.protocol.expulsions import is_over
+from everwrite.server.replication.protocol.identity.expulsions import is_over
 from everwrite.server.requests.sessions.fetches import Fetches
 
 if TYPE_CHECKING:

@@ -19,16 +19,16 @@ import trio
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.common.util.spawning import spawn
-from everwrite.server.replication.protocol.request_kinds import FETCH
-from everwrite.server.requests.quorum.region_calls import StatesReply
+from everwrite.server.replication.protocol.wire.request_kinds import FETCH
 from everwrite.server.requests.quorum.repair_waits import read_repaired
-from everwrite.server.requests.quorum.rpc import InTurn, Replies, Request, Step, call_peers
+from everwrite.server.requests.rpc.region_calls import StatesReply
+from everwrite.server.requests.rpc.rpc import InTurn, Replies, Request, Step, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["Fetches"]
 

@@ -23,8 +23,8 @@ from everwrite.crdt.clock import merge
 from everwrite.errors import Stale, Unavailable
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.protocol.request_kinds import POSITIONS
-from everwrite.server.requests.quorum.rpc import Call, InTurn, Quorum, Request, Threshold, call_peers
+from everwrite.server.replication.protocol.wire.request_kinds import POSITIONS
+from everwrite.server.requests.rpc.rpc import Call, InTurn, Quorum, Request, Threshold, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

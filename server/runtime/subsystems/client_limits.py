@@ -6,7 +6,7 @@ from everwrite.server.common.process.descriptors import ClientBudget, client_bud
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.control.region_health.agent_check import ASKERS_MAX
 from everwrite.server.control.traffic.nameserver import CONNECTIONS_MAX as DNS_CONNECTIONS_MAX
-from everwrite.server.replication.replicator.kafka_carrier import KAFKA_DESCRIPTORS
+from everwrite.server.replication.replicator.network.kafka_carrier import KAFKA_DESCRIPTORS
 
 __all__ = ["descriptor_budget"]
 

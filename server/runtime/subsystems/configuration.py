@@ -11,7 +11,7 @@ from everwrite.server.control.config_sync.config_agent import ConfigAgent
 from everwrite.server.control.config_sync.etcd_agent import EtcdAgent
 from everwrite.server.control.config_sync.etcd_client import EtcdClient
 from everwrite.server.control.config_sync.roll import roll_of
-from everwrite.server.replication.protocol.request_kinds import CONFIG
+from everwrite.server.replication.protocol.wire.request_kinds import CONFIG
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.routing import Routing

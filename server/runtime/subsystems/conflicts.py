@@ -12,13 +12,13 @@ from everwrite.server.common.settings.policies import Policies
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.healing.lost_overrides import LostOverrides
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.requests.conflicts.journal import Journal
-from everwrite.server.requests.conflicts.resolvers import Resolvers
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.routing import Routing
+from everwrite.server.services.conflicts.journal import Journal
+from everwrite.server.services.conflicts.resolvers import Resolvers
 
 __all__ = ["Conflicts", "open_journal"]
 

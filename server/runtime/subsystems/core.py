@@ -15,14 +15,14 @@ from everwrite.server.common.util.fair_shares import Overuse
 from everwrite.server.control.healing.healer import Healer, HealingRecord, TableDamage
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.server.replication.protocol.peer import PeerAddress
-from everwrite.server.replication.protocol.placement_agreement import choose_placement
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.protocol.ring_setup import announced_address, ring_setup
+from everwrite.server.replication.protocol.ring.placement_agreement import choose_placement
+from everwrite.server.replication.protocol.ring.ring_setup import announced_address, ring_setup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.replication import Replicator
 from everwrite.server.replication.replicator.syncer import Syncer
-from everwrite.server.requests.conflicts.journal import Journal
+from everwrite.server.services.conflicts.journal import Journal
 
 __all__ = ["Core"]
 

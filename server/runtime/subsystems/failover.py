@@ -23,7 +23,7 @@ from everwrite.server.control.region_health.loading_gate import LoadingGate
 from everwrite.server.control.region_health.manual_failover import Failing
 from everwrite.server.control.region_health.readiness import Readiness, ReplicaCheck
 from everwrite.server.control.region_health.rejoin import Rejoin
-from everwrite.server.replication.protocol.request_kinds import HEALTH
+from everwrite.server.replication.protocol.wire.request_kinds import HEALTH
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.runtime.subsystems.messaging import Messaging

@@ -8,9 +8,9 @@ from typing import Final
 import trio
 
 from everwrite.server.common.settings import certs
-from everwrite.server.replication.replicator.kafka_carrier import kafka_tunnel
-from everwrite.server.replication.replicator.transport import Transport
-from everwrite.server.requests.quorum.outbound import Outbound
+from everwrite.server.replication.replicator.network.kafka_carrier import kafka_tunnel
+from everwrite.server.replication.replicator.network.transport import Transport
+from everwrite.server.requests.rpc.outbound import Outbound
 from everwrite.server.runtime.subsystems.core import Core
 
 __all__ = ["Peering"]

@@ -13,7 +13,7 @@ from everwrite.server.control.config_sync.config_agent import ConfigAgent
 from everwrite.server.control.planning.measuring import measure
 from everwrite.server.control.planning.planner import Planner
 from everwrite.server.control.residency.agent import ResidencyAgent
-from everwrite.server.replication.protocol.expulsions import expelled_stores
+from everwrite.server.replication.protocol.identity.expulsions import expelled_stores
 from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
 from everwrite.server.runtime.subsystems.core import Core

@@ -12,7 +12,6 @@ from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.settings.token_keys import SessionTokens
 from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.protocol.reports import known_stores
-from everwrite.server.requests.conflicts.resolvers import Resolvers
 from everwrite.server.requests.deferred.intake import Intake
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.reactor.frontend import Frontend
@@ -22,6 +21,7 @@ from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.runtime.subsystems.peering import Peering
 from everwrite.server.services.admin.access import Access
 from everwrite.server.services.admin.control import Control
+from everwrite.server.services.conflicts.resolvers import Resolvers
 from everwrite.util.resources import memory_capacity
 
 __all__ = ["RedisServer"]

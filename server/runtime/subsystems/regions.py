@@ -32,7 +32,7 @@ from everwrite.server.control.residency.agent import ResidencyAgent
 from everwrite.server.control.rings.convergence import Convergence
 from everwrite.server.control.rings.ring_host import LocalComparing, LocalRegions
 from everwrite.server.control.rings.ring_keeper import RingKeeper
-from everwrite.server.replication.protocol.request_kinds import POSITIONS, PROVE
+from everwrite.server.replication.protocol.wire.request_kinds import POSITIONS, PROVE
 from everwrite.server.requests.homes.broadcast import Broadcast
 from everwrite.server.requests.homes.database_homes import move_databases
 from everwrite.server.requests.homes.drain_end import DrainEnd

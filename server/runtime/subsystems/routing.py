@@ -9,10 +9,10 @@ import trio
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.rings.ring_host import LocalRing
 from everwrite.server.replication.protocol import effects
-from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
+from everwrite.server.replication.protocol.wire.request_kinds import HOLD, REGION
 from everwrite.server.replication.replicator.background_pace import BackgroundPace
 from everwrite.server.replication.replicator.commit_waits import CommitWaits
-from everwrite.server.replication.replicator.transport import Transport
+from everwrite.server.replication.replicator.network.transport import Transport
 from everwrite.server.requests.homes.fence_guard import FenceGuard
 from everwrite.server.requests.homes.forwarding import HomeForwarder
 from everwrite.server.requests.homes.generations import Generations
@@ -22,12 +22,12 @@ from everwrite.server.requests.homes.residency_gate import ResidencyGate
 from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
 from everwrite.server.requests.quorum.local_quorum import LocalReplicas
-from everwrite.server.requests.quorum.node_choice import NodeChoice
 from everwrite.server.requests.quorum.quorum_answers import QuorumAnswers
-from everwrite.server.requests.quorum.region_calls import Reach
-from everwrite.server.requests.quorum.remote import Remote
 from everwrite.server.requests.quorum.reply_recovery import ReplyRecovery
 from everwrite.server.requests.quorum.serial import Serial
+from everwrite.server.requests.rpc.node_choice import NodeChoice
+from everwrite.server.requests.rpc.region_calls import Reach
+from everwrite.server.requests.rpc.remote import Remote
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.redis_server import RedisServer

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from everwrite.server.common.placement.ring import bitmap_of
-from everwrite.server.replication.protocol.request_kinds import CURSOR, KEY_COUNT, LISTING
+from everwrite.server.replication.protocol.wire.request_kinds import CURSOR, KEY_COUNT, LISTING
 from everwrite.server.requests.connections.client import Client
 from everwrite.server.requests.scatter.fresh_listings import FreshListings
 from everwrite.server.requests.scatter.key_counts import KeyCounts

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from everwrite.server.common.settings.version import Release
-from everwrite.server.requests.search.host import SearchHost
-from everwrite.server.requests.search.service import Search
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.runtime.subsystems.scattering import Scattering
+from everwrite.server.search.serving.host import SearchHost
+from everwrite.server.search.serving.service import Search
 
 __all__ = ["assemble_search"]
 

@@ -20,13 +20,10 @@ from everwrite.server.control.operations.registry import Operations
 from everwrite.server.control.operations.transfers import NodeState, TransferHost, Transfers
 from everwrite.server.control.planning.stranded import StrandedKeys
 from everwrite.server.control.rings.pinning import Pinning
-from everwrite.server.replication.protocol.request_kinds import BACKUP
-from everwrite.server.requests.conflicts.lost_writes import LostWrites
-from everwrite.server.requests.conflicts.unsafe_sharing import UnsafeSharing
+from everwrite.server.replication.protocol.wire.request_kinds import BACKUP
 from everwrite.server.requests.deferred.intake import Intake
-from everwrite.server.requests.quorum.remote import request_of
+from everwrite.server.requests.rpc.remote import request_of
 from everwrite.server.requests.scatter.key_pages import KeyPages
-from everwrite.server.requests.search.service import Search
 from everwrite.server.runtime.subsystems.conflicts import Conflicts
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.events import Events
@@ -36,10 +33,13 @@ from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.routing import Routing
+from everwrite.server.search.serving.service import Search
 from everwrite.server.services.admin.transfer_commands import transfer_commands
 from everwrite.server.services.backup.capacity import Disk, disks_in
 from everwrite.server.services.backup.node_coverage import json_commands, node_coverage
 from everwrite.server.services.backup.source import BackupSource
+from everwrite.server.services.conflicts.lost_writes import LostWrites
+from everwrite.server.services.conflicts.unsafe_sharing import UnsafeSharing
 from everwrite.server.services.inspection.address_lookup import AddressLookup
 from everwrite.server.services.inspection.backup_records import BackupRecords
 from everwrite.server.services.inspection.big_keys import BigKeys
@@ -49,15 +49,15 @@ from everwrite.server.services.inspection.memory_watch import MemoryWatch
 from everwrite.server.services.inspection.monitor import Monitor
 from everwrite.server.services.inspection.multi_key_traffic import MultiKeyTraffic
 from everwrite.server.services.inspection.workload import Workload
-from everwrite.server.services.web.adapter import HttpServer
 from everwrite.server.services.web.app import make_app
-from everwrite.server.services.web.erasure_routes import share_dry_runs
-from everwrite.server.services.web.fast_path import DataFastPath
+from everwrite.server.services.web.data.fast_path import DataFastPath
 from everwrite.server.services.web.guard import Guard
-from everwrite.server.services.web.lab_routes import LabHost
-from everwrite.server.services.web.limits import Limits
 from everwrite.server.services.web.origins import Origins, host_names
+from everwrite.server.services.web.routes.erasure_routes import share_dry_runs
+from everwrite.server.services.web.routes.lab_routes import LabHost
 from everwrite.server.services.web.shedding import admitted, never_refused, shedding_low
+from everwrite.server.services.web.transport.adapter import HttpServer
+from everwrite.server.services.web.transport.limits import Limits
 from everwrite.util.resources import memory_capacity
 
 __all__ = ["DRAIN_HTTP_SECONDS", "Web"]

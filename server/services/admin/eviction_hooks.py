@@ -11,7 +11,7 @@ from everwrite.server.services.admin.info import human_bytes
 from everwrite.server.services.admin.parameters import ChangeSettings, ClusterParameter, parse_number
 
 if TYPE_CHECKING:
-    from everwrite.server.requests.eviction.service import Eviction
+    from everwrite.server.control.eviction.service import Eviction
     from everwrite.server.services.admin.control import Control
 
 __all__ = ["add_eviction"]

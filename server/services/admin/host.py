@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.settings.consistency import Level
     from everwrite.server.common.settings.policies import Policies
-    from everwrite.server.requests.conflicts.journal import Journal
-    from everwrite.server.requests.conflicts.resolvers import Resolvers
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.services.admin.access import Access
+    from everwrite.server.services.conflicts.journal import Journal
+    from everwrite.server.services.conflicts.resolvers import Resolvers
 
 __all__ = ["Handlers", "Host"]
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from everwrite.errors import ServerError
-from everwrite.server.commands.handlers.erasures import Erasure, Order, Stage, orders_in
+from everwrite.server.commands.handlers.internal.erasures import Erasure, Order, Stage, orders_in
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

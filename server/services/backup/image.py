@@ -26,9 +26,9 @@ from everwrite.errors import CorruptionError
 from everwrite.fs.files import PosixFiles
 from everwrite.integrity.backup import assemble_store
 from everwrite.integrity.log_archive import Replay
-from everwrite.replica.fences import Fences
 from everwrite.replica.identity import decode_identity
-from everwrite.replica.withholding import unheld_keys
+from everwrite.replica.receiving.fences import Fences
+from everwrite.replica.sending.withholding import unheld_keys
 from everwrite.server.common.placement.residency import excluded
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.common.process.descriptors import raise_descriptor_limit
@@ -38,7 +38,7 @@ from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.common.settings.residency_settings import rules_in
 from everwrite.server.common.settings.scope_settings import instance_rows, key_map_of
 from everwrite.server.control.config_sync.config_agent import newest_in
-from everwrite.server.replication.protocol.expulsions import expelled_stores
+from everwrite.server.replication.protocol.identity.expulsions import expelled_stores
 from everwrite.server.replication.protocol.residency import awaits_survey, plan_in
 from everwrite.server.requests.homes.home_table import HomeTable, Layout
 from everwrite.server.services.backup.capture import Progress

@@ -11,7 +11,7 @@ from everwrite.errors import ServerError, shown_key
 from everwrite.server.commands.resp.arguments import CommandError
 
 if TYPE_CHECKING:
-    from everwrite.server.requests.search.definitions import Definition
+    from everwrite.server.search.schema.definitions import Definition
 
 __all__ = ["Described", "IndexClient", "IndexName", "IndexRefused", "definition_of", "is_equivalent"]
 
@@ -125,7 +125,7 @@ class IndexClient:
 def definition_of(arguments: Sequence[bytes]) -> Definition:
     """Parse a definition as a node does. Raises `IndexRefused`."""
     # A node without an index must not load the stemmers.
-    from everwrite.server.requests.search.definitions import parse_definition
+    from everwrite.server.search.schema.definitions import parse_definition
 
     try:
         return parse_definition(arguments)
@@ -198,7 +198,7 @@ def _field(attribute: Any, is_everwrite: bool) -> list[bytes]:
     if not shown.get(b"SEPARATOR"):
         shown.pop(b"SEPARATOR", None)
     if is_everwrite and kind == b"VECTOR" and _word(shown[b"algorithm"]) == b"HNSW":
-        from everwrite.server.requests.search.definitions import EF_RUNTIME
+        from everwrite.server.search.schema.definitions import EF_RUNTIME
 
         # FT.INFO omits the default, and Redis's is lower.
         shown.setdefault(b"ef_runtime", EF_RUNTIME)

@@ -25,8 +25,8 @@ from everwrite.errors import (
     Unavailable,
     shown_key,
 )
+from everwrite.server.commands.handlers.internal.loading import commands_for, content_pages, has_redis_hash
 from everwrite.server.commands.handlers.key_sizes import memory_usage
-from everwrite.server.commands.handlers.loading import commands_for, content_pages, has_redis_hash
 from everwrite.server.common.util.batches import batches_of
 from everwrite.server.services.backup.capacity import SIZE_SAMPLES, Incoming, Load
 from everwrite.server.services.backup.erased import erased_keys
@@ -34,7 +34,7 @@ from everwrite.server.services.backup.erased import erased_keys
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.client.blocking import Client
-    from everwrite.server.commands.handlers.erasures import Order
+    from everwrite.server.commands.handlers.internal.erasures import Order
     from everwrite.server.services.backup.capture import Progress
     from everwrite.server.services.backup.image import Image
 

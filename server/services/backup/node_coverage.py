@@ -14,14 +14,14 @@ from everwrite.server.commands.resp.arguments import LATER
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.placement.residency import excluded
 from everwrite.server.common.settings.coverage import Coverage, Origins, scopes_in
-from everwrite.server.replication.protocol.expulsions import expelled_stores
+from everwrite.server.replication.protocol.identity.expulsions import expelled_stores
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.requests.quorum.error_replies import error_reply
+from everwrite.server.requests.rpc.error_replies import error_reply
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.settings.global_settings import Settings
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.services.admin.host import Handlers

@@ -15,13 +15,13 @@ from everwrite.crdt.database_keys import RECORD_MARK
 from everwrite.errors import BackupError, CorruptionError
 from everwrite.integrity.backup import MARKER, restore
 from everwrite.integrity.node_state import JOURNAL
-from everwrite.replica.erasing import stored_names
-from everwrite.replica.shredding import Shredder, drop_keys
-from everwrite.server.commands.handlers.erasures import Erasure, Order, Stage, orders_in
+from everwrite.replica.space.erasing import stored_names
+from everwrite.replica.space.shredding import Shredder, drop_keys
+from everwrite.server.commands.handlers.internal.erasures import Erasure, Order, Stage, orders_in
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.region_health.rpo import Missed
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.requests.conflicts.journal import Journal
+from everwrite.server.services.conflicts.journal import Journal
 
 __all__ = ["erase_restored", "erasures_in"]
 

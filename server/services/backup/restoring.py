@@ -19,8 +19,8 @@ from everwrite.crdt.database_keys import (
     without_generation,
 )
 from everwrite.errors import BackupError, EverwriteError, shown_key
-from everwrite.server.commands.handlers.erasures import Order
 from everwrite.server.commands.handlers.flush_history import Flush
+from everwrite.server.commands.handlers.internal.erasures import Order
 from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules
 from everwrite.server.common.settings.global_settings import regional_prefixes

@@ -22,14 +22,14 @@ from everwrite.integrity.inspection import place, table_name
 from everwrite.integrity.log_archive import read_frames
 from everwrite.replica.identity import encode_identity
 from everwrite.replica.store import take_timestamp
-from everwrite.server.commands.handlers.erasures import POSTED
 from everwrite.server.commands.handlers.flush_history import recent_flushes
+from everwrite.server.commands.handlers.internal.erasures import POSTED
 from everwrite.server.common.placement.ring import Ring, partitions_in
 from everwrite.server.common.settings.coverage import Coverage
 from everwrite.server.replication.protocol.reports import known_stores
-from everwrite.server.replication.protocol.request_kinds import BACKUP, POSITIONS
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES
-from everwrite.server.requests.quorum import rpc
+from everwrite.server.replication.protocol.wire.request_kinds import BACKUP, POSITIONS
+from everwrite.server.requests.rpc import rpc
 from everwrite.server.services.backup.messages import (
     UNREADABLE_TABLE,
     CloseSnapshot,
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.control.healing.healer import Healer
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.replication.replicator.commit_waits import CommitWaits
 

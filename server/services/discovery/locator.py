@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.control.region_health.health import Health
     from everwrite.server.control.region_health.listeners import AddressBook
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.quorum.coordinator import Coordination
 

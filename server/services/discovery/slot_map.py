@@ -11,7 +11,7 @@ from everwrite.server.services.discovery.locator import ELECTION_SECONDS
 from everwrite.server.services.discovery.shards import Shard, primaries_by_node, shards_of
 
 if TYPE_CHECKING:
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.quorum.leadership import Leadership
     from everwrite.server.requests.reactor.redirects import Redirects

@@ -16,14 +16,14 @@ import trio
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.common.placement.ring import Ring, quorum_of
-from everwrite.server.replication.protocol.request_kinds import FEED
-from everwrite.server.requests.quorum.rpc import Call, Outcome, Quorum, Threshold, call_peers
+from everwrite.server.replication.protocol.wire.request_kinds import FEED
+from everwrite.server.requests.rpc.rpc import Call, Outcome, Quorum, Threshold, call_peers
 from everwrite.server.services.feed.messages import Hold
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.feed.reader import FeedReader
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.replication.replicator.arrivals import Arrivals
 
 __all__ = ["Acknowledgements"]

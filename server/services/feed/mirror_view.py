@@ -11,7 +11,7 @@ from everwrite.crdt.key_map import KeyMap
 from everwrite.server.common.placement.residency import Rules, excluded
 
 if TYPE_CHECKING:
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
 
 __all__ = ["MirrorView"]
 

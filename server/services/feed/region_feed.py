@@ -20,15 +20,15 @@ from everwrite.feed.cursor import Remainder, Selection, Shard, SnapshotMode
 from everwrite.feed.events import Change
 from everwrite.feed.progress import in_snapshot, starting_shard, with_markers
 from everwrite.server.common.placement.residency import Rules, excluded
-from everwrite.server.replication.protocol.request_kinds import FEED
-from everwrite.server.requests.quorum.rpc import Call, Outcome, Request
+from everwrite.server.replication.protocol.wire.request_kinds import FEED
+from everwrite.server.requests.rpc.rpc import Call, Outcome, Request
 from everwrite.server.services.feed.messages import Expired, Read, ShardPage
 from everwrite.server.services.feed.mirror_view import MirrorView
 from everwrite.server.services.feed.plan import Planner
 from everwrite.server.services.feed.source import CATCH_UP_SECONDS, Source
 
 if TYPE_CHECKING:
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
 
 __all__ = ["Page", "RegionFeed"]
 

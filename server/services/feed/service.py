@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
-from everwrite.server.replication.protocol.request_kinds import FEED
+from everwrite.server.replication.protocol.wire.request_kinds import FEED
 from everwrite.server.services.feed.region_feed import RegionFeed
 from everwrite.server.services.feed.source import Source
 from everwrite.server.services.feed.subscriptions import Subscriptions
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
     from everwrite.api.database import Database
     from everwrite.server.commands.auth.directory import Directory
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.replication.replicator.arrivals import Arrivals
-    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.rpc.remote import Remote
 
 __all__ = ["Feed"]
 

@@ -23,10 +23,10 @@ from everwrite.server.services.feed.plan import mask_of
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.replication.replicator.commit_waits import CommitWaits
-    from everwrite.server.requests.quorum.rpc import Call
+    from everwrite.server.requests.rpc.rpc import Call
 
 __all__ = ["CATCH_UP_SECONDS", "Source"]
 

@@ -12,8 +12,8 @@ from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.presets.remedies import Race
 from everwrite.server.common.settings.version import Release
 from everwrite.server.control.operations.runner import LongOperation
-from everwrite.server.replication.protocol.messages import Basis, Version
 from everwrite.server.replication.protocol.peer import Refusal
+from everwrite.server.replication.protocol.wire.messages import Basis, Version
 
 __all__ = ["Backlog", "Link", "Margins", "NodeReport", "RingSummary", "Vitals", "links_of", "refusal_of", "summarize"]
 

@@ -25,9 +25,9 @@ from everwrite.server.control.operations.registry import Operations, merged
 from everwrite.server.control.operations.resumption import COORDINATING
 from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.replication.protocol.request_kinds import INSPECT
-from everwrite.server.requests.quorum.remote import request_of
-from everwrite.server.requests.quorum.rpc import InTurn, Outcome, call_peers, everybody
+from everwrite.server.replication.protocol.wire.request_kinds import INSPECT
+from everwrite.server.requests.rpc.remote import request_of
+from everwrite.server.requests.rpc.rpc import InTurn, Outcome, call_peers, everybody
 from everwrite.server.services.inspection.cluster_checks import backup_age_seconds
 from everwrite.server.services.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
 from everwrite.server.services.inspection.key_report import key_report
@@ -47,12 +47,12 @@ if TYPE_CHECKING:
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
     from everwrite.server.replication.replicator.replication import Replicator
-    from everwrite.server.requests.conflicts.lost_writes import LostWrites
-    from everwrite.server.requests.conflicts.unsafe_sharing import Sharing, UnsafeSharing
     from everwrite.server.requests.homes.lease_agent import LeaseAgent
     from everwrite.server.requests.quorum.coordinator import Coordination
-    from everwrite.server.requests.quorum.remote import Remote
     from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.remote import Remote
+    from everwrite.server.services.conflicts.lost_writes import LostWrites
+    from everwrite.server.services.conflicts.unsafe_sharing import Sharing, UnsafeSharing
     from everwrite.server.services.inspection.margin_monitor import MarginMonitor
     from everwrite.server.services.inspection.monitor import Monitor
 

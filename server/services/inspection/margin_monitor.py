@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from everwrite.server.replication.replicator.replication import Replicator
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.reactor.frontend import Frontend
-    from everwrite.server.requests.search.service import Search
+    from everwrite.server.search.serving.service import Search
     from everwrite.server.services.inspection.monitor import Monitor
 
 __all__ = ["MarginMonitor"]

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.common.util.stalls import Stall
     from everwrite.server.control.healing.scrubber import Scrubber
-    from everwrite.server.replication.replicator.expiry import Expiry
+    from everwrite.server.replication.replicator.cleanup.expiry import Expiry
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.services.inspection.backup_records import BackupRecords
     from everwrite.server.services.inspection.memory_watch import MemoryWatch

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE
-from everwrite.server.replication.protocol.messages import Basis
+from everwrite.server.replication.protocol.wire.messages import Basis
 from everwrite.server.services.inspection.cluster_status import NodeReport, refusal_of
 
 __all__ = ["UpgradeStatus", "upgrade_status"]

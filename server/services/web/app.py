@@ -23,30 +23,30 @@ from everwrite.server.control.rings.ring_changes import Pin, RingHost, Traffic
 from everwrite.server.services.feed.service import Feed
 from everwrite.server.services.inspection.monitor import Monitor
 from everwrite.server.services.web import metrics
-from everwrite.server.services.web.backup_routes import BackupNode, backup_routes
 from everwrite.server.services.web.bodies import error_response, json_response, response_of
-from everwrite.server.services.web.cluster_routes import ClusterNode, cluster_routes
-from everwrite.server.services.web.config_routes import ConfigurationHost, config_routes
-from everwrite.server.services.web.conflict_routes import JournalHost, conflict_routes
-from everwrite.server.services.web.connection import FAILURE
-from everwrite.server.services.web.dashboard_routes import dashboard_routes
-from everwrite.server.services.web.data_routes import DataHost, data_routes
-from everwrite.server.services.web.database_routes import StandbyHost, database_routes
-from everwrite.server.services.web.erasure_routes import ErasingNode, erasure_routes
+from everwrite.server.services.web.data.data_routes import DataHost, data_routes
+from everwrite.server.services.web.data.execution import Buckets
 from everwrite.server.services.web.error_responses import ApiError, response_to
-from everwrite.server.services.web.execution import Buckets
-from everwrite.server.services.web.failover_routes import FailingHost
-from everwrite.server.services.web.feed_routes import feed_routes
-from everwrite.server.services.web.home_routes import HomesHost, MoverHost, home_routes
-from everwrite.server.services.web.lab_routes import lab_routes
 from everwrite.server.services.web.openapi import openapi_document
-from everwrite.server.services.web.operation_routes import OperatingNode, operation_routes
-from everwrite.server.services.web.plan_routes import PlanningNode, plan_routes
-from everwrite.server.services.web.region_routes import HealthHost, RegionsHost, region_routes
-from everwrite.server.services.web.repair_routes import RepairHost, repair_routes
-from everwrite.server.services.web.ring_routes import ring_routes
+from everwrite.server.services.web.routes.backup_routes import BackupNode, backup_routes
+from everwrite.server.services.web.routes.cluster_routes import ClusterNode, cluster_routes
+from everwrite.server.services.web.routes.config_routes import ConfigurationHost, config_routes
+from everwrite.server.services.web.routes.conflict_routes import JournalHost, conflict_routes
+from everwrite.server.services.web.routes.dashboard_routes import dashboard_routes
+from everwrite.server.services.web.routes.database_routes import StandbyHost, database_routes
+from everwrite.server.services.web.routes.erasure_routes import ErasingNode, erasure_routes
+from everwrite.server.services.web.routes.failover_routes import FailingHost
+from everwrite.server.services.web.routes.feed_routes import feed_routes
+from everwrite.server.services.web.routes.home_routes import HomesHost, MoverHost, home_routes
+from everwrite.server.services.web.routes.lab_routes import lab_routes
+from everwrite.server.services.web.routes.operation_routes import OperatingNode, operation_routes
+from everwrite.server.services.web.routes.plan_routes import PlanningNode, plan_routes
+from everwrite.server.services.web.routes.region_routes import HealthHost, RegionsHost, region_routes
+from everwrite.server.services.web.routes.repair_routes import RepairHost, repair_routes
+from everwrite.server.services.web.routes.ring_routes import ring_routes
+from everwrite.server.services.web.routes.upgrade_routes import UpgradingNode, upgrade_routes
 from everwrite.server.services.web.specs import describe
-from everwrite.server.services.web.upgrade_routes import UpgradingNode, upgrade_routes
+from everwrite.server.services.web.transport.connection import FAILURE
 
 __all__ = ["HttpNode", "make_app", "routes_of"]
 

@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from everwrite.server.services.admin.info import RUN_ID
 from everwrite.server.services.web.specs import decode_json
-from everwrite.server.services.web.text import Reply, error_json
+from everwrite.server.services.web.transport.text import Reply, error_json
 
 __all__ = [
     "BODY_BYTES_MAX",

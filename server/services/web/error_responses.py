@@ -9,8 +9,8 @@ from typing import Final
 from starlette.exceptions import HTTPException
 
 from everwrite import errors
-from everwrite.server.requests.quorum.error_replies import ClockAhead, Overloaded, exception_of
-from everwrite.server.services.web.text import Reply, error_reply
+from everwrite.server.requests.rpc.error_replies import ClockAhead, Overloaded, exception_of
+from everwrite.server.services.web.transport.text import Reply, error_reply
 
 __all__ = ["ApiError", "bad_request", "error_of", "response_to"]
 

@@ -17,11 +17,11 @@ from everwrite.server.commands.auth.logins import TooManyLogins
 from everwrite.server.commands.auth.policy import denial_text
 from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.common.util.callers import CALLER, http_caller
-from everwrite.server.services.web.adapter import CERTIFIED_KEY
 from everwrite.server.services.web.bodies import error_response
+from everwrite.server.services.web.data.execution import OPERATIONS
+from everwrite.server.services.web.data.operations import KEY
 from everwrite.server.services.web.error_responses import ApiError
-from everwrite.server.services.web.execution import OPERATIONS
-from everwrite.server.services.web.operations import KEY
+from everwrite.server.services.web.transport.adapter import CERTIFIED_KEY
 
 if TYPE_CHECKING:
     from everwrite.server.control.database_moves.first_settings import FirstSettings

@@ -22,11 +22,11 @@ from everwrite.crdt.key_map import KeyMap
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import software_version
 from everwrite.server.replication.leadership.leadership import Leadership
-from everwrite.server.requests.conflicts.unsafe_sharing import Sharing
+from everwrite.server.services.conflicts.unsafe_sharing import Sharing
 from everwrite.server.services.inspection.cluster_status import Vitals
 from everwrite.server.services.inspection.inspector import Inspector
 from everwrite.server.services.inspection.problems import PROBLEMS
-from everwrite.server.services.web.adapter import HttpStatistics
+from everwrite.server.services.web.transport.adapter import HttpStatistics
 
 __all__ = ["CONTENT_TYPE", "FAMILIES", "Family", "MeasuredNode", "render"]
 

@@ -12,10 +12,10 @@ from urllib.parse import unquote_to_bytes
 
 from starlette.responses import Response
 
-from everwrite.server.requests.quorum.admission_queue import Gate, turn_seconds
+from everwrite.server.requests.overload.admission_queue import Gate, turn_seconds
 from everwrite.server.requests.reactor.shedding import Shedding
-from everwrite.server.services.web.adapter import GONE_KEY
 from everwrite.server.services.web.bodies import error_response
+from everwrite.server.services.web.transport.adapter import GONE_KEY
 
 __all__ = ["admitted", "never_refused", "shedding_low", "turn_seconds"]
 

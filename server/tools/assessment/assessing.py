@@ -17,8 +17,8 @@ from everwrite.server.tools.assessment.sizing import REPLICAS, Machines, Sizes, 
 from everwrite.server.tools.assessment.trial import Volumes, refused_code, try_import
 from everwrite.server.tools.assessment.usage import Load, Usage, observe
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from everwrite.server.tools.transfer.imports.inputs import open_input, open_reader, reading
 from everwrite.server.tools.transfer.indexes import read_indexes, warn_of_saved_indexes
-from everwrite.server.tools.transfer.inputs import open_input, open_reader, reading
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.sampling import sample_entries, sample_pages, source_servers
 from everwrite.server.tools.transfer.scanner import Scanner

@@ -12,9 +12,9 @@ from everwrite.server.commands.rdb.footprint import footprint
 from everwrite.server.commands.rdb.types import commands_of
 from everwrite.server.commands.rdb.values import Entry
 from everwrite.server.tools.assessment.census import Census, Stratum
+from everwrite.server.tools.transfer.imports.scratch_server import scratch_store
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.report import Report
-from everwrite.server.tools.transfer.scratch_server import scratch_store
 
 __all__ = ["Volumes", "refused_code", "try_import"]
 

@@ -25,21 +25,20 @@ import click
 
 from everwrite.errors import ConfigError, EverwriteError, LockedError, NotRunningError, PortInUseError, first_of
 from everwrite.server.common.settings.main_settings import MAIN_NODE_SETTINGS
-from everwrite.server.tools.cmdline.anycast import anycast
-from everwrite.server.tools.cmdline.assess import assess
-from everwrite.server.tools.cmdline.backup import backup, backups, restore
 from everwrite.server.tools.cmdline.cluster import cluster
 from everwrite.server.tools.cmdline.config import config
 from everwrite.server.tools.cmdline.conflicts import bucket, conflicts, why
+from everwrite.server.tools.cmdline.data.assess import assess
+from everwrite.server.tools.cmdline.data.backup import backup, backups, restore
+from everwrite.server.tools.cmdline.data.erase import erase, erasures
+from everwrite.server.tools.cmdline.data.kafka_sink import kafka_sink
+from everwrite.server.tools.cmdline.data.tail import tail
+from everwrite.server.tools.cmdline.data.transfer import export, import_
 from everwrite.server.tools.cmdline.database import database
-from everwrite.server.tools.cmdline.dns import dns
-from everwrite.server.tools.cmdline.erase import erase, erasures
 from everwrite.server.tools.cmdline.health import health
 from everwrite.server.tools.cmdline.home import home
-from everwrite.server.tools.cmdline.kafka_sink import kafka_sink
 from everwrite.server.tools.cmdline.lane import lane
 from everwrite.server.tools.cmdline.operations import operations
-from everwrite.server.tools.cmdline.options import echo_line, output_option
 from everwrite.server.tools.cmdline.ownership import ownership
 from everwrite.server.tools.cmdline.preset import preset
 from everwrite.server.tools.cmdline.region import region
@@ -47,11 +46,12 @@ from everwrite.server.tools.cmdline.repair import repair
 from everwrite.server.tools.cmdline.repair_clock import repair_clock
 from everwrite.server.tools.cmdline.resolver import resolver
 from everwrite.server.tools.cmdline.ring import ring
-from everwrite.server.tools.cmdline.sections import SectionedGroup
-from everwrite.server.tools.cmdline.share import share
 from everwrite.server.tools.cmdline.status import status as cluster_status
-from everwrite.server.tools.cmdline.tail import tail
-from everwrite.server.tools.cmdline.transfer import export, import_
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option
+from everwrite.server.tools.cmdline.support.sections import SectionedGroup
+from everwrite.server.tools.cmdline.traffic.anycast import anycast
+from everwrite.server.tools.cmdline.traffic.dns import dns
+from everwrite.server.tools.cmdline.traffic.share import share
 from everwrite.server.tools.cmdline.upgrade import upgrade
 from everwrite.server.tools.cmdline.user import user
 from everwrite.util.quantities import unit_of
@@ -307,7 +307,7 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
 
     from everwrite.server.common.util.cadence import BeatClock
     from everwrite.server.runtime.node import run_node
-    from everwrite.server.tools.cmdline.logs import log_to_stderr
+    from everwrite.server.tools.cmdline.support.logs import log_to_stderr
     from everwrite.server.tools.labs.node_link import LabLink
 
     if config.certs is not None:

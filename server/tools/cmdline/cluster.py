@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from everwrite.errors import ConfigError
-from everwrite.server.tools.cmdline.backup import backup
-from everwrite.server.tools.cmdline.login import login_options
-from everwrite.server.tools.cmdline.node_api import NodeAddress, call_node
-from everwrite.server.tools.cmdline.options import echo_line, output_option
+from everwrite.server.tools.cmdline.data.backup import backup
 from everwrite.server.tools.cmdline.ring import traffic_lines
+from everwrite.server.tools.cmdline.support.login import login_options
+from everwrite.server.tools.cmdline.support.node_api import NodeAddress, call_node
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option
 
 if TYPE_CHECKING:
     from everwrite.server.common.settings.bundles import Bundle

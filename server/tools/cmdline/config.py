@@ -12,11 +12,9 @@ import click
 
 from everwrite.errors import ConfigError, UnreachableError
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS, rank
-from everwrite.server.tools.cmdline.exabgp import exabgp
-from everwrite.server.tools.cmdline.haproxy import haproxy
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
-from everwrite.server.tools.cmdline.plans import (
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.plans import (
     approve,
     dry_run_option,
     preview,
@@ -25,6 +23,8 @@ from everwrite.server.tools.cmdline.plans import (
     setting_text,
     yes_option,
 )
+from everwrite.server.tools.cmdline.traffic.exabgp import exabgp
+from everwrite.server.tools.cmdline.traffic.haproxy import haproxy
 
 __all__ = ["config", "settings_by_path"]
 

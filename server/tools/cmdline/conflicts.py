@@ -22,13 +22,13 @@ from everwrite.crdt.database_keys import (
 )
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.tools.cmdline.lane import expelled_options, recover
-from everwrite.server.tools.cmdline.node_api import call_node, node_option, redis_client, tls_prefix
-from everwrite.server.tools.cmdline.options import echo_line, output_option, refuse_options, shown_time
-from everwrite.server.tools.cmdline.plans import (
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, redis_client, tls_prefix
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option, refuse_options, shown_time
+from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
     review,
 )
-from everwrite.server.tools.cmdline.unreplicated import show_unreplicated
+from everwrite.server.tools.cmdline.support.unreplicated import show_unreplicated
 from everwrite.util.choices import parse_choice
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
@@ -344,7 +344,7 @@ def _otherwise(conflict: Any, policy: str, resolver: str) -> str:
         return _shown(conflict["winner"]["value"]) if policy == "lww" or not writes else _shown(writes[0]["value"])
     if policy == "siblings":
         return " and ".join(_shown(each["value"]) for each in writes)
-    from everwrite.server.requests.conflicts.resolver_worker import Question, Sibling, resolve
+    from everwrite.server.services.conflicts.resolver_worker import Question, Sibling, resolve
 
     siblings = [
         Sibling(

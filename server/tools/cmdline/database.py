@@ -8,14 +8,14 @@ from typing import Any
 
 import click
 
-from everwrite.server.tools.cmdline.node_api import await_order, node_option
-from everwrite.server.tools.cmdline.options import echo_line, output_option, shown_time
-from everwrite.server.tools.cmdline.plans import (
+from everwrite.server.tools.cmdline.support.node_api import await_order, node_option
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
     review,
     yes_option,
 )
-from everwrite.server.tools.cmdline.unreplicated import show_set_aside
+from everwrite.server.tools.cmdline.support.unreplicated import show_set_aside
 from everwrite.util.quantities import plural
 
 __all__ = ["database"]

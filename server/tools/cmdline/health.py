@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.options import echo_line, output_option
 from everwrite.server.tools.cmdline.status import EVENTS_SHOWN, event_line
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option
 
 __all__ = ["health"]
 

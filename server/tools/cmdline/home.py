@@ -8,9 +8,9 @@ from typing import Any
 import click
 
 from everwrite.crdt.database_keys import DATABASES
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.options import output_option, shown_time
-from everwrite.server.tools.cmdline.plans import (
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.options import output_option, shown_time
+from everwrite.server.tools.cmdline.support.plans import (
     dry_run_option,
     review,
     yes_option,

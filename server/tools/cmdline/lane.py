@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from everwrite.server.tools.cmdline.options import echo_line, output_option
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ def recover(
 
 def _parts(stores: Sequence[Database]) -> list[Part]:
     """The stores, each with what its node has of the keys."""
-    from everwrite.server.replication.replicator.bootstrap import filled_partitions
+    from everwrite.server.replication.replicator.repair.bootstrap import filled_partitions
     from everwrite.tools.lane import Part
 
     return [Part(store, filled_partitions(store)) for store in stores]
@@ -130,7 +130,7 @@ def _check_caught_up(others: Sequence[Database], store: Database, folder: Path, 
     """
     from everwrite.errors import ConfigError
     from everwrite.server.common.placement.file import RingFile, decode_rings
-    from everwrite.server.replication.protocol.expulsions import is_over, is_over_for_good
+    from everwrite.server.replication.protocol.identity.expulsions import is_over, is_over_for_good
     from everwrite.server.replication.protocol.reports import origin_names
     from everwrite.tools.lane import beyond
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from everwrite.server.tools.cmdline.options import output_option
+from everwrite.server.tools.cmdline.support.options import output_option
 
 __all__ = ["migrate"]
 
@@ -51,7 +51,7 @@ def migrate(
     from everwrite.crdt.database_keys import database_pin
     from everwrite.server.control.config_sync.config_agent import newest_in
     from everwrite.server.control.rings.pinning import scope_pins
-    from everwrite.server.replication.protocol import placement_migration
+    from everwrite.server.replication.protocol.ring import placement_migration
 
     with ExitStack() as stack:
         stores = [stack.enter_context(everwrite.open(path, create=False, background=False)) for path in paths]

@@ -6,8 +6,8 @@ import json
 
 import click
 
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.options import echo_line, output_option
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option
 
 __all__ = ["operations"]
 

@@ -9,9 +9,9 @@ from typing import Any
 import click
 
 from everwrite.errors import AuthenticationError, EverwriteError, ServerError
-from everwrite.server.tools.cmdline.node_api import await_order, node_option
-from everwrite.server.tools.cmdline.options import echo_line, output_option, shown_time
-from everwrite.server.tools.cmdline.unreplicated import instance_name
+from everwrite.server.tools.cmdline.support.node_api import await_order, node_option
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.unreplicated import instance_name
 
 __all__ = ["ownership"]
 

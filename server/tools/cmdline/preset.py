@@ -13,13 +13,13 @@ import click
 
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.tools.cmdline.config import settings_by_path
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option
-from everwrite.server.tools.cmdline.plans import (
+from everwrite.server.tools.cmdline.data.transfer import reporting, source_of, source_options
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option
+from everwrite.server.tools.cmdline.support.plans import (
     approve,
     preview,
 )
-from everwrite.server.tools.cmdline.transfer import reporting, source_of, source_options
 
 if TYPE_CHECKING:
     from everwrite.server.common.settings.presets.catalog import Preset

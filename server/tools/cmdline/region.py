@@ -13,15 +13,15 @@ from typing import Any
 import click
 
 from everwrite.errors import ServerError, UnreachableError
-from everwrite.server.tools.cmdline.node_api import await_order, call_node, node_option, poll_task
-from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
-from everwrite.server.tools.cmdline.plans import (
+from everwrite.server.tools.cmdline.support.node_api import await_order, call_node, node_option, poll_task
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.plans import (
     approve,
     dry_run_option,
     preview,
     yes_option,
 )
-from everwrite.server.tools.cmdline.unreplicated import show_outage
+from everwrite.server.tools.cmdline.support.unreplicated import show_outage
 from everwrite.util.quantities import plural
 
 __all__ = ["region"]

@@ -8,8 +8,8 @@ from typing import Any
 import click
 
 from everwrite.errors import CorruptionError, ServerError
-from everwrite.server.tools.cmdline.node_api import call_node, node_option, poll_task
-from everwrite.server.tools.cmdline.options import output_option
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option, poll_task
+from everwrite.server.tools.cmdline.support.options import output_option
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from everwrite.server.tools.cmdline.options import output_option
+from everwrite.server.tools.cmdline.support.options import output_option
 from everwrite.util.quantities import plural
 
 __all__ = ["repair_clock"]

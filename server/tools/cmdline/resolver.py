@@ -13,7 +13,7 @@ from everwrite.errors import ConfigError, EverwriteError
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
-    from everwrite.server.requests.conflicts.resolver_worker import Handler, Sibling
+    from everwrite.server.services.conflicts.resolver_worker import Handler, Sibling
 
 __all__ = ["resolver"]
 
@@ -34,7 +34,7 @@ def check(name: str, examples: tuple[str, ...], count: int) -> None:
     commutative, idempotent and associative. Shows the smallest counterexample. Without --example, values are short
     texts.
     """
-    from everwrite.server.requests.conflicts.resolver_worker import load
+    from everwrite.server.services.conflicts.resolver_worker import load
 
     sys.path.insert(0, str(Path.cwd()))
     try:
@@ -64,7 +64,7 @@ def _search(
         from hypothesis.errors import NoSuchExample
     except ImportError:
         raise ConfigError("this command needs Hypothesis: install it with `pip install hypothesis`") from None
-    from everwrite.server.requests.conflicts.resolver_worker import Sibling
+    from everwrite.server.services.conflicts.resolver_worker import Sibling
 
     values = st.sampled_from(examples) if examples else st.text(max_size=5).map(str.encode)
 

@@ -13,8 +13,8 @@ import click
 
 from everwrite.errors import ServerError, UnreachableError
 from everwrite.server.tools.cmdline.migrate import migrate
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, output_option
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, output_option
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ def recover(
     get the ring from this one.
     """
     import everwrite
-    from everwrite.server.replication.protocol.ring_recovery import recover_ring
+    from everwrite.server.replication.protocol.ring.ring_recovery import recover_ring
 
     nodes = [_member(text) for text in members]
     with everwrite.open(path, create=False) as store:

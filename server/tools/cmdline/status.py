@@ -15,8 +15,8 @@ from everwrite.server.services.inspection.cluster_checks import backup_age_secon
 from everwrite.server.services.inspection.findings import rough_duration
 from everwrite.server.services.inspection.node_checks import failures
 from everwrite.server.services.inspection.problems import OPTIONAL_CHECKS, Occurrence, find_problems, problem_fields
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.options import Seconds, echo_line, output_option, shown_time
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.options import Seconds, echo_line, output_option, shown_time
 from everwrite.util.quantities import plural
 
 __all__ = ["event_line", "status"]

@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from everwrite.errors import ServerError
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
-from everwrite.server.tools.cmdline.options import echo_line, output_option
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.support.options import echo_line, output_option
 
 __all__ = ["upgrade"]
 

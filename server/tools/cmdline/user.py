@@ -13,9 +13,9 @@ import click
 
 from everwrite.errors import AuthenticationError, ProtocolError, ServerError
 from everwrite.server.commands.auth.passwords import digest_of, read_password_file
-from everwrite.server.tools.cmdline.login import LOGIN_HINT, current_login, login_options
-from everwrite.server.tools.cmdline.node_api import TIMEOUT_SECONDS, NodeAddress, endpoint_of, redis_address
-from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option
+from everwrite.server.tools.cmdline.support.login import LOGIN_HINT, current_login, login_options
+from everwrite.server.tools.cmdline.support.node_api import TIMEOUT_SECONDS, NodeAddress, endpoint_of, redis_address
+from everwrite.server.tools.cmdline.support.options import DRY_RUN_NOTE, echo_line, output_option
 
 __all__ = ["user"]
 

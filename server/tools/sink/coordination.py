@@ -10,7 +10,7 @@ import msgspec
 
 from everwrite.errors import ConfigError, EverwriteError, UnreachableError
 from everwrite.server.common.util.versioned_json import decode_versioned
-from everwrite.server.replication.replicator.kafka_client import kafka_library
+from everwrite.server.replication.replicator.network.kafka_client import kafka_library
 
 __all__ = ["TIMEOUT_SECONDS", "Checkpoint", "Election", "Topics"]
 

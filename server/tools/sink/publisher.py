@@ -21,7 +21,7 @@ from everwrite.feed.consumer import Fetched
 from everwrite.feed.cursor import SnapshotMode, decode_cursor
 from everwrite.feed.events import CONTROL, Change
 from everwrite.server.common.settings.version import software_version
-from everwrite.server.replication.replicator.kafka_client import kafka_library
+from everwrite.server.replication.replicator.network.kafka_client import kafka_library
 from everwrite.server.tools.sink.coordination import TIMEOUT_SECONDS, Checkpoint, Election, Topics
 from everwrite.server.tools.sink.records import FORMATS
 

@@ -8,7 +8,7 @@ from typing import Final
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import AuthenticationError, ConfigError
 from everwrite.server.tools.transfer.connection import Connection, Words, is_unknown_command, pack
-from everwrite.server.tools.transfer.mirror_target import decode_position
+from everwrite.server.tools.transfer.live_export.mirror_target import decode_position
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
 from everwrite.server.tools.transfer.scope import export_checkpoint, own_slots, unused_key

@@ -16,7 +16,7 @@ from everwrite.server.commands.rdb.types import type_of
 from everwrite.server.commands.rdb.values import Entry, Set, Stream
 from everwrite.server.common.settings.presets.suggestions import NAME_BYTES_MAX, Sample
 from everwrite.server.tools.transfer.connection import Connection, Endpoint, Words
-from everwrite.server.tools.transfer.inputs import open_input, open_reader, reading
+from everwrite.server.tools.transfer.imports.inputs import open_input, open_reader, reading
 from everwrite.server.tools.transfer.pacing import PacedConnection
 from everwrite.server.tools.transfer.preflight import check_source
 from everwrite.server.tools.transfer.redis_cluster import Primaries

@@ -13,7 +13,7 @@ from everwrite.server.replication.protocol.settings import ReplicationSettings
 from tests.cluster.leader_faults import leader_of
 from tests.cluster.links import running_links
 from tests.cluster.processes import HOST, Region, everwrite, http_get
-from tests.simulation.storage_faults import REAL_FAULTS, damage
+from tests.simulation.harness.storage_faults import REAL_FAULTS, damage
 from tests.support import eventually
 
 LATER_MS = 4_000_000_000_000

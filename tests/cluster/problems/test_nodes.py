@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from everwrite.crdt.need import LateWrite
-from everwrite.server.commands.handlers.overriding import Override, override_key
+from everwrite.server.commands.handlers.internal.overriding import Override, override_key
 from everwrite.server.common.process import descriptors
 from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.node_config import Tls
 from everwrite.server.common.util import fair_shares
-from everwrite.server.requests.conflicts import journal
-from everwrite.server.requests.search.indexes import Indexes
+from everwrite.server.search.indexing.indexes import Indexes
+from everwrite.server.services.conflicts import journal
 from everwrite.server.services.inspection import cluster_checks, node_checks
 from everwrite.server.tools.transfer.connection import Endpoint
 from everwrite.server.tools.transfer.registration import Registration

@@ -14,7 +14,7 @@ from everwrite.server.services.inspection.cluster_status import NodeReport, summ
 from everwrite.server.services.inspection.problems import find_problems, problem_fields
 from tests.cluster.problems.site import clears
 from tests.cluster.processes import http_get
-from tests.server.replication.replicator.test_survey import NetworkWithLeases
+from tests.server.replication.replicator.repair.test_survey import NetworkWithLeases
 from tests.support import eventually
 from tests.support.volumes import fill, volume
 

@@ -26,7 +26,7 @@ from tests.cluster.processes import (
     running_region,
 )
 from tests.faults import preload
-from tests.simulation.storage_faults import FAULTS, damage
+from tests.simulation.harness.storage_faults import FAULTS, damage
 from tests.support import eventually
 
 VALUES = {b"key:%04d" % number: Random(number).randbytes(200) for number in range(600)}

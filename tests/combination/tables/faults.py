@@ -19,8 +19,8 @@ from tests.combination.network import SLOW
 from tests.combination.small_volume import on_small_volume, squeezed
 from tests.combination.tables.clusters import REPLICAS
 from tests.faults import preload
-from tests.simulation.storage_faults import FAULTS as DAMAGE
-from tests.simulation.storage_faults import FILE_KINDS, JOURNAL_FILES, damage, paths_of, table_paths
+from tests.simulation.harness.storage_faults import FAULTS as DAMAGE
+from tests.simulation.harness.storage_faults import FILE_KINDS, JOURNAL_FILES, damage, paths_of, table_paths
 from tests.support import data_directories
 from tests.support.serving import request
 from tests.support.volumes import can_mount

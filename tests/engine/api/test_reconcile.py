@@ -19,9 +19,9 @@ from everwrite.crdt.digest import partition_of
 from everwrite.errors import LocalProtocolError, TooLargeError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import EXAMPLES_MAX, Initiator, Responder
-from everwrite.replica.digest_rebuild import rebuild
-from everwrite.replica.exchange import contexts
-from everwrite.replica.leaf_scan import scan_leaves, scan_portions
+from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.replica.repair.exchange import contexts
+from everwrite.replica.repair.leaf_scan import scan_leaves, scan_portions
 from tests.support.sampling import examples
 
 LEAVES = 1 << 14

@@ -19,7 +19,7 @@ from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.dictionary import FAR_SECONDS, Operation, Source, State, apply, apply_to, keys_of, read
 from tests.reference.history import History
 from tests.reference.replica import Replica
-from tests.simulation.engine_store import EngineStore
+from tests.simulation.harness.engine_store import EngineStore
 from tests.support.sampling import sized
 
 START_MS = 1_700_000_000_000

@@ -11,10 +11,10 @@ from hypothesis import given, settings
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.replica.digest_rebuild import rebuild
+from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.engine.crdt.test_join_laws import KEYS, START_MS, STEPS, Twins, joined, run
 from tests.reference.digest import leaves
-from tests.simulation.engine_store import EngineStore
+from tests.simulation.harness.engine_store import EngineStore
 from tests.support.sampling import examples
 
 

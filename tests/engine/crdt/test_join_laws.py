@@ -17,7 +17,7 @@ from tests.reference.model import KeyState, join, normal
 from tests.reference.model_store import TICK, ModelStore
 from tests.reference.vocabulary import Request, Verb
 from tests.reference.workload import make_request
-from tests.simulation.engine_store import EngineStore
+from tests.simulation.harness.engine_store import EngineStore
 from tests.support.sampling import examples, seed_range, sized
 from tests.support.stores import REPRESENTATIONS, SOAK_SIZES
 

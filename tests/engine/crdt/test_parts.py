@@ -14,8 +14,8 @@ from everwrite.crdt.need import Need
 from everwrite.crdt.parts import PART_BYTES, as_body, split_state
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
-from everwrite.replica.digest_rebuild import rebuild
-from everwrite.server.replication.replicator.backfills import Backfills
+from everwrite.replica.repair.digest_rebuild import rebuild
+from everwrite.server.replication.replicator.topology.backfills import Backfills
 from tests.server.replication.replicator.test_replication_store import RealNode, regions
 from tests.support.compiled import patch_compiled
 

@@ -33,7 +33,7 @@ from tests.reference.oracle import Effect, plan, stamp, view
 from tests.reference.state_format import read_full_state
 from tests.reference.vocabulary import Dot, Kind
 from tests.reference.workload import OF_KIND, make_request
-from tests.simulation.engine_store import EngineStore
+from tests.simulation.harness.engine_store import EngineStore
 from tests.support.sampling import examples
 from tests.support.stores import REPRESENTATIONS, SOAK_SIZES
 

@@ -12,10 +12,10 @@ from everwrite.api.database import Database
 from everwrite.bindings.contents import copy_key
 from everwrite.bindings.discarded import keep_notes, take_notes
 from everwrite.bindings.json_access import Documents, read_text
-from everwrite.crdt.json_text import parse_json
 from everwrite.documents import operations
 from everwrite.documents.paths import compile_path
-from everwrite.keys.json_view import location_of
+from everwrite.types.json.json_text import parse_json
+from everwrite.types.json.json_view import location_of
 from tests.reference import json_model
 from tests.reference.json_model import ABSENT, Node, Replica
 from tests.support.documents import KEY, WITHOUT_RUNS, run, shown

@@ -14,7 +14,7 @@ from everwrite.bindings.discarded import keep_notes, take_notes
 from everwrite.bindings.json_access import read_text
 from everwrite.documents.operations import append, clear, delete, increment, insert, pop, put, trim
 from everwrite.errors import JsonError, TooLargeError
-from everwrite.server.commands.handlers.loading import content_pages
+from everwrite.server.commands.handlers.internal.loading import content_pages
 from tests.support.documents import KEY, WITHOUT_RUNS, run, shown
 from tests.support.sampling import seeds, sized
 from tests.support.stores import exchange, join_state, open_store, replayed, stream_changes

@@ -262,8 +262,8 @@ def test_a_resync_shows_as_states_but_serves_no_cursor_of_another_store(pair):
 
 
 def test_states_that_are_logged_in_pieces_are_events(pair, monkeypatch):
-    patch_compiled(monkeypatch, "everwrite.replica.inbound.FRAME_STATES_BYTES", 1000)
-    patch_compiled(monkeypatch, "everwrite.replica.frames.PIECE_BYTES", 100_000)
+    patch_compiled(monkeypatch, "everwrite.replica.receiving.inbound.FRAME_STATES_BYTES", 1000)
+    patch_compiled(monkeypatch, "everwrite.replica.log.frames.PIECE_BYTES", 100_000)
     one, other = pair
     feed = other.watch()
     one.map(b"h").set({b"%d" % number: bytes(100_000) for number in range(15)})

@@ -20,11 +20,11 @@ from everwrite.fs.watched_files import WatchedFiles
 from everwrite.integrity.scrub import Finding, scrub_store
 from everwrite.integrity.table_patch import LiveTables
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
-from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.storage.picker import full_merge_step
 from everwrite.storage.table_verify import table_flushes
 from everwrite.util.status import last_table_fault
-from tests.simulation.storage_faults import FAULTS, damage, table_paths
+from tests.simulation.harness.storage_faults import FAULTS, damage, table_paths
 from tests.support.kinds import SAMPLES
 from tests.support.sampling import sized
 from tests.support.small_parts import use_small_parts

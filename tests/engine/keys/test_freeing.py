@@ -14,7 +14,7 @@ from everwrite.api.database import Database
 from everwrite.bindings import access, stream_access
 from everwrite.errors import NotAnIntegerError
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.replica.digest_rebuild import rebuild
+from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, join_state, open_store, send_changes
 

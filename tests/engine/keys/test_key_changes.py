@@ -6,11 +6,11 @@ import pytest
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.keys.change_cursor import ChangeCursor
-from everwrite.replica.ordered_writes import OrderedWrites
-from everwrite.replica.shredding import drop_keys
+from everwrite.keys.changes.change_cursor import ChangeCursor
+from everwrite.replica.log.ordered_writes import OrderedWrites
+from everwrite.replica.space.shredding import drop_keys
 from everwrite.server.requests.routing.hot_cache import hash_of_key
-from tests.simulation.shadow import Shadow
+from tests.simulation.checkers.shadow import Shadow
 
 
 def open_store(store_id=1, durability="os"):

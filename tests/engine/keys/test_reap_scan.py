@@ -9,7 +9,7 @@ import pytest
 import everwrite
 from everwrite.api.database import Database
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.keys.expiry import ReapScan
+from everwrite.keys.ttl.expiry import ReapScan
 
 START_MS = 1_800_000_000_000
 

@@ -12,7 +12,7 @@ from everwrite import Database, ProtocolError
 from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.crdt.need import Need
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.replica.digest_rebuild import rebuild
+from everwrite.replica.repair.digest_rebuild import rebuild
 from tests.reference.state_format import Cursor
 
 NOW_MS = 1_700_000_000_000

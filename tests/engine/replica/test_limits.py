@@ -10,8 +10,8 @@ import pytest
 
 import everwrite
 from everwrite.crdt.batch import MAX_BATCH_BODY
-from everwrite.server.replication.protocol import codec
-from everwrite.server.replication.protocol.messages import Batch
+from everwrite.server.replication.protocol.wire import codec
+from everwrite.server.replication.protocol.wire.messages import Batch
 
 VALUE_BYTES_MAX = 64 << 20
 

@@ -10,7 +10,7 @@ PROGRAM = """
 import faulthandler, sys, threading, time
 import everwrite
 from everwrite.bindings.committed_view import CommittedView
-from everwrite.replica.read_repair import Conversation
+from everwrite.replica.repair.read_repair import Conversation
 
 faulthandler.dump_traceback_later(30, exit=True)
 sys.setswitchinterval(1e-5)

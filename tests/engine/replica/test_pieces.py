@@ -17,7 +17,7 @@ from everwrite.crdt.need import Need
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
-from everwrite.replica.digest_rebuild import rebuild
+from everwrite.replica.repair.digest_rebuild import rebuild
 from everwrite.tools.doctor import diagnose, salvage
 from tests.support.compiled import patch_compiled
 
@@ -32,11 +32,11 @@ READING = {"open", "close", "read", "size", "list"}
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Frames, pieces and parts that a state of a hundred kilobytes is too large for."""
-    patch_compiled(monkeypatch, "everwrite.replica.inbound.FRAME_STATES_BYTES", FRAME_BYTES)
+    patch_compiled(monkeypatch, "everwrite.replica.receiving.inbound.FRAME_STATES_BYTES", FRAME_BYTES)
     patch_compiled(monkeypatch, "everwrite.integrity.salvage.FRAME_STATES_BYTES", FRAME_BYTES)
-    patch_compiled(monkeypatch, "everwrite.replica.frames.PIECE_BYTES", PIECE_BYTES)
+    patch_compiled(monkeypatch, "everwrite.replica.log.frames.PIECE_BYTES", PIECE_BYTES)
     patch_compiled(monkeypatch, "everwrite.crdt.parts.PART_BYTES", 1 << 14)
-    patch_compiled(monkeypatch, "everwrite.replica.state_parts.SMALL_STATE_BYTES", FRAME_BYTES)
+    patch_compiled(monkeypatch, "everwrite.replica.repair.state_parts.SMALL_STATE_BYTES", FRAME_BYTES)
     patch_compiled(monkeypatch, "everwrite.storage.spool.SPOOL_MEMORY_BYTES", FRAME_BYTES)
 
 

@@ -8,11 +8,11 @@ import pytest
 
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.errors import JsonError, NotAnIntegerError, TooLargeError, WrongTypeError
-from everwrite.replica.state_records import apply_and_record
-from everwrite.replica.withholding import mark_unheld, unheld_keys
+from everwrite.replica.receiving.state_records import apply_and_record
+from everwrite.replica.sending.withholding import mark_unheld, unheld_keys
 from everwrite.wal.reader import WalReader
 from tests.engine.crdt.test_partitions import BITS, bitmap_of
-from tests.engine.replica.test_purge import ALL, START_MS, purged, reconcile
+from tests.engine.replica.sharding.test_purge import ALL, START_MS, purged, reconcile
 from tests.golden.make import show
 from tests.support import ROOT
 from tests.support.compiled import patch_compiled
@@ -114,7 +114,7 @@ def frame_kinds(db):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(100, 3))
 def test_accepted_records_are_replayed(seed, monkeypatch):
-    patch_compiled(monkeypatch, "everwrite.replica.inbound.FRAME_STATES_BYTES", 500)
+    patch_compiled(monkeypatch, "everwrite.replica.receiving.inbound.FRAME_STATES_BYTES", 500)
     rng, options = random.Random(seed), {"now_ms": START_MS, "memtable_bytes": 1 << 28}
     with open_store(1, **options) as db, open_store(2, **options) as peer:
         for transfer in rng.sample(TRANSFERS, len(TRANSFERS)):
@@ -129,6 +129,6 @@ def test_accepted_records_are_replayed(seed, monkeypatch):
             transfer(db, peer)
         check_replay(db)
         declared = re.findall(
-            r"^    FRAME_[A-Z]+ = (\d+) ", (ROOT / "engine/keys/change_log.pxd").read_text(), re.MULTILINE
+            r"^    FRAME_[A-Z]+ = (\d+) ", (ROOT / "engine/keys/changes/change_log.pxd").read_text(), re.MULTILINE
         )
         assert frame_kinds(db) == set(map(int, declared)), "a kind of frame is not covered"

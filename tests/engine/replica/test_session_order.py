@@ -9,7 +9,7 @@ from typing import Any
 import everwrite
 from everwrite.api.database import Database
 from everwrite.crdt.tokens import merge, positions_in
-from everwrite.replica.read_repair import seen_by_writers, write_after
+from everwrite.replica.repair.read_repair import seen_by_writers, write_after
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.replication.protocol.peer import PeerTable
 from everwrite.server.replication.protocol.protocol import Identity

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 import everwrite
-from everwrite.replica.shredding import Shredder, drop_keys
+from everwrite.replica.space.shredding import Shredder, drop_keys
 from everwrite.storage import manifest
 from everwrite.tools.doctor import salvage
 

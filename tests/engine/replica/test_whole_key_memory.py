@@ -13,8 +13,8 @@ import everwrite
 from everwrite.bindings import stream_access
 from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.parts import as_body
-from everwrite.replica.exchange import join_in_steps
-from everwrite.server.commands.handlers.loading import commands_for
+from everwrite.replica.repair.exchange import join_in_steps
+from everwrite.server.commands.handlers.internal.loading import commands_for
 from everwrite.util.resources import private_memory, release_free_memory
 from tests.support.mappings import require_mapped_files
 from tests.support.sampling import sized

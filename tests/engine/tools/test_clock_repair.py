@@ -19,7 +19,7 @@ from everwrite.errors import ClockDriftError, ConfigError, LockedError, StorageE
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.tools.clock_repair import repair_clock, repair_stores
 from tests.reference.workload import make_request
-from tests.simulation.engine_store import EngineStore
+from tests.simulation.harness.engine_store import EngineStore
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, open_store
 

@@ -12,7 +12,7 @@ from everwrite.crdt.digest import partition_of
 from everwrite.errors import ConfigError
 from everwrite.tools.lane import Part, additions, replay
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
-from tests.engine.replica.test_purge import ALL, follow
+from tests.engine.replica.sharding.test_purge import ALL, follow
 from tests.support.stores import exchange, open_store
 
 

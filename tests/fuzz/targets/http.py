@@ -1,7 +1,7 @@
 """HTTP framing: an input is the bytes of a connection. However they are split, the same requests must be parsed."""
 
-from everwrite.server.services.web.limits import Limits
-from everwrite.server.services.web.parser import RequestParser
+from everwrite.server.services.web.transport.limits import Limits
+from everwrite.server.services.web.transport.parser import RequestParser
 from tests.fuzz.harness import no_logged_errors
 from tests.support.http import CHUNKED, GET, PUT, echo, serve_bytes
 

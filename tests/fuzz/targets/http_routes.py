@@ -8,7 +8,7 @@ import socket
 
 import msgpack
 
-from everwrite.server.services.web.execution import OPERATIONS
+from everwrite.server.services.web.data.execution import OPERATIONS
 from tests.fuzz import structures
 from tests.fuzz.harness import no_logged_errors, scratch_directory
 from tests.server.commands.auth.conftest import running

@@ -2,8 +2,8 @@
 
 import json
 
-from everwrite.crdt.json_text import DEPTH_MAX, dump_json, parse_json
 from everwrite.errors import JsonError, TooLargeError
+from everwrite.types.json.json_text import DEPTH_MAX, dump_json, parse_json
 from tests.engine.documents.test_paths import SHOP
 from tests.support.documents import KEY, shown
 from tests.support.stores import open_store, send_changes

@@ -13,8 +13,8 @@ import msgspec
 from msgspec import inspect
 
 from everwrite.errors import EverwriteError, ProtocolError
-from everwrite.server.replication.protocol import codec
-from everwrite.server.replication.protocol.messages import Message
+from everwrite.server.replication.protocol.wire import codec
+from everwrite.server.replication.protocol.wire.messages import Message
 from tests.fuzz.structures import mutate as mutate
 from tests.fuzz.structures import unpack
 from tests.support.bootstrap import FillingNetwork

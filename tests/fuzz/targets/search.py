@@ -3,7 +3,7 @@
 import contextlib
 
 from everwrite.server.commands.resp.arguments import CommandError
-from everwrite.server.requests.search.definitions import parse_definition
+from everwrite.server.search.schema.definitions import parse_definition
 from tests.support.search import Searcher, encoded
 from tests.support.stores import open_store
 

@@ -27,7 +27,7 @@ from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.config import NodeConfig, Peer
 from everwrite.server.common.settings.node_config import Bucket
 from everwrite.server.runtime.node import Node, run_node
-from everwrite.server.services.web.connection_slots import Places
+from everwrite.server.services.web.transport.connection_slots import Places
 from tests.support import eventually, eventually_async, free_port
 from tests.support.http import read_response
 from tests.support.sampling import sized

@@ -23,7 +23,7 @@ from everwrite.server.control.traffic.health import told_by
 from everwrite.server.control.traffic.polling import WEIGHTS, ask
 from everwrite.server.control.traffic.weights import told_weights
 from everwrite.server.tools.cmdline import cli
-from everwrite.server.tools.cmdline.login import Login
+from everwrite.server.tools.cmdline.support.login import Login
 from tests.cluster.processes import program
 from tests.server.commands.auth.conftest import PASSWORD, running
 

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 import everwrite
 from everwrite.server.commands.handlers.command_table import BY_NAME, TABLE
-from everwrite.server.commands.handlers.windowed import run_windowed
+from everwrite.server.commands.handlers.internal.windowed import run_windowed
 from everwrite.server.commands.resp.glob import matches
-from everwrite.server.requests.quorum.error_replies import error_reply
+from everwrite.server.requests.rpc.error_replies import error_reply
 from tests.reference.resp_twin import children
 from tests.support import eventually
 from tests.support.sampling import examples

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.leveled import Leveled
+from tests.support.doubles.leveled import Leveled
 from tests.support.serving import request, ticking
 
 MANY = " ".join(f"{number} {number}" for number in range(3000))

@@ -12,13 +12,13 @@ import pytest
 
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.parts import as_body
-from everwrite.replica.exchange import join_state_batch
+from everwrite.replica.repair.exchange import join_state_batch
 from everwrite.server.commands.scripting.catalog import SEEN_BYTES_MAX, SEEN_SETS, SEEN_WAYS, VERSION, sha_of
 from everwrite.server.common.settings.consistency import Level
 from tests.support import eventually
 from tests.support.differential import Word, decode
-from tests.support.leased import ALL, BITS, PARTITIONS, Leased
-from tests.support.leveled import HELD, Leveled, silent
+from tests.support.doubles.leased import ALL, BITS, PARTITIONS, Leased
+from tests.support.doubles.leveled import HELD, Leveled, silent
 from tests.support.serving import Peer, Serving, request, ticking
 from tests.support.stores import exchange
 

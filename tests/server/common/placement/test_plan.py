@@ -21,7 +21,7 @@ from everwrite.server.common.placement.plan import (
     separates_keys,
 )
 from everwrite.server.common.placement.ring import Phase, Ring, RingNode, initial_ring
-from tests.simulation.ring_model import PARTITIONS, Model
+from tests.simulation.scenarios.ring_model import PARTITIONS, Model
 from tests.support.sampling import examples
 
 NODES = "abcdefg"

@@ -12,8 +12,8 @@ from everwrite.server.common.settings import bundles, certs
 from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.settings.cluster_file import parse_cluster
 from everwrite.server.common.settings.config import load
-from everwrite.server.replication.protocol.ring_setup import ring_setup
-from tests.server.services.web.test_ring_routes import served
+from everwrite.server.replication.protocol.ring.ring_setup import ring_setup
+from tests.server.services.web.routes.test_ring_routes import served
 from tests.server.tools.cmdline.test_cli import Command
 
 __all__ = ["served"]  # a fixture

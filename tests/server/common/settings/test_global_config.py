@@ -19,7 +19,7 @@ from everwrite.server.common.settings.global_config import (
     region_of,
     voter,
 )
-from tests.simulation.config_world import EPOCH_MS, Node, World, check_leaders, storm
+from tests.simulation.scenarios.config_world import EPOCH_MS, Node, World, check_leaders, storm
 from tests.support.sampling import seed_range, sized
 
 

@@ -23,8 +23,8 @@ from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.common.settings.global_config import Document, Letter, Roll, voter
 from everwrite.server.control.config_sync import config_agent
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish, newest_in
-from everwrite.server.requests.quorum.rpc import Outcome
-from tests.support.config import Memory, alone
+from everwrite.server.requests.rpc.rpc import Outcome
+from tests.support.doubles.config import Memory, alone
 from tests.support.stores import open_store
 
 PLACES = [("ap", "a"), ("eu", "b"), ("eu", "c"), ("us", "d"), ("us", "e")]

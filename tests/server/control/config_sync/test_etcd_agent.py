@@ -21,7 +21,7 @@ from everwrite.server.control.config_sync.etcd_view import View
 from everwrite.server.control.region_health.health import State
 from tests.server.control.config_sync.test_config_agent import PLACES, World, weight
 from tests.support import eventually_async
-from tests.support.fake_etcd import FakeEtcd, Line
+from tests.support.doubles.fake_etcd import FakeEtcd, Line
 from tests.support.sampling import seeds
 
 PREFIX = "/everwrite/shop/"

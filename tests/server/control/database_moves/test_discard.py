@@ -26,7 +26,7 @@ from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move
 from everwrite.server.requests.homes.regional_databases import Findings
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.rpc.rpc import Outcome
 from tests.support.stores import open_store
 
 SEALED = Instance(2, ALL_REGIONS, generation=1, sealed_ms=9)

@@ -12,14 +12,14 @@ from everwrite.bindings import access
 from everwrite.bindings.discarded import LOST, OVERRIDE, Discarded, keep_notes, take_notes
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import StorageError
-from everwrite.replica.read_repair import write_after
-from everwrite.server.commands.handlers import overriding
-from everwrite.server.commands.handlers.overriding import Override, override_key
+from everwrite.replica.repair.read_repair import write_after
+from everwrite.server.commands.handlers.internal import overriding
+from everwrite.server.commands.handlers.internal.overriding import Override, override_key
 from everwrite.server.control.healing import lost_overrides
 from everwrite.server.replication.leadership.remote_losses import RemoteLosses
-from everwrite.server.requests.conflicts.journal import Journal
-from everwrite.server.requests.conflicts.lost_writes import LostWrites
-from tests.server.commands.handlers.test_windowed import run_weakly
+from everwrite.server.services.conflicts.journal import Journal
+from everwrite.server.services.conflicts.lost_writes import LostWrites
+from tests.server.commands.handlers.internal.test_windowed import run_weakly
 from tests.support.stores import join_state, open_store, send_changes
 
 

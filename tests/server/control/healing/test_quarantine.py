@@ -72,7 +72,7 @@ def test_retained_log_gives_way_to_the_new_store(tmp_path, monkeypatch, is_manif
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=logged - size("wal/*.log")))
     aside = Quarantine(tmp_path)
     assert "no space" in aside.obstacle()
-    monkeypatch.setattr("everwrite.replica.log_retention.LOG_KEEP_BYTES_MIN", 10_000)
+    monkeypatch.setattr("everwrite.replica.log.log_retention.LOG_KEEP_BYTES_MIN", 10_000)
     assert not aside.obstacle()
     aside.set_aside()
     assert 0 <= logged - size("damaged/wal/*.log") - 2 * size("damaged/tables/*") < 10_000

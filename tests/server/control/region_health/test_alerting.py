@@ -16,7 +16,7 @@ from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.alerting import Notice, Telling
 from everwrite.server.control.region_health.health import Finding, Health, Report
 from tests.support import free_port
-from tests.support.health_agents import FakeEvidence, agent
+from tests.support.doubles.health_agents import FakeEvidence, agent
 
 
 class Told(Alerts):

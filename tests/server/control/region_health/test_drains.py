@@ -18,13 +18,13 @@ from everwrite.server.control.region_health import drains as drains_module
 from everwrite.server.control.region_health.drains import SILENCE_SECONDS, Drains
 from everwrite.server.requests.quorum import counter_rights as rights_module
 from everwrite.server.requests.quorum.counter_rights import Rights
-from everwrite.server.requests.quorum.rpc import Outcome, Server
+from everwrite.server.requests.rpc.rpc import Outcome, Server
 from everwrite.server.tools.cmdline import cli
 from everwrite.server.tools.cmdline import region as region_command
-from tests.server.services.web.test_ring_routes import call
-from tests.support.fake_node import FakeNode
-from tests.support.homes import HomeParts
-from tests.support.node_calls import answer_with
+from tests.server.services.web.routes.test_ring_routes import call
+from tests.support.doubles.fake_node import FakeNode
+from tests.support.doubles.homes import HomeParts
+from tests.support.doubles.node_calls import answer_with
 from tests.support.stores import exchange, open_store
 
 PLACES = [("ap", "ap-0"), ("ap", "ap-1"), ("ap", "ap-2"), ("eu", "eu-0"), ("us", "us-0")]

@@ -22,9 +22,9 @@ from everwrite.server.control.region_health.health_agent import DiskProbe
 from everwrite.server.control.region_health.health_signals import LocalEvidence
 from everwrite.server.control.region_health.listeners import Listeners, Question
 from everwrite.server.control.traffic.health import UNHEARD, Hearing
-from tests.simulation.health_world import Cluster, storm
+from tests.simulation.scenarios.health_world import Cluster, storm
 from tests.support import eventually_async
-from tests.support.health_agents import FakeEvidence, agent
+from tests.support.doubles.health_agents import FakeEvidence, agent
 from tests.support.sampling import seed_range
 
 DOWN_SECONDS = 3.0

@@ -22,8 +22,8 @@ from everwrite.server.control.region_health.rpo import Missed
 from everwrite.server.tools.cmdline import health as health_command
 from tests.server.control.region_health.test_alerting import Ledger, Told
 from tests.server.services.web.test_app import call
-from tests.support.fake_node import FakeNode
-from tests.support.health_agents import FakeEvidence, agent
+from tests.support.doubles.fake_node import FakeNode
+from tests.support.doubles.health_agents import FakeEvidence, agent
 from tests.support.stores import exchange, open_store
 
 REGIONS = ("ap", "eu", "us")

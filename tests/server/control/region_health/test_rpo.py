@@ -15,9 +15,9 @@ from everwrite.api.database import Database
 from everwrite.crdt.batch import CHANGES, encode_batch
 from everwrite.server.control.region_health.rpo import KEYS_MAX, NOTICE_SECONDS, WORD_SECONDS, Account, Missed, Phase
 from everwrite.server.control.region_health.rpo_agent import MissedAgent
-from everwrite.server.replication.protocol.messages import Batch
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import announce_origin
+from everwrite.server.replication.protocol.wire.messages import Batch
 from tests.support.stores import open_store
 
 ENDED_MS = 1_700_000_000_000

@@ -14,15 +14,15 @@ import trio.testing
 from everwrite.errors import EverwriteError, ServerError
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.control.rings.convergence import Convergence
-from everwrite.server.replication.protocol.request_kinds import PROVE
 from everwrite.server.replication.protocol.residency import Residency
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.replication.protocol.wire.request_kinds import PROVE
+from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.server.tools.cmdline import cli
-from tests.server.replication.replicator.test_reconciliations import add_states, equal, pair
-from tests.server.replication.replicator.test_repairs import RARELY
-from tests.server.services.web.test_ring_routes import call
-from tests.support.fake_node import FakeNode
-from tests.support.node_calls import answer_with
+from tests.server.replication.replicator.repair.test_reconciliations import add_states, equal, pair
+from tests.server.replication.replicator.repair.test_repairs import RARELY
+from tests.server.services.web.routes.test_ring_routes import call
+from tests.support.doubles.fake_node import FakeNode
+from tests.support.doubles.node_calls import answer_with
 from tests.support.stores import open_store
 
 PARTITIONS = 16

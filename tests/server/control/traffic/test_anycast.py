@@ -23,9 +23,9 @@ from everwrite.server.control.traffic import anycast, polling
 from everwrite.server.control.traffic.anycast import Anycast, Dialogue, Level, Route, Told, told_of
 from everwrite.server.control.traffic.anycast import Path as AsPath
 from everwrite.server.control.traffic.polling import ask
-from everwrite.server.tools.cmdline import exabgp
-from everwrite.server.tools.cmdline.anycast import _ask as ask_again
-from everwrite.server.tools.cmdline.haproxy import Server
+from everwrite.server.tools.cmdline.traffic import exabgp
+from everwrite.server.tools.cmdline.traffic.anycast import _ask as ask_again
+from everwrite.server.tools.cmdline.traffic.haproxy import Server
 from tests.cluster.processes import EVERWRITE, HOST, Node, environment, program
 from tests.server.tools.cmdline.test_cli import Command
 

@@ -4,8 +4,8 @@ import pytest
 
 from everwrite.server.replication.leadership.ledger import Ledger
 from everwrite.server.replication.leadership.outcomes import Doubt, Recorded, Verdict, is_sealed, judge
-from everwrite.server.replication.protocol.messages import Seal
 from everwrite.server.replication.protocol.reply_log import ReplyLog
+from everwrite.server.replication.protocol.wire.messages import Seal
 from tests.support.stores import open_store
 
 OLD, NEW, REQUEST = 1, 2, 77

@@ -4,7 +4,7 @@ from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, ini
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.tails import minority_tails, readers
 from everwrite.server.replication.leadership.takeover import Report, Takeover
-from everwrite.server.replication.protocol.messages import Seal
+from everwrite.server.replication.protocol.wire.messages import Seal
 
 NODES = dict(enumerate("xyhpq", 1))
 SETS = ReplicaSets(initial_ring("region", [RingNode(name) for name in NODES.values()], PARTITIONS_MIN, 5))

@@ -6,8 +6,8 @@ import pytest
 
 from everwrite.replica.store import clock_of
 from everwrite.server.replication.protocol.clock_watch import EVIDENCE_MS, ClockWatch
-from everwrite.server.replication.protocol.messages import Goodbye, Heartbeat, Hello
 from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.wire.messages import Goodbye, Heartbeat, Hello
 from tests.support.stores import open_store
 
 NOW_MS = 1_700_000_000_000

@@ -7,12 +7,12 @@ from everwrite.errors import FormatError, ReadOnlyError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.ring import PARTITIONS, RingNode, initial_ring
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE, Release, software_version
-from everwrite.server.replication.protocol.codec import encode_frame
 from everwrite.server.replication.protocol.effects import Close
-from everwrite.server.replication.protocol.membership import RingSetup
-from everwrite.server.replication.protocol.messages import Basis, Hello, Version
 from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES, OLDEST_VERSION, load_version, save_version
+from everwrite.server.replication.protocol.wire.codec import encode_frame
+from everwrite.server.replication.protocol.wire.messages import Basis, Hello, Version
 from tests.support.replication import Network, RingMemory
 
 CHAIN = {"us": ["eu"], "eu": ["us", "ap"], "ap": ["eu"]}

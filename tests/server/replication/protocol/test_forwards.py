@@ -8,9 +8,9 @@ import pytest
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.replication.protocol.forwards import PIECE_BYTES
-from everwrite.server.replication.protocol.messages import Forward
-from everwrite.server.replication.protocol.request_flags import BLOCKING
-from everwrite.server.replication.protocol.request_kinds import CONFIG, HEALTH, KINDS, REGION
+from everwrite.server.replication.protocol.wire.messages import Forward
+from everwrite.server.replication.protocol.wire.request_flags import BLOCKING
+from everwrite.server.replication.protocol.wire.request_kinds import CONFIG, HEALTH, KINDS, REGION
 from tests.support.compiled import patch_compiled
 from tests.support.replication import Network, Node
 

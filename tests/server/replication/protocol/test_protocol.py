@@ -11,16 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everwrite.errors import LocalProtocolError, PeerError
-from everwrite.server.replication.protocol import codec
-from everwrite.server.replication.protocol.messages import (
-    PROTOCOL_VERSION,
-    Ack,
-    Batch,
-    Goodbye,
-    Heartbeat,
-    Hello,
-    Message,
-)
 from everwrite.server.replication.protocol.protocol import (
     TRANSITIONS,
     Event,
@@ -32,6 +22,16 @@ from everwrite.server.replication.protocol.protocol import (
     event_name,
 )
 from everwrite.server.replication.protocol.session import Session
+from everwrite.server.replication.protocol.wire import codec
+from everwrite.server.replication.protocol.wire.messages import (
+    PROTOCOL_VERSION,
+    Ack,
+    Batch,
+    Goodbye,
+    Heartbeat,
+    Hello,
+    Message,
+)
 
 OWN = Identity("test", "us", "us-0")
 PEER = Identity("test", "eu", "eu-0")

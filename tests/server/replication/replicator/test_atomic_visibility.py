@@ -14,13 +14,13 @@ import everwrite
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.common.placement.topology import View
-from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.replicator.backfills import CARRY_SECONDS, Backfills
-from everwrite.server.replication.replicator.log_order import LogOrder
 from everwrite.server.replication.replicator.partial_copies import GRACE_SECONDS
 from everwrite.server.replication.replicator.state_gate import StateGate
-from tests.simulation.transactions import run_pipeline
+from everwrite.server.replication.replicator.topology.backfills import CARRY_SECONDS, Backfills
+from everwrite.server.replication.replicator.topology.log_order import LogOrder
+from tests.simulation.scenarios.transactions import run_pipeline
 from tests.support.compiled import patch_compiled
 from tests.support.replication import Network, Node, RingMemory, errors
 from tests.support.sampling import seeds
@@ -255,7 +255,7 @@ def fill_between_accounts(node: BankNode, rounds: int = 1) -> None:
 
 @pytest.fixture
 def small_resync_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    patch_compiled(monkeypatch, "everwrite.replica.resync.RESYNC_BATCH_BYTES", 20_000)
+    patch_compiled(monkeypatch, "everwrite.replica.sending.resync.RESYNC_BATCH_BYTES", 20_000)
 
 
 @pytest.mark.usefixtures("small_resync_batches")

@@ -10,11 +10,11 @@ from random import Random
 
 import pytest
 
-from tests.simulation.disks import Disk, EngineDisk
-from tests.simulation.engine_store import EngineStore
-from tests.simulation.node import Node
-from tests.simulation.quorum import QuorumScenario, RegionNode
-from tests.simulation.scenario import Plan
+from tests.simulation.harness.disks import Disk, EngineDisk
+from tests.simulation.harness.engine_store import EngineStore
+from tests.simulation.harness.node import Node
+from tests.simulation.harness.scenario import Plan
+from tests.simulation.scenarios.quorum import QuorumScenario, RegionNode
 from tests.support.sampling import seed_range
 
 

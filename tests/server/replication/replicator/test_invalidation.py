@@ -8,13 +8,13 @@ import everwrite
 from everwrite import Database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.ring import RingNode, initial_ring
-from everwrite.server.replication.protocol import codec
 from everwrite.server.replication.protocol.effects import CachesChanged, Effect, KeysChanged
-from everwrite.server.replication.protocol.membership import RingSetup
-from everwrite.server.replication.protocol.messages import Changed, Message, Watch
+from everwrite.server.replication.protocol.ring.membership import RingSetup
+from everwrite.server.replication.protocol.wire import codec
+from everwrite.server.replication.protocol.wire.messages import Changed, Message, Watch
 from everwrite.server.replication.replicator.invalidation import FRAMES_MAX, FRAMES_TAKEN, KEYS_MAX
 from everwrite.server.requests.routing.hot_cache import hash_of_key
-from tests.support.fake_store import EPOCH_MS
+from tests.support.doubles.fake_store import EPOCH_MS
 from tests.support.replication import Network, Node, errors
 
 PARTITIONS = 16

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from everwrite.server.replication.protocol.sender import LOG_BYTES_AT_ONCE
-from tests.support.fake_store import FakeStream
+from tests.support.doubles.fake_store import FakeStream
 from tests.support.replication import connected, converged, errors, three_regions, two_regions
 
 

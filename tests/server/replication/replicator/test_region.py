@@ -8,11 +8,11 @@ import pytest
 
 from everwrite.errors import ReadOnlyError
 from everwrite.server.common.placement.ring import quorum_of
-from everwrite.server.replication.protocol.membership import Membership
-from everwrite.server.replication.protocol.messages import Ask, Batch, Heartbeat
+from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire.messages import Ask, Batch, Heartbeat
 from everwrite.server.replication.replicator.region import Completeness
-from tests.support.fake_store import EPOCH_MS, FakeStore
+from tests.support.doubles.fake_store import EPOCH_MS, FakeStore
 from tests.support.replication import Network, Node, errors, messages, one_region, two_regions
 
 SETTINGS = ReplicationSettings()

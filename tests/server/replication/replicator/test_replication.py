@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from everwrite.errors import StorageError
-from everwrite.server.replication.protocol import codec
-from everwrite.server.replication.protocol.messages import Ack, Batch, Hello, Message, Resync, ResyncEnd
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.system_entries import ReportEntry
+from everwrite.server.replication.protocol.wire import codec
+from everwrite.server.replication.protocol.wire.messages import Ack, Batch, Hello, Message, Resync, ResyncEnd
 from tests.support.replication import (
     Network,
     connected,

@@ -7,8 +7,11 @@ import pytest
 
 from everwrite.errors import ReadOnlyError
 from everwrite.server.common.settings.version import RELEASE
-from everwrite.server.replication.protocol import codec
-from everwrite.server.replication.protocol.messages import (
+from everwrite.server.replication.protocol.peer import Peer, PeerAddress, PeerTable
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.protocol.wire import codec
+from everwrite.server.replication.protocol.wire.messages import (
     Ack,
     Basis,
     Batch,
@@ -22,10 +25,7 @@ from everwrite.server.replication.protocol.messages import (
     ResyncEnd,
     Version,
 )
-from everwrite.server.replication.protocol.peer import Peer, PeerAddress, PeerTable
-from everwrite.server.replication.protocol.protocol import Identity
-from everwrite.server.replication.protocol.settings import ReplicationSettings
-from tests.support.fake_store import EPOCH_MS
+from tests.support.doubles.fake_store import EPOCH_MS
 from tests.support.replication import Network, Node, connected, errors, messages, one_region, two_regions
 
 CURRENT = {"release": RELEASE, "version": Version(RELEASE, Basis.ESTABLISHED)}

@@ -11,14 +11,14 @@ import pytest
 import everwrite
 from everwrite.errors import StorageError
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.replica.resync_cursor import ResyncCursor
+from everwrite.replica.sending.resync_cursor import ResyncCursor
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import RingNode, initial_ring
-from everwrite.server.replication.protocol.large_answers import WINDOW_PARTS
-from everwrite.server.replication.protocol.membership import RingSetup
-from everwrite.server.replication.protocol.saved_resyncs import SUSPENDED_SECONDS_MAX
+from everwrite.server.replication.protocol.catchup.large_answers import WINDOW_PARTS
+from everwrite.server.replication.protocol.catchup.saved_resyncs import SUSPENDED_SECONDS_MAX
+from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.replicator.backfills import Backfills
+from everwrite.server.replication.replicator.topology.backfills import Backfills
 from tests.support.bootstrap import FillingNetwork, StoreNode
 from tests.support.compiled import patch_compiled
 from tests.support.replication import Network, errors
@@ -80,8 +80,8 @@ def is_level(sender: StoreNode, receiver: StoreNode) -> bool:
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
-    patch_compiled(monkeypatch, "everwrite.replica.resync.RESYNC_BATCH_BYTES", 20_000)
-    monkeypatch.setattr("everwrite.replica.resync_cursor.MARK_BATCHES", 16)
+    patch_compiled(monkeypatch, "everwrite.replica.sending.resync.RESYNC_BATCH_BYTES", 20_000)
+    monkeypatch.setattr("everwrite.replica.sending.resync_cursor.MARK_BATCHES", 16)
     use_small_parts(monkeypatch, PART_BYTES)
 
 
@@ -250,7 +250,7 @@ def test_a_sender_that_restarts_within_a_large_key_repeats_it_only_if_it_has_cha
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(200, 2))
 def test_a_resync_skips_no_key_whichever_side_restarts(seed, monkeypatch):
-    monkeypatch.setattr("everwrite.replica.resync_cursor.MARK_BATCHES", 3)
+    monkeypatch.setattr("everwrite.replica.sending.resync_cursor.MARK_BATCHES", 3)
     (network, [us, eu]), rng = regions("us", "eu"), random.Random(seed)
     fall_behind(network, us, eu)
     write_large(us, b"0100 large")

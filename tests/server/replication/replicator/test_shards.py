@@ -10,14 +10,14 @@ import pytest
 
 from everwrite.crdt.digest import partition_of
 from everwrite.server.common.placement.ring import Assignment, Phase, Ring, RingNode, bitmap_of, initial_ring
-from everwrite.server.replication.protocol import codec
 from everwrite.server.replication.protocol.effects import SendFrame
-from everwrite.server.replication.protocol.membership import RingSetup
-from everwrite.server.replication.protocol.messages import Batch, Want
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from tests.support.fake_store import Envelope
+from everwrite.server.replication.protocol.wire import codec
+from everwrite.server.replication.protocol.wire.messages import Batch, Want
+from tests.support.doubles.fake_store import Envelope
 from tests.support.replication import Network, Node, errors, messages, one_region, three_regions
 
 PARTITIONS = 16

@@ -9,9 +9,9 @@ import pytest
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.replica.exchange import join_in_steps
+from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
-from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.state_recording import TURN_SECONDS, StateRecording
 from tests.support.compiled import patch_compiled
@@ -27,7 +27,7 @@ KEYS = 400
 @pytest.fixture(autouse=True)
 def small(monkeypatch):
     use_small_parts(monkeypatch, 500)
-    patch_compiled(monkeypatch, "everwrite.replica.resync.RESYNC_BATCH_BYTES", 500)
+    patch_compiled(monkeypatch, "everwrite.replica.sending.resync.RESYNC_BATCH_BYTES", 500)
 
 
 class StoreNode(Node):

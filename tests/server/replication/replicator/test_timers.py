@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from everwrite.server.replication.protocol.messages import Heartbeat
+from everwrite.server.replication.protocol.wire.messages import Heartbeat
 from everwrite.server.replication.replicator.timers import IDLE_AFTER_SECONDS
 from tests.support.replication import Node, messages, one_region
 

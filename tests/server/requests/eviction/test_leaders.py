@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from tests.server.requests.eviction.conftest import KEY_BYTES, advance, fill, limit, names, settled_size
 from tests.support import eventually
-from tests.support.leased import ALL, PARTITIONS, Leased
+from tests.support.doubles.leased import ALL, PARTITIONS, Leased
 from tests.support.regions import Region
 
 

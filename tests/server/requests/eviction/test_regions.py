@@ -10,10 +10,10 @@ import pytest
 
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.scope_settings import key_map_of
-from everwrite.server.requests.eviction.trimming import SILENCE_SECONDS, Trimming
+from everwrite.server.control.eviction.trimming import SILENCE_SECONDS, Trimming
 from tests.server.requests.eviction.conftest import KEY_BYTES, advance, fill, info, limit, names, settled_size, used
 from tests.support import eventually
-from tests.support.leveled import Leveled
+from tests.support.doubles.leveled import Leveled
 from tests.support.regions import Region, regions
 from tests.support.stores import exchange
 

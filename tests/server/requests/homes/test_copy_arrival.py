@@ -25,12 +25,12 @@ from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import announce_origin
 from everwrite.server.replication.protocol.system_entries import FilledEntry, filled_name
 from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.replication.replicator.fill_horizon import FillHorizon
+from everwrite.server.replication.replicator.repair.fill_horizon import FillHorizon
 from everwrite.server.requests.homes.generations import Generations
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.rpc.rpc import Outcome
 from tests.support.stores import exchange, open_store
 
 DATA_NODES = ("n1", "n2")

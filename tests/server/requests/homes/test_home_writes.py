@@ -15,8 +15,8 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.forwarding import HomeForwarder
 from everwrite.server.requests.homes.moves import Move
-from tests.support.homes import HomeParts
-from tests.support.quorum_peers import World, WorldNode, run_in_virtual_time
+from tests.support.doubles.homes import HomeParts
+from tests.support.doubles.quorum_peers import World, WorldNode, run_in_virtual_time
 
 KEY = b"orders:1"
 FAR = 0xABCD0001

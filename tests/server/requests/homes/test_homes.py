@@ -15,9 +15,9 @@ from everwrite.server.requests.homes.home_table import ARRIVING, HERE, HomeTable
 from everwrite.server.requests.homes.moves import Move
 from everwrite.server.tools.cmdline import cli
 from tests.server.requests.homes import world as homes_world
-from tests.server.services.web.test_ring_routes import call
-from tests.support.fake_node import FakeNode
-from tests.support.node_calls import answer_with
+from tests.server.services.web.routes.test_ring_routes import call
+from tests.support.doubles.fake_node import FakeNode
+from tests.support.doubles.node_calls import answer_with
 from tests.support.stores import open_store
 
 FAR = 0xABCD0001

@@ -10,7 +10,7 @@ from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import check
 from everwrite.server.requests.homes.database_homes import move_databases
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.rpc.rpc import Outcome
 from tests.server.requests.homes.world import KEY, World, play
 
 

@@ -11,7 +11,7 @@ from everwrite.errors import WriteTimeout
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.rpc.rpc import Outcome
 from tests.support.stores import open_store
 
 

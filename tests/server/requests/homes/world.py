@@ -16,8 +16,8 @@ from everwrite.server.requests.homes.broadcast import Broadcast
 from everwrite.server.requests.homes.lease_agent import LeaseAgent
 from everwrite.server.requests.homes.move_sync import MoveSync
 from everwrite.server.requests.homes.mover import Mover
-from everwrite.server.requests.quorum.rpc import Outcome, Server
-from tests.support.homes import HomeParts
+from everwrite.server.requests.rpc.rpc import Outcome, Server
+from tests.support.doubles.homes import HomeParts
 from tests.support.stores import exchange, open_store
 
 KEY = b"jobs:1"

@@ -10,8 +10,8 @@ import pytest
 from everwrite.server.requests.pubsub.pushes import OutputLimit
 from tests.support import eventually
 from tests.support.differential import Both, decode
-from tests.support.leased import BITS, PARTITIONS, Leased
-from tests.support.leveled import HELD, silent
+from tests.support.doubles.leased import BITS, PARTITIONS, Leased
+from tests.support.doubles.leveled import HELD, silent
 from tests.support.serving import Peer, request, served, ticking
 
 

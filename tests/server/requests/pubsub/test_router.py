@@ -6,7 +6,7 @@ import pytest
 
 from everwrite.crdt.key_filter import KeyFilter
 from everwrite.server.replication.protocol.effects import Effect, PubSubReceived
-from everwrite.server.replication.protocol.messages import Published, RouteCounts, Subscriptions, WatchRoutes
+from everwrite.server.replication.protocol.wire.messages import Published, RouteCounts, Subscriptions, WatchRoutes
 from everwrite.server.requests.pubsub import router as routing
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.topics import (

@@ -7,13 +7,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from everwrite.replica.shredding import drop_keys
+from everwrite.replica.space.shredding import drop_keys
 from everwrite.server.replication.protocol.effects import LeadersChanged, PubSubReceived
 from everwrite.server.requests.pubsub.topics import TRACKING
 from tests.support import eventually
 from tests.support.differential import Both, decode
-from tests.support.leased import Leased
-from tests.support.leveled import silent
+from tests.support.doubles.leased import Leased
+from tests.support.doubles.leveled import silent
 from tests.support.serving import Peer, request, served, ticking
 
 

@@ -13,16 +13,16 @@ import trio.testing
 
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import ReadTimeout, Recovering, Unavailable
-from everwrite.replica.read_repair import keys_in
+from everwrite.replica.repair.read_repair import keys_in
 from everwrite.server.common.placement.ring import NODES_MAX, Assignment, Phase, Ring, RingNode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.effects import Answered, RegionChanged, RingChanged
 from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.local_quorum import LocalReplicas
-from everwrite.server.requests.quorum.node_choice import NodeChoice
 from everwrite.server.requests.quorum.quorum_answers import QuorumAnswers
-from everwrite.server.requests.quorum.remote import Remote, request_of
 from everwrite.server.requests.routing.hot_cache import HotCache
+from everwrite.server.requests.rpc.node_choice import NodeChoice
+from everwrite.server.requests.rpc.remote import Remote, request_of
 from tests.support.serving import Serving, ticking
 
 HELD = (1 << 64) - 1

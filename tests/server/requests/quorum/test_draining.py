@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from everwrite.errors import Unavailable
-from everwrite.server.replication.protocol.request_kinds import COMMANDS, SESSION
-from everwrite.server.requests.quorum.remote import request_of
+from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS, SESSION
+from everwrite.server.requests.rpc.remote import request_of
 from tests.support.serving import serving
 
 

@@ -10,7 +10,7 @@ from everwrite.errors import TooLargeError, WriteTimeout
 from everwrite.server.requests.deferred import stages
 from everwrite.server.requests.quorum import global_quorum
 from tests.simulation.history_soak import check
-from tests.support.quorum_peers import World
+from tests.support.doubles.quorum_peers import World
 from tests.support.sampling import seed_range, sized
 
 

@@ -10,15 +10,15 @@ import trio
 
 from everwrite.api.database import Database
 from everwrite.errors import StorageError, WriteTimeout
-from everwrite.replica.read_repair import question_about
+from everwrite.replica.repair.read_repair import question_about
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_kinds import HOLD
+from everwrite.server.replication.protocol.wire.request_kinds import HOLD
 from everwrite.server.requests.quorum import global_quorum
 from everwrite.server.requests.quorum.read_tracker import Shown
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.rpc.rpc import Outcome
 from tests.server.requests.quorum.test_overtaken import three_nodes
-from tests.support.quorum_peers import World, WorldNode, run_in_virtual_time
+from tests.support.doubles.quorum_peers import World, WorldNode, run_in_virtual_time
 from tests.support.stores import open_store
 
 ONE_WAY_SECONDS = 0.04

@@ -6,12 +6,12 @@ import msgspec
 import pytest
 import trio
 
-from everwrite.replica.read_repair import question_about
-from everwrite.server.commands.handlers.windowed import newest_register
+from everwrite.replica.repair.read_repair import question_about
+from everwrite.server.commands.handlers.internal.windowed import newest_register
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.quorum import read_tracker
 from everwrite.server.requests.quorum.read_tracker import Shown
-from tests.support.quorum_peers import World, WorldNode, run_in_virtual_time
+from tests.support.doubles.quorum_peers import World, WorldNode, run_in_virtual_time
 
 # A question of somebody who knows nothing of it.
 ABOUT_K = question_about(b"k", {})

@@ -16,14 +16,14 @@ from hypothesis import strategies as st
 
 from everwrite.errors import CorruptionError, ReadTimeout, WriteTimeout
 from everwrite.replica.store import take_timestamp
-from everwrite.server.commands.handlers.windowed import newest_write, run_windowed
+from everwrite.server.commands.handlers.internal.windowed import newest_write, run_windowed
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.deferred.messages import Command
 from everwrite.server.requests.quorum import reservations, serial, serial_rounds
 from everwrite.server.requests.quorum.reservations import RESERVATIONS_MAX, Reservations, Window, Written
 from tests.reference.serial_history import Call, explained, run
 from tests.simulation.history_soak import check
-from tests.support.quorum_peers import World, run_in_virtual_time, value_of
+from tests.support.doubles.quorum_peers import World, run_in_virtual_time, value_of
 from tests.support.sampling import seed_range, sized
 from tests.support.serving import serving
 from tests.support.stores import open_store

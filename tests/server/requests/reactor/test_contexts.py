@@ -9,11 +9,11 @@ import pytest
 
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.crdt.tokens import decode_token, encode_token
-from everwrite.replica.read_repair import seen_by_writers
+from everwrite.replica.repair.read_repair import seen_by_writers
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_flags import CONTEXT
-from tests.support.leased import Leased
-from tests.support.leveled import silent
+from everwrite.server.replication.protocol.wire.request_flags import CONTEXT
+from tests.support.doubles.leased import Leased
+from tests.support.doubles.leveled import silent
 from tests.support.serving import Peer, request, ticking
 
 

@@ -9,10 +9,10 @@ import pytest
 
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_flags import CONTEXT
+from everwrite.server.replication.protocol.wire.request_flags import CONTEXT
 from tests.support.differential import Error
-from tests.support.leased import ALL, BITS, Leased
-from tests.support.leveled import silent
+from tests.support.doubles.leased import ALL, BITS, Leased
+from tests.support.doubles.leveled import silent
 from tests.support.regions import Region, regions
 from tests.support.serving import Peer, request, ticking
 

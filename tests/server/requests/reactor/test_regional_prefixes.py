@@ -13,10 +13,10 @@ from everwrite.feed.reader import FeedReader
 from everwrite.server.common.settings.global_settings import changed, check, parse_pairs
 from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.common.settings.scope_settings import key_map_of
-from everwrite.server.replication.protocol.request_flags import CONTEXT
+from everwrite.server.replication.protocol.wire.request_flags import CONTEXT
 from tests.support import eventually
 from tests.support.differential import decode
-from tests.support.leased import Leased
+from tests.support.doubles.leased import Leased
 from tests.support.regions import regions
 from tests.support.serving import request, ticking
 from tests.support.stores import exchange

@@ -5,12 +5,12 @@ import time
 import pytest
 
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.messages import Forward
-from everwrite.server.replication.protocol.request_flags import RELAY
-from everwrite.server.replication.protocol.request_kinds import COMMANDS
-from everwrite.server.requests.quorum.command_links import CommandLinks
+from everwrite.server.replication.protocol.wire.messages import Forward
+from everwrite.server.replication.protocol.wire.request_flags import RELAY
+from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS
+from everwrite.server.requests.rpc.command_links import CommandLinks
 from tests.support import eventually
-from tests.support.leased import Leased
+from tests.support.doubles.leased import Leased
 from tests.support.serving import request, ticking
 
 EXPIRED = b"-UNAVAILABLE no node started this write"

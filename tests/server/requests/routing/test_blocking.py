@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from everwrite.crdt.tokens import encode_token
-from everwrite.server.replication.protocol.request_flags import BLOCKING
+from everwrite.server.replication.protocol.wire.request_flags import BLOCKING
 from tests.support.compiled import patch_compiled
-from tests.support.leased import ALL, BITS, PARTITIONS
-from tests.support.leveled import silent
+from tests.support.doubles.leased import ALL, BITS, PARTITIONS
+from tests.support.doubles.leveled import silent
+from tests.support.doubles.wired import Wired, wired
 from tests.support.serving import request
-from tests.support.wired import Wired, wired
 
 
 @pytest.fixture

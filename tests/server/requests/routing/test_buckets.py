@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from everwrite.crdt.buckets import Buckets
 from everwrite.server.common.settings.consistency import Level
-from tests.support.leveled import HELD, Leveled, silent
+from tests.support.doubles.leveled import HELD, Leveled, silent
 from tests.support.serving import request, ticking
 
 LEVELS = {b"one:": Level.ONE, b"all:": Level.ALL, b"all:but:": Level.LOCAL_QUORUM, b"all:but:one:": Level.ONE}

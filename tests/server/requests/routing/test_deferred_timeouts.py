@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.request_flags import RELAY
-from everwrite.server.replication.replicator.watchdog import Watchdog
-from tests.support.leased import BITS, PARTITIONS, Leased
-from tests.support.leveled import silent
+from everwrite.server.replication.protocol.wire.request_flags import RELAY
+from everwrite.server.replication.replicator.network.watchdog import Watchdog
+from tests.support.doubles.leased import BITS, PARTITIONS, Leased
+from tests.support.doubles.leveled import silent
 from tests.support.serving import Peer, request, ticking
 
 TIMEOUT_SECONDS = 0.02

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.replica.read_repair import question
+from everwrite.replica.repair.read_repair import question
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.connections.connection import get_monotonic_ns, set_monotonic_ns
 from tests.support import eventually
-from tests.support.leveled import HELD, Leveled, silent
+from tests.support.doubles.leveled import HELD, Leveled, silent
 from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, ticking
 

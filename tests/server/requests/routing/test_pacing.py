@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.replication.protocol.messages import Forward
-from everwrite.server.replication.protocol.request_flags import (
+from everwrite.server.replication.protocol.wire.messages import Forward
+from everwrite.server.replication.protocol.wire.request_flags import (
     BLOCKING,
     BOUNDED,
     CONGESTED,
@@ -17,9 +17,9 @@ from everwrite.server.replication.protocol.request_flags import (
     REPLIES_FULL,
     REPLY_WITHHELD,
 )
-from everwrite.server.replication.protocol.request_kinds import COMMANDS
-from everwrite.server.requests.quorum.command_links import BatchSender, CommandLinks
+from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS
 from everwrite.server.requests.reactor.pipelined import split_replies
+from everwrite.server.requests.rpc.command_links import BatchSender, CommandLinks
 from tests.server.requests.routing.test_forwarding import MIB, PARTITIONS, Node
 from tests.support.serving import request, ticking
 

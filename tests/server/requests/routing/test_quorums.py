@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.crdt.digest import partition_of
-from everwrite.replica.read_repair import question
+from everwrite.replica.repair.read_repair import question
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.routing.quorums import Quorums
-from tests.support.leveled import HELD, Leveled, silent
+from tests.support.doubles.leveled import HELD, Leveled, silent
 from tests.support.sampling import examples
 from tests.support.serving import Serving, request, ticking
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from everwrite.replica.ordered_writes import OrderedWrites
-from everwrite.server.replication.protocol.request_flags import RECORD_READS, WOULD_DEFER
+from everwrite.replica.log.ordered_writes import OrderedWrites
+from everwrite.server.replication.protocol.wire.request_flags import RECORD_READS, WOULD_DEFER
 from everwrite.server.requests.homes.home_table import ARRIVING
-from tests.support.leased import BITS, PARTITIONS, Leased
-from tests.support.leveled import HELD, silent
+from tests.support.doubles.leased import BITS, PARTITIONS, Leased
+from tests.support.doubles.leveled import HELD, silent
 from tests.support.serving import request, ticking
 
 PIPELINE = request("GET", "n") + request("INCR", "n") + request("INCRBY", "n", "2")

@@ -10,10 +10,10 @@ import pytest
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.tokens import encode_token
 from everwrite.server.commands.auth.rules import User, apply_rules
-from tests.support.leased import BITS, PARTITIONS
-from tests.support.leveled import silent
+from tests.support.doubles.leased import BITS, PARTITIONS
+from tests.support.doubles.leveled import silent
+from tests.support.doubles.wired import Wired, wired
 from tests.support.serving import request
-from tests.support.wired import Wired, wired
 
 QUEUED = b"QUEUED"
 DEFAULT_USER = apply_rules(User(b""), [b"on", b"nopass", b"~*", b"&*", b"+@all"])

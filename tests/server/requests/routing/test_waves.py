@@ -9,8 +9,8 @@ from everwrite.crdt.digest import partition_of
 from everwrite.crdt.tokens import encode_token
 from everwrite.server.requests.routing.waves import Waves
 from tests.support import eventually
-from tests.support.leased import BITS, PARTITIONS, Leased
-from tests.support.leveled import HELD, silent
+from tests.support.doubles.leased import BITS, PARTITIONS, Leased
+from tests.support.doubles.leveled import HELD, silent
 from tests.support.serving import request, ticking
 
 MS = 1_000_000

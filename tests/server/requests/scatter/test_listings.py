@@ -12,12 +12,12 @@ import trio.testing
 
 from everwrite.errors import ProtocolError
 from everwrite.server.replication.protocol.effects import LeadersChanged
-from everwrite.server.replication.replicator.watchdog import Watchdog
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.replication.replicator.network.watchdog import Watchdog
+from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.server.requests.scatter.fresh_listings import CATCH_UP_SECONDS, NO_LEADER, FreshListings
 from everwrite.server.requests.scatter.listings import Listings
-from tests.support.leased import ALL, PARTITIONS, Leased
-from tests.support.leveled import silent
+from tests.support.doubles.leased import ALL, PARTITIONS, Leased
+from tests.support.doubles.leveled import silent
 from tests.support.serving import request, ticking
 
 

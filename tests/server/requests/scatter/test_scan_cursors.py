@@ -6,7 +6,7 @@ import pytest
 
 from everwrite.errors import ProtocolError
 from everwrite.server.commands.resp.cursors import CursorTable
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.server.requests.scatter.scan_cursors import Scan, ScanCursors
 
 SCAN = Scan((("a", b"\x0f\x00"), ("b", b"\xf0\xff")), b"77")

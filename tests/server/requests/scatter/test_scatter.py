@@ -12,12 +12,12 @@ import trio
 
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
-from everwrite.server.replication.protocol.request_kinds import COMMANDS, WAIT
+from everwrite.server.replication.protocol.wire.request_kinds import COMMANDS, WAIT
 from everwrite.server.requests.connections.client import Client
 from everwrite.server.requests.quorum.coordinator import Coordination
-from everwrite.server.requests.quorum.remote import Remote
-from everwrite.server.requests.quorum.rpc import Outcome
 from everwrite.server.requests.reactor.frontend import Frontend
+from everwrite.server.requests.rpc.remote import Remote
+from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.server.requests.scatter.scan_cursors import ScanCursors
 from everwrite.server.requests.scatter.scatter import ATTEMPTS_MAX, Scatter
 

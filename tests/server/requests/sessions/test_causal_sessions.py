@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from everwrite.crdt.tokens import decode_token, encode_token
-from everwrite.replica.read_repair import write_after
-from everwrite.server.replication.protocol.expulsions import expel
+from everwrite.replica.repair.read_repair import write_after
+from everwrite.server.replication.protocol.identity.expulsions import expel
 from tests.support.serving import Peer, Serving, served
 
 ELSEWHERE = 0xABCD0001

@@ -17,10 +17,10 @@ from everwrite.api.database import Database
 from everwrite.errors import Behind
 from everwrite.server.replication.protocol.peer import PeerTable
 from everwrite.server.replication.protocol.protocol import Identity
-from everwrite.server.replication.protocol.request_kinds import FETCH
+from everwrite.server.replication.protocol.wire.request_kinds import FETCH
 from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.requests.quorum.region_calls import StatesReply
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.rpc.region_calls import StatesReply
+from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.requests.sessions.fetches import Fetches
 from tests.support.stores import open_store

@@ -15,9 +15,9 @@ from everwrite.api.database import Database
 from everwrite.errors import Stale, Unavailable
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import announce_origin
-from everwrite.server.replication.protocol.request_kinds import POSITIONS
+from everwrite.server.replication.protocol.wire.request_kinds import POSITIONS
 from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.server.requests.sessions.watermarks import Watermarks
 from tests.support.stores import open_store
 

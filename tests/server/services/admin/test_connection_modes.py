@@ -15,8 +15,8 @@ from everwrite.server.commands.resp.arguments import LATER
 from everwrite.server.common.process.ports import listen_unix
 from tests.support import eventually
 from tests.support.differential import Both, decode
-from tests.support.leased import Leased
-from tests.support.leveled import silent
+from tests.support.doubles.leased import Leased
+from tests.support.doubles.leveled import silent
 from tests.support.serving import Peer, Serving, request, served, ticking
 
 HOUR_MS = 3_600_000

@@ -17,7 +17,7 @@ from everwrite.server.services.backup.restore_coverage import RestoreCoverage
 from everwrite.server.services.backup.retention import Retention
 from everwrite.server.services.backup.selection import ahead_of, much_newer, restorable, suitable
 from everwrite.server.services.inspection.backup_records import BackupRecords
-from everwrite.server.tools.cmdline.node_api import node_session
+from everwrite.server.tools.cmdline.support.node_api import node_session
 from tests.server.common.settings.test_coverage import REGIONAL, coverage
 from tests.server.services.backup.test_backup import fill
 from tests.support.stores import open_store

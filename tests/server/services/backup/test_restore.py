@@ -15,7 +15,7 @@ from everwrite import Client
 from everwrite.bindings import access, contents, ordered_access
 from everwrite.crdt.kinds import TYPE_NAMES
 from everwrite.errors import BackupError
-from everwrite.server.commands.handlers import loading
+from everwrite.server.commands.handlers.internal import loading
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES
 from everwrite.server.services.backup import key_writer, schedule
 from everwrite.server.services.backup.destinations import Directory
@@ -24,8 +24,8 @@ from everwrite.server.services.backup.messages import Layout
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Archive, Backup, Entry, Repository
 from everwrite.server.services.backup.restoring import catch_up
-from everwrite.server.tools.cmdline.backup import _parse_time
-from everwrite.server.tools.cmdline.node_api import node_session
+from everwrite.server.tools.cmdline.data.backup import _parse_time
+from everwrite.server.tools.cmdline.support.node_api import node_session
 from tests.server.services.backup.conftest import moment, serving
 from tests.support import eventually
 from tests.support.stores import open_store, send_changes
@@ -413,7 +413,7 @@ def test_a_rediss_address_is_not_reached_without_tls(ew, server, monkeypatch):
         raise BackupError(f"TLS: {tls}")
 
     ew.backup(server)
-    monkeypatch.setattr("everwrite.server.tools.cmdline.backup.redis_client", client)
+    monkeypatch.setattr("everwrite.server.tools.cmdline.data.backup.redis_client", client)
     for scheme, tls in (("redis", False), ("rediss", True)):
         address = f"{scheme}://127.0.0.1:{server.node.ports['redis']}"
         assert f"TLS: {tls}" in ew.refusal(1, "restore", "repo", "--node", server.address, "--redis", address)

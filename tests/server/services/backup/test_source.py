@@ -11,8 +11,8 @@ from everwrite.errors import BackupError
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.coverage import Coverage
-from everwrite.server.replication.protocol.request_kinds import BACKUP
-from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.replication.protocol.wire.request_kinds import BACKUP
+from everwrite.server.requests.rpc.rpc import Outcome
 from everwrite.server.services.backup.messages import Position, Synchronize
 from everwrite.server.services.backup.source import BackupSource
 from tests.support.stores import open_store

@@ -28,14 +28,14 @@ from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.services.web.app import make_app
-from everwrite.server.services.web.data_routes import VALUE_BYTES_MAX, _read_body
+from everwrite.server.services.web.data.data_routes import VALUE_BYTES_MAX, _read_body
+from everwrite.server.services.web.data.value_operations import TTL_SECONDS_MAX
 from everwrite.server.services.web.error_responses import ApiError
 from everwrite.server.services.web.guard import AUTHORIZE_KEY, RULES, USER_KEY
 from everwrite.server.services.web.specs import KEY_BYTES_MAX
-from everwrite.server.services.web.value_operations import TTL_SECONDS_MAX
 from tests.faults.full_disk import Space
 from tests.support import ROOT, eventually
-from tests.support.fake_node import FakeNode
+from tests.support.doubles.fake_node import FakeNode
 from tests.support.http import headers_of, parse, serve_bytes
 from tests.support.stores import exchange, open_store
 
@@ -309,10 +309,9 @@ def test_why_names_regions_and_keeps_all_64_bits() -> None:
 
 def test_the_page_lists_every_error_code() -> None:
     page = (ROOT / "docs" / "reference" / "http.md").read_text(encoding="utf-8")
-    names = ("connection", "error_responses", "guard", "limits", "specs", "value_operations", "ring_routes")
-    sources = "".join(
-        (ROOT / "server" / "services" / "web" / f"{name}.py").read_text(encoding="utf-8") for name in names
-    )
+    names = "transport/connection error_responses guard transport/limits specs data/value_operations routes/ring_routes"
+    folder = ROOT / "server" / "services" / "web"
+    sources = "".join((folder / f"{name}.py").read_text(encoding="utf-8") for name in names.split())
     errors = set(re.findall(r'\b([45]\d\d)[,:] "([a-z_]+)"', sources))
     assert len(errors) > 25
     assert errors <= set(re.findall(r"^\| (\d+) \| `(\w+)` \|", page, re.MULTILINE))

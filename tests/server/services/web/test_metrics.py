@@ -15,7 +15,7 @@ from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.services.web import metrics
 from everwrite.server.services.web.metrics import FAMILIES, render
-from tests.support.fake_node import FakeNode, fake_peer
+from tests.support.doubles.fake_node import FakeNode, fake_peer
 
 PEER = {"region": "eu-west", "node": "eu-west-0"}
 

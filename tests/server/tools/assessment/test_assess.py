@@ -1,4 +1,4 @@
-"""`everwrite assess` of files and of real servers. bench/assessing.py compares its sizes with real imports."""
+"""`everwrite assess` of files and of real servers. bench/tools/assessing.py compares its sizes with real imports."""
 
 import json
 import random
@@ -21,8 +21,8 @@ from everwrite.server.tools.assessment.assessing import Options, assess
 from everwrite.server.tools.assessment.sizing import GIB, size_cluster
 from everwrite.server.tools.assessment.trial import Volumes
 from everwrite.server.tools.assessment.usage import Load, Usage, observe
-from everwrite.server.tools.cmdline import transfer
 from everwrite.server.tools.cmdline.cli import cli
+from everwrite.server.tools.cmdline.data import transfer
 from everwrite.server.tools.transfer.connection import Endpoint
 from everwrite.server.tools.transfer.pacing import PacedConnection
 from everwrite.server.tools.transfer.report import Report

@@ -17,7 +17,7 @@ from everwrite.server.common.placement.file import RingFile, encode_rings
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.common.settings.config import SETTINGS
 from everwrite.server.common.settings.main_settings import MAIN_CLUSTER_SETTINGS, MAIN_NODE_SETTINGS
-from everwrite.server.replication.protocol.expulsions import expel
+from everwrite.server.replication.protocol.identity.expulsions import expel
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import announce_origin
 from everwrite.server.tools.cmdline import cli

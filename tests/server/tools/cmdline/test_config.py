@@ -25,10 +25,11 @@ from everwrite.server.common.settings.global_settings import (
     switched_on,
 )
 from everwrite.server.common.settings.policies import Policy
-from everwrite.server.tools.cmdline import cli, plans
-from tests.server.services.web.test_ring_routes import call
-from tests.support.fake_node import FakeNode
-from tests.support.node_calls import answer_with
+from everwrite.server.tools.cmdline import cli
+from everwrite.server.tools.cmdline.support import plans
+from tests.server.services.web.routes.test_ring_routes import call
+from tests.support.doubles.fake_node import FakeNode
+from tests.support.doubles.node_calls import answer_with
 
 
 def test_pairs_are_taken_by_what_each_may_be() -> None:

@@ -17,11 +17,11 @@ from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.control.region_health.agent_check import AgentCheck, line
 from everwrite.server.control.region_health.health import Finding, Report, State
 from everwrite.server.control.region_health.listeners import AddressBook, Listeners, Question, listeners_of
-from everwrite.server.tools.cmdline import haproxy
+from everwrite.server.tools.cmdline.traffic import haproxy
 from tests.cluster.processes import program
 from tests.server.services.web.test_app import call, error
 from tests.server.tools.cmdline.test_cli import Command
-from tests.support.fake_node import FakeNode
+from tests.support.doubles.fake_node import FakeNode
 
 # ---- agent-check ----
 

@@ -7,8 +7,8 @@ from click.testing import CliRunner
 
 from everwrite.errors import ServerError
 from everwrite.server.tools.cmdline.cli import cli
-from tests.support.fake_node import FakeMissed
-from tests.support.node_calls import answer_with
+from tests.support.doubles.fake_node import FakeMissed
+from tests.support.doubles.node_calls import answer_with
 
 AT_MS, AT = 1_700_000_000_123, "2023-11-14 22:13:20.123+00:00"
 ROW = {

@@ -6,10 +6,11 @@ import pytest
 
 from everwrite.errors import ServerError, UnreachableError
 from everwrite.server.services.admin.info import RUN_ID
-from everwrite.server.tools.cmdline import node_api, region, repair
-from tests.server.services.web.test_ring_routes import call
-from tests.support.fake_node import FakeNode
-from tests.support.node_calls import answer_with
+from everwrite.server.tools.cmdline import region, repair
+from everwrite.server.tools.cmdline.support import node_api
+from tests.server.services.web.routes.test_ring_routes import call
+from tests.support.doubles.fake_node import FakeNode
+from tests.support.doubles.node_calls import answer_with
 
 RUNNING = {"state": "running", "number": 1, "nodes": {}, "run_id": "a"}
 OWN, OTHER = {**RUNNING, "state": "failed"}, {**RUNNING, "state": "done", "run_id": "b"}

@@ -13,12 +13,12 @@ from everwrite.errors import ConfigError
 from everwrite.server.common.settings.config import SETTINGS, Bucket, NodeConfig, load
 from everwrite.server.common.settings.global_settings import parse_pairs
 from everwrite.server.tools.cmdline import cli
-from everwrite.server.tools.cmdline.logs import log_to_stderr
+from everwrite.server.tools.cmdline.support.logs import log_to_stderr
 from everwrite.util.quantities import unit_of
 from tests.cluster.processes import Node, running_node
 from tests.server.services.web.test_app import call, raw
 from tests.support import eventually
-from tests.support.fake_node import FakeNode
+from tests.support.doubles.fake_node import FakeNode
 
 Run = Callable[..., tuple[int, str]]
 

@@ -9,8 +9,8 @@ import redis
 
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE
-from everwrite.server.replication.protocol.messages import Basis, Version
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES, OLDEST_VERSION, load_version
+from everwrite.server.replication.protocol.wire.messages import Basis, Version
 from everwrite.server.services.inspection.cluster_status import NodeReport
 from everwrite.server.services.inspection.upgrade_status import upgrade_status
 from tests.cluster.processes import HOST, Region, http_get

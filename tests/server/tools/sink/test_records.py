@@ -7,7 +7,7 @@ import pytest
 from everwrite.client import Client
 from everwrite.errors import ConfigError, EverwriteError
 from everwrite.feed.events import Change
-from everwrite.server.replication.replicator.kafka_client import kafka_settings
+from everwrite.server.replication.replicator.network.kafka_client import kafka_settings
 from everwrite.server.tools.sink.envelope import Envelopes
 from everwrite.server.tools.sink.publisher import Options
 from everwrite.server.tools.sink.records import TableRecords

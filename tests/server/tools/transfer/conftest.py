@@ -9,9 +9,9 @@ import pytest
 
 from everwrite.server.control.operations.transfers import TransferHost, Transfers
 from everwrite.server.services.admin.transfer_commands import transfer_commands
-from everwrite.server.tools.transfer import importing
 from everwrite.server.tools.transfer.connection import Endpoint
-from everwrite.server.tools.transfer.importing import Options, import_file, import_server
+from everwrite.server.tools.transfer.imports import importing
+from everwrite.server.tools.transfer.imports.importing import Options, import_file, import_server
 from everwrite.server.tools.transfer.report import Report
 from tests.support import eventually
 from tests.support.differential import Both, decode, optional_redis

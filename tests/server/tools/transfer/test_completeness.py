@@ -9,8 +9,9 @@ import pytest
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.commands.rdb.footprint import footprint
 from everwrite.server.services.backup import capacity
-from everwrite.server.tools.transfer import import_limits, scanner
+from everwrite.server.tools.transfer import scanner
 from everwrite.server.tools.transfer.connection import Connection
+from everwrite.server.tools.transfer.imports import import_limits
 from everwrite.server.tools.transfer.report import Report
 from tests.server.tools.transfer.conftest import Transfer, local
 from tests.server.tools.transfer.samples import fill, run

@@ -10,11 +10,11 @@ from click.testing import CliRunner
 from everwrite.errors import ConfigError, FormatError
 from everwrite.server.commands.rdb.files import FileReader, FileWriter, check_file
 from everwrite.server.commands.rdb.values import Entry, Hash, List, RdbError, Set
-from everwrite.server.tools.cmdline import transfer as commands
+from everwrite.server.tools.cmdline.data import transfer as commands
 from everwrite.server.tools.transfer import scanner
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.exporting import export_file
-from everwrite.server.tools.transfer.importing import Options, import_server
+from everwrite.server.tools.transfer.imports.importing import Options, import_server
 from everwrite.server.tools.transfer.report import Report
 from tests.server.services.backup.conftest import serving
 from tests.server.tools.transfer.conftest import Transfer, local

@@ -15,11 +15,11 @@ from everwrite.server.tools.assessment import assessing, findings
 from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
 from everwrite.server.tools.transfer.connection import Connection, pack
 from everwrite.server.tools.transfer.exporting import export_file
-from everwrite.server.tools.transfer.follower import Follower
-from everwrite.server.tools.transfer.importing import Options, import_file, import_server
+from everwrite.server.tools.transfer.imports.follower import Follower
+from everwrite.server.tools.transfer.imports.importing import Options, import_file, import_server
+from everwrite.server.tools.transfer.imports.overwrite_guard import OverwriteGuard
 from everwrite.server.tools.transfer.indexes import IndexTransfer
-from everwrite.server.tools.transfer.mirroring import export_server
-from everwrite.server.tools.transfer.overwrite_guard import OverwriteGuard
+from everwrite.server.tools.transfer.live_export.mirroring import export_server
 from everwrite.server.tools.transfer.registration import Registration
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
@@ -63,7 +63,7 @@ def source(ports):
 
 @pytest.fixture
 def target(ports, monkeypatch):
-    for tool in "importing", "mirroring":  # the nodes of one process share their run ID
+    for tool in "imports.importing", "live_export.mirroring":  # the nodes of one process share their run ID
         monkeypatch.setattr(f"everwrite.server.tools.transfer.{tool}.check_distinct", lambda *_, **__: None)
     with Server(ports[1]) as server:
         server.run("FLUSHALL")

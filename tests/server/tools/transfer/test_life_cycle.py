@@ -8,20 +8,21 @@ import pytest
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.version import Release
-from everwrite.server.replication.protocol.messages import Basis, Version
 from everwrite.server.replication.protocol.version_file import save_version
-from everwrite.server.tools.transfer import importing, overwrite_guard, registration
+from everwrite.server.replication.protocol.wire.messages import Basis, Version
+from everwrite.server.tools.transfer import registration
 from everwrite.server.tools.transfer.connection import Connection
 from everwrite.server.tools.transfer.exporting import export_file
-from everwrite.server.tools.transfer.follower import Follower
+from everwrite.server.tools.transfer.imports import importing, overwrite_guard
+from everwrite.server.tools.transfer.imports.follower import Follower
+from everwrite.server.tools.transfer.live_export.mirroring import _ServerExport
 from everwrite.server.tools.transfer.loader import Loader
-from everwrite.server.tools.transfer.mirroring import _ServerExport
 from everwrite.server.tools.transfer.registration import Registration
 from everwrite.server.tools.transfer.report import Report
 from tests.server.commands.auth.conftest import running
 from tests.server.tools.transfer.conftest import SOURCE_OPTIONS
+from tests.server.tools.transfer.live_export.test_mirror import Export
 from tests.server.tools.transfer.samples import LATER, fill, run
-from tests.server.tools.transfer.test_mirror import Export
 from tests.server.tools.transfer.workload import write
 from tests.support import eventually, free_port
 from tests.support.differential import commands_of, decode, redis_server

@@ -14,8 +14,8 @@ from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.tools.transfer.connection import Endpoint, pack
 from tests.server.commands.auth.conftest import running
 from tests.server.tools.transfer.conftest import local
+from tests.server.tools.transfer.live_export.test_mirror import Export
 from tests.server.tools.transfer.samples import LATER, run
-from tests.server.tools.transfer.test_mirror import Export
 from tests.support import eventually, free_port
 from tests.support.differential import decode, redis_server
 

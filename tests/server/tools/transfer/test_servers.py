@@ -9,8 +9,8 @@ import pytest
 
 from everwrite.errors import AuthenticationError, ConfigError, ConnectionLostError, ServerError
 from everwrite.server.tools.transfer.connection import Connection
-from everwrite.server.tools.transfer.follower import Follower
-from everwrite.server.tools.transfer.replay import Step, step_of
+from everwrite.server.tools.transfer.imports.follower import Follower
+from everwrite.server.tools.transfer.imports.replay import Step, step_of
 from tests.server.tools.transfer.samples import LATER, LIBRARY, fill, run
 from tests.server.tools.transfer.workload import write
 from tests.support import eventually
@@ -119,7 +119,7 @@ def test_nothing_is_applied_twice_after_a_crash_or_a_lost_reply(transfer, monkey
         return result
 
     stopped_at_a_checkpoint(transfer)
-    monkeypatch.setattr("everwrite.server.tools.transfer.follower.SETTLE_SECONDS", 0)
+    monkeypatch.setattr("everwrite.server.tools.transfer.imports.follower.SETTLE_SECONDS", 0)
     for number in range(6):
         write(transfer.theirs, seed * 10 + number, 80)
         countdown = draw.randint(8, 18)
@@ -198,7 +198,7 @@ def test_an_interrupted_first_copy_does_not_flush_the_target_by_itself(transfer,
 
     run(transfer.theirs, [["set", "theirs", 1]])
     with monkeypatch.context() as patch:
-        patch.setattr("everwrite.server.tools.transfer.importing._load_file", die)
+        patch.setattr("everwrite.server.tools.transfer.imports.importing._load_file", die)
         # While the target is empty, the same command starts over.
         for _ in range(2):
             with pytest.raises(Killed):

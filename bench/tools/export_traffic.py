@@ -1,0 +1,93 @@
+"""The bytes that `everwrite export --follow` sends to Redis for each kind of write, beside those of a Redis replica.
+
+Each row sends the same writes, at a steady rate, to a node and to a Redis with a replica.
+
+    python -m bench.tools.export_traffic
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from bench.harness.processes import HOST, everwrite, redis_server
+from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from tests.cluster.processes import Background, client
+from tests.support import eventually
+
+BATCH = 20
+ELEMENTS = 10_000
+VALUE = "v" * 100
+# The command for the nth write. The first ELEMENTS of each come before the measurement.
+WRITES: dict[str, Callable[[int], str]] = {
+    "`SET`": lambda n: f"SET string:{n % ELEMENTS} {VALUE}",
+    "`INCR`": lambda n: f"INCR count:{n % ELEMENTS}",
+    "`SETBIT`, 1 MB": lambda n: f"SETBIT bits {n * 7919 % 8_000_000} 1",
+    "`APPEND`, 1 MB": lambda n: f"APPEND text {VALUE}",
+    "`EXPIRE`, 1 kB": lambda n: f"EXPIRE page:{n % 999} 9000" if n >= 999 else f"SET page:{n} {VALUE * 10} EX 9000",
+    "`PFADD`": lambda n: f"PFADD sketch user:{n}",
+    "`HSET`": lambda n: f"HSET hash {n % ELEMENTS} {n}{VALUE}",
+    "`EXPIRE`, hash of 10": lambda n: (
+        f"EXPIRE cart:{n % 999} 9000" if n >= ELEMENTS else f"HSET cart:{n % 999} {n // 999} {VALUE}"
+    ),
+    "`SADD`": lambda n: f"SADD set member:{n}",
+    "`ZINCRBY`": lambda n: f"ZINCRBY board 1 member:{n % ELEMENTS}",
+    "`LPUSH`, `RPOP`": lambda n: "RPOP queue" if n >= ELEMENTS and n % 2 else f"LPUSH queue {VALUE}",
+    "`XADD`": lambda n: f"XADD log * f {VALUE}",
+}
+
+
+def send(server: Connection, write: Callable[[int], str], numbers: range) -> None:
+    for reply in server.pipeline([tuple(write(number).encode().split()) for number in numbers]):
+        server.checked(reply)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rate", type=int, default=2000, help="writes per second")
+    parser.add_argument("--seconds", type=float, default=2)
+    options = parser.parse_args()
+    count = int(options.rate * options.seconds)
+    print("| Write | Replica, bytes | Export, bytes | Ratio |\n" + "|---" * 4 + "|")
+    with (
+        tempfile.TemporaryDirectory() as name,
+        everwrite(folder := Path(name)) as node,
+        redis_server(folder, "--save", "") as target,
+        redis_server(folder, "--save", "", "--repl-diskless-sync-delay", "0") as primary,
+        redis_server(folder, "--save", "", "--replicaof", HOST, str(primary.port), "--dbfilename", "replica.rdb"),
+        client(target.port) as copy,
+        Connection(Endpoint(HOST, node.port), print) as ours,
+        Connection(Endpoint(HOST, primary.port), print) as peer,
+    ):
+
+        def sent_bytes() -> tuple[int, int]:
+            ours.call(b"SET", b"mark", mark := b"%d" % time.monotonic_ns())
+            eventually(lambda: copy.get("mark") == mark)
+            return int(peer.info(b"replication")["master_repl_offset"]), copy.info("stats")["total_net_input_bytes"]
+
+        arguments = ["export", f"--from={HOST}:{node.port}", f"--to={HOST}:{target.port}", "--follow", "--verify"]
+        export = Background(arguments, folder, "export")
+        try:
+            eventually(lambda: "following the source" in export.output())
+            eventually(lambda: peer.info(b"replication")["connected_slaves"] == "1")
+            for label, write in WRITES.items():
+                for server in ours, peer:
+                    send(server, write, range(ELEMENTS))
+                before, started = sent_bytes(), time.monotonic()
+                for first in range(0, count, BATCH):
+                    time.sleep(max(started + first / options.rate - time.monotonic(), 0))
+                    for server in ours, peer:
+                        send(server, write, range(ELEMENTS + first, ELEMENTS + first + BATCH))
+                replica, exported = ((new - old) / count for old, new in zip(before, sent_bytes(), strict=True))
+                print(f"| {label} | {replica:.0f} | {exported:.0f} | {exported / replica:.1f} |", flush=True)
+            assert export.stop(signal.SIGINT) == 0, export.output()
+        finally:
+            export.end()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""The TTLs of keys and fields in a state, and their join."""

@@ -1,0 +1,1 @@
+"""The output of merges: log frames, and the in-memory stream of key changes."""

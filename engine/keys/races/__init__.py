@@ -1,0 +1,1 @@
+"""Race detection: compares replicated changes with the assumptions of local commands."""

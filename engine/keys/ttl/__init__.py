@@ -1,0 +1,1 @@
+"""Expiry of keys, and their lifetime records."""

@@ -1,0 +1,315 @@
+"""The removal of expired keys and fields; see expiry.pxd."""
+
+cimport cython
+from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
+
+from everwrite.crdt.clock cimport Dot, vector_covers, vector_get
+from everwrite.crdt.ttl.field_expiry cimport next_indexed, walk_field_index
+from everwrite.crdt.key_filter cimport KeyFilter
+from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_key
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
+from everwrite.types.hashes.field_ttls cimport put_field_end
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
+from everwrite.storage.walk cimport Walk, walk_free
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64, put_bytes, slice_of,
+)
+from everwrite.util.status cimport Status, fault_corrupt
+
+# The store that set a TTL removes the key; the others step in when that hasn't happened for so long.
+cdef enum Reaping:
+    FOREIGN_GRACE_MS = 60000
+    FOREIGN_LOOKS = 16           # keys passed over for each that may be removed
+    SCAN_WAITING_MAX = 16000     # keys passed over by all steps of a scan
+    RESCAN_MS = 1000
+    FIELDS_BYTES = 1 << 20       # of one change that removes fields
+
+
+@cython.final
+cdef class ReapScan:
+    """Where `Store.reap_expired` resumes, so that small steps get past keys that wait for other stores."""
+
+    def __cinit__(self):
+        buffer_init(&self.cursor)
+
+    def __dealloc__(self):
+        buffer_free(&self.cursor)
+
+
+cdef bint reap_due(Keyspace keys) noexcept nogil:
+    return keys.next_deadline <= keys.clock.now_ms()
+
+
+cdef LsmIterator* expiry_iterator(Keyspace keys) noexcept nogil:
+    cdef uint8_t space = <uint8_t>SPACE_EXPIRY
+    cdef LsmIterator* it = keys.lsm.iterator()
+    # Without bounds, a move past the last entry would step over all deletion markers of the next space.
+    if it != NULL and keys.lsm.bound_to_prefix(it, slice_of(&space, 1), UNFILTERED) < 0:
+        keys.lsm.iterator_free(it)
+        return NULL
+    return it
+
+
+cdef int64_t indexed_expiry(Slice stored) noexcept nogil:
+    cdef int64_t deadline = 0
+    cdef int i
+    if stored.size < 9 or stored.data[0] != SPACE_EXPIRY:
+        return 0
+    for i in range(1, 9):
+        deadline = (deadline << 8) | stored.data[i]
+    return deadline
+
+
+cdef Slice indexed_key(Slice stored) noexcept nogil:
+    return slice_of(stored.data + 9, stored.size - 9)
+
+
+cdef bint _is_stable(Keyspace keys, const ReapBound* bound, Dot ttl) noexcept nogil:
+    """Whether every replica knew a TTL of the loaded key when it reported, and this store has their updates of it."""
+    cdef size_t i
+    # After an eviction or a condition, the newest dot alone does not determine the TTL.
+    for i in range(keys.head.size if bound.seen != NULL and keys.expired and keys.head.ttl_count else 0):
+        if keys.head.rows[i].context > vector_get(bound.seen, keys.head.rows[i].origin):
+            return False
+    return keys.background() != &keys.nothing and (
+        bound.seen == NULL or vector_covers(bound.seen, ttl.origin, ttl.timestamp)
+    )
+
+
+cdef bint _is_deferred(Keyspace keys, Dot ttl, int64_t overdue_ms) noexcept nogil:
+    return ttl.origin >> 16 != keys.own_origin >> 16 and overdue_ms < <int64_t>FOREIGN_GRACE_MS
+
+
+cdef int _remove_fields(
+    Keyspace keys, int64_t before, int limit, const ReapBound* bound, bint defer_foreign, int64_t* retry_ms
+) noexcept nogil:
+    """Remove expired fields of the loaded key by one change, in order of time, until one has to wait.
+
+    Returns their number. *retry_ms: when to look at the key again; INT64_MAX if no field TTL is left.
+    """
+    cdef Walk walk
+    cdef Slice name
+    cdef Dot ttl
+    cdef int64_t deadline
+    cdef int removed = 0
+    cdef int status = walk_field_index(keys.lsm, keys.loaded_key(), keys.head.field_deadline, &walk)
+    while status >= 0:
+        deadline = next_indexed(keys.lsm, &walk, &name)
+        retry_ms[0] = deadline if deadline > 0 else INT64_MAX
+        if deadline <= 0 or deadline > before or removed >= limit or (removed and keys.delta.size > FIELDS_BYTES):
+            status = <int>min(deadline, <int64_t>0)
+            break
+        status = keys.load_element(Kind.KIND_FIELD_TTL, name)
+        if status >= 0 and keys.element.size == 0:
+            status = fault_corrupt(b"key state", 0, b"the index of field TTLs names one that does not exist")
+        if status < 0:
+            break
+        ttl = keys.element.dots[keys.element.size - 1].dot
+        if defer_foreign and _is_deferred(keys, ttl, keys.clock.now_ms() - deadline):
+            retry_ms[0] = deadline + <int64_t>FOREIGN_GRACE_MS
+            break
+        if bound != NULL and not _is_stable(keys, bound, ttl):
+            break
+        status = Status.OK if removed else delta_begin(keys)
+        if status == Status.OK:
+            status = put_field_end(keys, name)
+        removed += 1
+    walk_free(&walk, keys.lsm)
+    if status >= 0 and removed:
+        status = delta_end(keys)
+    return status if status < 0 else removed
+
+
+cdef int _remove(Keyspace keys, bint stable) noexcept nogil:
+    """Remove the loaded, expired key: what was observed of it, and its TTL."""
+    cdef int status = delta_begin(keys)
+    # A stable removal is concurrent with nothing, so it needs no end-of-lifetime floor.
+    keys.expired = not stable
+    if status == Status.OK:
+        status = put_removals(keys, Kind.KIND_NONE)
+    return status if status < 0 else delta_end(keys)
+
+
+cdef int _remove_any_size(Keyspace keys, Slice key, bint stable) noexcept nogil:
+    cdef int status = _remove(keys, stable)
+    if status == Status.ERR_TOO_LARGE and not keys.log.grouping:
+        status = reset_increments(keys, key) or _remove(keys, stable)
+    return status
+
+
+cdef void _pause_scan(Keyspace keys, ReapScan scan, Buffer* last, int64_t now) noexcept nogil:
+    """Decide how a scan goes on after a full step, which has ended with the index entry `last`."""
+    if scan.waiting >= SCAN_WAITING_MAX and not scan.has_removed:
+        keys.next_deadline = now + RESCAN_MS
+        return
+    if 0 < scan.waiting < SCAN_WAITING_MAX:
+        scan.cursor, last[0] = last[0], scan.cursor
+    scan.unfinished, keys.next_deadline = True, min(keys.next_deadline, now)
+
+
+cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign, ReapScan scan) noexcept nogil:
+    cdef LsmIterator* it
+    cdef Buffer due
+    cdef Slice stored
+    cdef int64_t deadline
+    cdef int64_t now = keys.clock.now_ms()
+    cdef int64_t before = now if bound == NULL else min(now, bound.before_ms)
+    cdef int64_t next_look = INT64_MAX
+    cdef int64_t first_left = INT64_MAX
+    cdef int64_t retry_ms = INT64_MAX
+    cdef int64_t looks_max = <int64_t>limit * FOREIGN_LOOKS if scan is None else <int64_t>limit + 1
+    cdef bint resumes = scan is not None and scan.cursor.size > 0
+    cdef int looked = 0, removed = 0, waiting = 0, removed_before
+    cdef int status
+    cdef int i
+    if keys.errors.failed:
+        return Status.ERR_FAILED
+    it = expiry_iterator(keys)
+    if it == NULL:
+        return Status.ERR_MEMORY
+    buffer_init(&due)
+    if resumes:
+        status = put_bytes(&due, scan.cursor.data, scan.cursor.size)
+        next_look, first_left = scan.next_look, keys.first_deadline
+    else:
+        # Not from the beginning: what was removed there stands in the way until all tables are merged.
+        status = put_expiry_key(&due, keys.first_deadline, empty_slice())
+    if status == 0:
+        status = keys.lsm.seek(it, buffer_slice(&due))
+    while status > 0:
+        stored = keys.lsm.key(it)
+        deadline = indexed_expiry(stored)
+        if deadline == 0:
+            break
+        if deadline > before or removed >= limit:
+            if deadline > before or scan is None:
+                next_look = min(next_look, deadline)
+            first_left = min(first_left, deadline)
+            break
+        if looked == looks_max:
+            # Keys that other regions are about to remove fill the front of the index: look again in a second.
+            next_look = now + RESCAN_MS if scan is None else min(next_look, now + RESCAN_MS)
+            first_left = min(first_left, deadline)
+            break
+        looked, removed_before = looked + 1, removed
+        due.size = 0
+        status = put_bytes(&due, stored.data, stored.size)
+        if status == 0:
+            status = keys.begin(indexed_key(buffer_slice(&due)))
+        if status < 0:
+            break
+        if head_deadline(&keys.head) != deadline and keys.head.field_deadline == deadline:
+            status = _remove_fields(keys, before, limit - removed, bound, defer_foreign, &retry_ms)
+            removed += max(status, 0)
+            next_look = min(next_look, retry_ms)
+            if keys.head.field_deadline:
+                first_left = min(first_left, keys.head.field_deadline)
+        elif head_deadline(&keys.head) != deadline:
+            status = keys.lsm.remove(buffer_slice(&due))
+            removed += 1
+        elif defer_foreign and _is_deferred(keys, keys.head.expiry_dot, now - deadline):
+            next_look = min(next_look, deadline + <int64_t>FOREIGN_GRACE_MS)
+            first_left = min(first_left, deadline)
+        elif not keys.expired or (bound != NULL and not _is_stable(keys, bound, keys.head.expiry_dot)):
+            next_look = min(next_look, deadline)
+            first_left = min(first_left, deadline)
+        else:
+            removed += 1
+            for i in range(keys.head.collection_count):
+                removed += <int>min(keys.head.collections[i].count, 1 << 20)
+            status = _remove_any_size(keys, indexed_key(buffer_slice(&due)), bound != NULL)
+        waiting += removed == removed_before
+        if status >= 0:
+            status = keys.lsm.next(it)
+    keys.lsm.iterator_free(it)
+    if status >= 0:
+        keys.next_deadline, keys.first_deadline = next_look, first_left
+    if scan is not None:
+        scan.waiting = waiting + resumes * scan.waiting
+        scan.has_removed = removed > 0 or (resumes and scan.has_removed)
+        # Replicated writes may add keys behind the cursor.
+        scan.next_look = min(next_look, now + RESCAN_MS)
+        scan.cursor.size, scan.unfinished = 0, False
+        if status >= 0 and (removed >= limit or looked == looks_max):
+            _pause_scan(keys, scan, &due, now)
+    buffer_free(&due)
+    if status < 0:
+        return status
+    # Keys that wait for the bound are looked at again on every call, so they must not count as work.
+    return max(looked, removed) if bound == NULL else removed
+
+
+cdef int op_reap_some(
+    Keyspace keys, int limit, const ReapBound* bound, KeyFilter chosen, uint64_t created_after, Buffer* cursor
+) noexcept nogil:
+    cdef LsmIterator* it
+    cdef Slice stored
+    cdef int64_t deadline, retry_ms = INT64_MAX, before = min(keys.clock.now_ms(), bound.before_ms)
+    cdef int status, passed = 0
+    if keys.errors.failed:
+        return Status.ERR_FAILED
+    if cursor.size == 0 and put_expiry_key(cursor, keys.first_deadline, empty_slice()):
+        return Status.ERR_MEMORY
+    it = expiry_iterator(keys)
+    if it == NULL:
+        return Status.ERR_MEMORY
+    status = keys.lsm.seek(it, buffer_slice(cursor))
+    while status > 0:
+        stored = keys.lsm.key(it)
+        deadline = indexed_expiry(stored)
+        if not 0 < deadline <= before:
+            status = put_expiry_key(cursor, before + 1, empty_slice())
+            break
+        cursor.size = 0
+        status = put_bytes(cursor, stored.data, stored.size)
+        if status < 0 or passed >= limit:
+            break
+        stored = keys.lsm.value(it)
+        if chosen is not None and chosen.has(indexed_key(buffer_slice(cursor))):
+            status = keys.begin(indexed_key(buffer_slice(cursor)))
+            if status >= 0 and head_deadline(&keys.head) == deadline:
+                if not _is_deferred(keys, keys.head.expiry_dot, keys.clock.now_ms() - deadline):
+                    if not keys.expired or not _is_stable(keys, bound, keys.head.expiry_dot):
+                        break
+                    status = _remove_any_size(keys, indexed_key(buffer_slice(cursor)), True)
+            elif status >= 0 and keys.head.field_deadline == deadline:
+                status = _remove_fields(keys, before, limit, bound, True, &retry_ms)
+                if status > 0:
+                    passed = limit      # the key has a new index entry, which this iterator may miss
+                if status or retry_ms <= before:
+                    break
+        elif chosen is None and stored.size == 8 and load_u64(stored.data) > created_after:
+            status = keys.begin(indexed_key(buffer_slice(cursor)))
+            # Another store's concurrent increments or elements would need the TTL that the removal ends.
+            if status >= 0 and head_deadline(&keys.head) == deadline and not takes_updates(keys):
+                if not keys.expired or not _is_stable(keys, bound, keys.head.expiry_dot):
+                    break
+                status = _remove(keys, False)
+        passed += 1
+        if status >= 0:
+            status = keys.lsm.next(it)
+            if status == 0:
+                status = put_expiry_key(cursor, before + 1, empty_slice())
+    keys.lsm.iterator_free(it)
+    return status if status < 0 else passed
+
+
+cdef int64_t op_next_expiry(Keyspace keys, int64_t after_ms) noexcept nogil:
+    cdef LsmIterator* it
+    cdef Buffer start
+    cdef int64_t found
+    if keys.errors.failed:
+        return Status.ERR_FAILED
+    it = expiry_iterator(keys)
+    if it == NULL:
+        return Status.ERR_MEMORY
+    buffer_init(&start)
+    found = put_expiry_key(&start, max(keys.first_deadline, after_ms + 1), empty_slice())
+    if found == 0:
+        found = keys.lsm.seek(it, buffer_slice(&start))
+    if found > 0:
+        found = indexed_expiry(keys.lsm.key(it))
+    keys.lsm.iterator_free(it)
+    buffer_free(&start)
+    return found

@@ -1,0 +1,238 @@
+"""Adding to the lifetime record; see lifetime_writes.pxd."""
+
+from libc.stdint cimport int64_t, uint8_t
+
+from everwrite.crdt.change cimport PART_ELEMENT_STATE, PART_HEAD, PART_LIFETIMES, Change, change_parse
+from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
+from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.ttl.lifetimes cimport (
+    ENDED_STATE_BYTES_MAX, FIELD_EXPIRY, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl, field_fingerprint,
+    is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, next_lifetime_end, put_lifetime_end,
+    ttl_after_resets,
+)
+from everwrite.crdt.state cimport (
+    KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_STRING, SPACE_USER, ContextWalk, Element, Head, Lifetimes, Row,
+    TtlWrite, context_next, context_walk, element_encode, head_decode, head_encode, head_evicted, head_free, head_init,
+    head_kind, head_row, row_live,
+)
+from everwrite.keys.elements cimport encode_elements
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of, slice_of, store_u64,
+)
+from everwrite.util.status cimport Status
+
+
+cdef bint _has_met_other_stores(Keyspace keys) noexcept nogil:
+    cdef size_t i
+    for i in range(keys.applied.size):
+        if keys.applied.dots[i].origin >> 16 != keys.own_origin >> 16:
+            return True
+    return False
+
+
+cdef bint _has_other_writers(Keyspace keys) noexcept nogil:
+    """Whether another region, or another embedded store, may write the loaded key."""
+    if keys.has_policies or keys.has_other_regions:
+        return keys.is_shared(keys.loaded_key())
+    return _has_met_other_stores(keys)
+
+
+cdef bint records_lifetimes(Keyspace keys) noexcept nogil:
+    # A key that has a record shows that the cluster has been finalized.
+    return keys.key.data[0] == SPACE_USER and (
+        keys.head.has_lifetimes or (keys.writes_lifetimes and (keys.has_other_regions or _has_met_other_stores(keys)))
+    )
+
+
+cdef Dot _dot_of_delta(Keyspace keys) noexcept nogil:
+    cdef Change change
+    change_parse(buffer_slice(&keys.delta), &change)
+    return change.dot
+
+
+cdef int _put_lifetimes(Keyspace keys, Lifetimes* record) noexcept nogil:
+    cdef int status = put_u8(&keys.delta, PART_LIFETIMES) or lifetimes_encode(record, &keys.delta)
+    lifetimes_free(record)
+    return status
+
+
+cdef void _begin_reset(Keyspace keys, Lifetimes* record, int64_t deadline_ms) noexcept nogil:
+    lifetimes_init(record)
+    record.reset, record.dropped = TtlWrite(_dot_of_delta(keys), deadline_ms, 0), explicit_ttl(&keys.head)
+    if keys.head.has_lifetimes and dot_compare(keys.head.lifetimes.dropped.dot, record.dropped.dot) > 0:
+        record.dropped = keys.head.lifetimes.dropped
+    record.reset_saw = record.dropped.dot
+    if keys.head.has_lifetimes and dot_compare(keys.head.lifetimes.restart, record.reset_saw) > 0:
+        record.reset_saw = keys.head.lifetimes.restart
+
+
+cdef int record_delete(Keyspace keys, int64_t repeated_ms) noexcept nogil:
+    cdef Lifetimes record
+    cdef const Head* head = &keys.head
+    if not (records_lifetimes(keys) and (head.has_expiry or head.has_lifetimes or head.replacement.dot.timestamp)):
+        return Status.OK
+    _begin_reset(keys, &record, repeated_ms)
+    record.deletion = record.reset.dot
+    return _put_lifetimes(keys, &record)
+
+
+cdef int record_restart(Keyspace keys) noexcept nogil:
+    cdef Lifetimes record
+    cdef LifetimeEnd end
+    cdef Buffer state
+    cdef int status = Status.OK
+    if not records_lifetimes(keys):
+        return status
+    _begin_reset(keys, &record, 0)
+    record.restart = record.reset.dot
+    if keys.expired:
+        # A delete may have repeated an older TTL than the newest that has arrived since.
+        if not is_repaired(&keys.head) and dot_compare(ttl_after_resets(&keys.head).dot, record.dropped.dot) < 0:
+            record.dropped = ttl_after_resets(&keys.head)
+        record.ended = record.dropped.dot
+        buffer_init(&state)
+        status = put_ended_state(keys, &state)
+        end = LifetimeEnd(record.restart, record.ended, newest_lifetime_end(keys), KEY_EXPIRY, buffer_slice(&state))
+        if head_evicted(&keys.head):
+            end.cause = KEY_EVICTION
+        status = status or put_lifetime_end(&record.ends, &end)
+        buffer_free(&state)
+    return _put_lifetimes(keys, &record) or status
+
+
+cdef int record_field_end(Keyspace keys, Slice field) noexcept nogil:
+    cdef Lifetimes record
+    cdef uint8_t name[8]
+    if not (records_lifetimes(keys) and _has_other_writers(keys)):
+        return Status.OK
+    cdef int status = keys.load_element(KIND_FIELD_TTL, field)
+    if status <= 0 or keys.element.size == 0:
+        return min(status, 0)
+    store_u64(name, field_fingerprint(field))
+    cdef Dot ttl = keys.element.dots[keys.element.size - 1].dot
+    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, Dot(0, 0), FIELD_EXPIRY, slice_of(name, 8))
+    lifetimes_init(&record)
+    status = put_lifetime_end(&record.ends, &end)
+    return _put_lifetimes(keys, &record) or status
+
+
+cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nogil:
+    """The head forgets a conditional write as soon as a newer delete arrives."""
+    cdef Lifetimes record
+    if not records_lifetimes(keys):
+        return Status.OK
+    lifetimes_init(&record)
+    record.newest = TtlWrite(_dot_of_delta(keys), deadline_ms, 0)
+    return _put_lifetimes(keys, &record)
+
+
+cdef int record_ttl_repair(Keyspace keys, TtlWrite restored) noexcept nogil:
+    cdef Lifetimes record
+    lifetimes_init(&record)
+    record.repair, record.newest = _dot_of_delta(keys), restored
+    return _put_lifetimes(keys, &record)
+
+
+cdef int record_leftovers(Keyspace keys, Dot ttl, Dot previous, Slice state) noexcept nogil:
+    cdef Lifetimes record
+    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, previous, KEY_EXPIRY, state)
+    lifetimes_init(&record)
+    cdef int status = put_lifetime_end(&record.ends, &end)
+    return _put_lifetimes(keys, &record) or status
+
+
+cdef Dot newest_lifetime_end(Keyspace keys) noexcept nogil:
+    cdef LifetimeEnd end
+    cdef Dot newest = Dot(0, 0)
+    cdef Reader ends
+    if keys.head.has_lifetimes:
+        ends = reader_of(buffer_slice(&keys.head.lifetimes.ends))
+        while next_lifetime_end(&ends, &end):
+            newest = newest if end.cause == FIELD_EXPIRY else end.dot
+    return newest
+
+
+cdef bint _is_state_needed(Keyspace keys) noexcept nogil:
+    """Whether a replica that has extended the TTL may lack some of the loaded key's updates."""
+    cdef bint unstable = False
+    cdef Dot dot
+    cdef size_t i
+    for i in range(keys.head.size):
+        dot = Dot(keys.head.rows[i].origin, keys.head.rows[i].context)
+        unstable |= not vector_covers(keys.key_horizon(), dot.origin, dot.timestamp)
+        # A takeover could void that write, and keep an unordered update that spreads it.
+        if not keys.clock.ordering and keys.uncommitted.has(keys.placement, dot, buffer_slice(&keys.key)):
+            return False
+    return unstable and keys.head.value.size < ENDED_STATE_BYTES_MAX and _has_other_writers(keys)
+
+
+cdef int _put_ended_head(Keyspace keys, Head* copy, Buffer* into) noexcept nogil:
+    """As `encode_head`, without the ends, and without changing the loaded head."""
+    cdef ContextWalk walk = context_walk(&keys.head, keys.background())
+    cdef Buffer stored
+    cdef Dot dot
+    cdef Row* row
+    cdef int i
+    buffer_init(&stored)
+    cdef int status = head_encode(&keys.head, &stored) or head_decode(copy, buffer_slice(&stored))
+    while status == Status.OK and context_next(&walk, &dot):
+        if (row := head_row(copy, dot.origin)) == NULL:
+            status = Status.ERR_MEMORY
+        elif row.context < dot.timestamp:
+            row.context, row.basis = dot.timestamp, 0
+    copy.pack.kind = keys.encoded.size = 0
+    if copy.has_lifetimes:
+        copy.lifetimes.ends.size = 0
+    for i in range(copy.collection_count):
+        copy.collections[i].levels = 0
+    status = status or head_encode(copy, &keys.encoded)
+    buffer_free(&stored)
+    return status or put_u8(into, PART_HEAD) or put_slice(into, buffer_slice(&keys.encoded))
+
+
+cdef int _put_unstable_elements(Keyspace keys, Buffer* into) noexcept nogil:
+    """Of a key that is too large to be kept whole: the elements that other replicas may lack."""
+    cdef int kind = head_kind(&keys.head)
+    cdef Walk walk
+    cdef Slice name
+    # The elements of these depend on others.
+    if kind in (KIND_STRING, KIND_BOUNDED, KIND_JSON) or keys.head.field_deadline:
+        return Status.OK
+    cdef int status = keys.walk_elements(kind, &walk)
+    while status >= 0 and into.size <= ENDED_STATE_BYTES_MAX and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+        status = walk_element(&walk, keys.lsm, &keys.their_element)
+        if status >= 0 and _has_unstable_write(&keys.their_element, keys.key_horizon()):
+            keys.encoded.size = 0
+            status = element_encode(&keys.their_element, &keys.encoded) or put_u8(into, PART_ELEMENT_STATE)
+            status = status or put_u8(into, <uint8_t>kind) or put_slice(into, name)
+            status = status or put_slice(into, buffer_slice(&keys.encoded))
+    walk_free(&walk, keys.lsm)
+    return min(status, 0)
+
+
+cdef bint _has_unstable_write(const Element* element, const Vector* horizon) noexcept nogil:
+    cdef size_t i
+    for i in range(element.size):
+        if not vector_covers(horizon, element.dots[i].dot.origin, element.dots[i].dot.timestamp):
+            return True
+    for i in range(element.row_count):
+        if row_live(&element.rows[i]) and not vector_covers(horizon, element.rows[i].origin, element.rows[i].counter):
+            return True
+    return False
+
+
+cdef int put_ended_state(Keyspace keys, Buffer* into) noexcept nogil:
+    cdef Head copy
+    if not _is_state_needed(keys):
+        return Status.OK
+    head_init(&copy)
+    cdef int status = _put_ended_head(keys, &copy, into) or encode_elements(keys, into, NULL, ENDED_STATE_BYTES_MAX)
+    head_free(&copy)
+    if status > 0 or (status == 0 and into.size > ENDED_STATE_BYTES_MAX):
+        into.size = 0
+        status = _put_unstable_elements(keys, into)
+    if status or into.size > ENDED_STATE_BYTES_MAX:
+        into.size = 0
+    return min(status, 0)

@@ -1,0 +1,1 @@
+"""The frames of a store's log: parsing, reading and retention."""

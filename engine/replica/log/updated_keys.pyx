@@ -1,0 +1,145 @@
+"""The names of the keys that have updates beyond given positions, whether these came in a log or as states."""
+
+from libc.stdint cimport uint64_t
+
+from everwrite.crdt.change cimport Change
+from everwrite.crdt.clock cimport Vector, vector_free, vector_get, vector_init, vector_load
+from everwrite.crdt.partitions cimport PartitionSet
+from everwrite.crdt.state cimport SPACE_USER
+from everwrite.keys.changes.change_log cimport FRAME_PIECE
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.log.frame_iterator cimport LogFrame, next_change, open_frame
+from everwrite.replica.log.log_reader cimport LogReader, read_log
+from everwrite.replica.store cimport Store
+from everwrite.storage.lsm cimport LsmIterator
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, reader_left, reader_of,
+    slice_of,
+)
+from everwrite.util.status cimport Status, check
+
+from everwrite.errors import ClosedError, LogCutError
+
+cdef enum:
+    # The store is locked for one page.
+    UPDATED_PAGE_KEYS = 4096
+    UPDATED_PAGE_BYTES = 1 << 16
+
+
+def updated_keys(Store store not None, after, bytes partitions not None, int bits, bytes start not None):
+    """One page of the stored keys from `start` on, deleted ones included, with an update later than `after`.
+
+    `after`: timestamps by origin; other origins are ignored. `partitions`: a bitmap of 2 ** `bits`.
+    Returns the keys and the `start` of the next page, or None at the end. Raises ClosedError or StorageError.
+    """
+    cdef PartitionSet scope = PartitionSet(partitions, bits, store.keyspace.placement)
+    cdef bytes entry = bytes([SPACE_USER]) + start
+    cdef Slice first = bytes_slice(entry)
+    cdef Vector least
+    cdef Buffer found
+    cdef Reader names
+    cdef int status
+    if store.errors.closed:
+        raise ClosedError("the store is closed")
+    vector_init(&least)
+    buffer_init(&found)
+    try:
+        vector_load(&least, {origin: timestamp + 1 for origin, timestamp in after.items()})
+        with nogil:
+            store.lock()
+            status = _collect_updated(store.keyspace, first, &least, scope, &found)
+            store.unlock()
+        store.errors.check(status)
+        names, keys = reader_of(buffer_slice(&found)), []
+        while reader_left(&names):
+            keys.append(slice_bytes(get_slice(&names)))
+        return keys, keys.pop() if status else None
+    finally:
+        vector_free(&least)
+        buffer_free(&found)
+
+
+def logged_keys(Store store not None, after, uint64_t since):
+    """A superset of the `updated_keys` whose updates were made after the timestamp `since`, from the log's tail.
+
+    None if the log does not reach back that far. It does not hold the store's lock. Raises StorageError.
+    """
+    cdef uint64_t end = store.log.wal.end
+    cdef LogReader reader
+    cdef Slice frame
+    cdef LogFrame entries
+    cdef Change change
+    cdef Vector least
+    cdef int status
+    cdef set found = set()
+    # A state can be logged long before the changes in it, but not before they were made.
+    margin = store.clock.max_drift_ms << 16
+    index = list(store.log.index)
+    starts = [at for at, applied in index if not applied or max(applied.values()) + margin < since]
+    if not starts:
+        return None
+    store.commit_log()
+    vector_init(&least)
+    try:
+        vector_load(&least, {origin: timestamp + 1 for origin, timestamp in after.items()})
+        reader = read_log(store.keyspace, max(starts))
+        with nogil:
+            status = reader.next(end, &frame)
+            while status == 1 and frame.data[0] != FRAME_PIECE:
+                entries = open_frame(frame)
+                while next_change(&entries, &change) == 1:
+                    _note_logged(&change, &least, found)
+                status = reader.next(end, &frame)
+        return None if check(status) else sorted(found)
+    except LogCutError:
+        return None
+    finally:
+        vector_free(&least)
+
+
+cdef int _note_logged(const Change* change, const Vector* least, set found) except -1 nogil:
+    if change.key.data[0] == SPACE_USER and (
+        change.dot.timestamp == 0 or 0 < vector_get(least, change.dot.origin) <= change.dot.timestamp
+    ):
+        with gil:
+            found.add(change.key.data[1 : change.key.size])
+    return 0
+
+
+cdef int _collect_updated(
+    Keyspace keys, Slice first, const Vector* least, PartitionSet scope, Buffer* found
+) noexcept nogil:
+    """A Status, or 1 if the last name in `found` is the start of the next page."""
+    cdef LsmIterator* it = keys.lsm.iterator()
+    cdef Slice stored, name
+    cdef int status, looked = 0
+    if it == NULL:
+        return Status.ERR_MEMORY
+    status = keys.lsm.seek(it, first)
+    while status == 1:
+        stored = keys.lsm.key(it)
+        name = slice_of(stored.data + 1, stored.size - 1)
+        if stored.data[0] != SPACE_USER:
+            status = Status.OK
+            break
+        if looked == UPDATED_PAGE_KEYS or found.size >= UPDATED_PAGE_BYTES:
+            status = Status.ERR_MEMORY if put_slice(found, name) else 1
+            break
+        looked += 1
+        if scope.has_entry(stored):
+            status = keys.load(SPACE_USER, name)
+            if status >= 0 and _has_update_from(keys, least) and put_slice(found, name):
+                status = Status.ERR_MEMORY
+        if status >= 0:
+            status = keys.lsm.next(it)
+    keys.lsm.iterator_free(it)
+    return status
+
+
+cdef bint _has_update_from(Keyspace keys, const Vector* least) noexcept nogil:
+    cdef size_t i
+    for i in range(keys.head.size):
+        if 0 < vector_get(least, keys.head.rows[i].origin) <= keys.head.rows[i].context:
+            return True
+    return False

@@ -1,0 +1,1 @@
+"""Applying batches and key states from other replicas."""

@@ -1,0 +1,1 @@
+"""Comparing and exchanging key states, for anti-entropy and read repair."""

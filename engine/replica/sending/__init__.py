@@ -1,0 +1,1 @@
+"""Streaming the log or a resync to other replicas."""

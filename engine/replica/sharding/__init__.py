@@ -1,0 +1,1 @@
+"""Stores that hold only some partitions: ownership, statistics and purges."""

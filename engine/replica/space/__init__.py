@@ -1,0 +1,1 @@
+"""Disk space: the budget, garbage collection and erasure."""

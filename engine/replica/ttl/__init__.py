@@ -1,0 +1,1 @@
+"""Detection and repair of conflicts between expiry and concurrent updates."""

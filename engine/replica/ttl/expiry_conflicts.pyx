@@ -1,0 +1,266 @@
+"""Scheduling the repairs of expiry conflicts; see expiry_conflicts.pxd."""
+
+from libc.stdint cimport int64_t, uint64_t
+
+from everwrite.crdt.change cimport (
+    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_ELEMENT, Change, Part, change_parse, dot_at, part_next,
+)
+from everwrite.crdt.clock cimport vector_covers
+from everwrite.crdt.json_format cimport json_is_run, json_is_trace
+from everwrite.crdt.kind_traits cimport JOINED_KINDS
+from everwrite.crdt.state cimport KIND_JSON
+from everwrite.keys.delete_wins cimport is_defeated
+from everwrite.types.json.json_runs cimport json_run_item_names
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.merge cimport check_guards, merge_change
+from everwrite.replica.ttl.expiry_repairs cimport (
+    Extension, LostTtl, Repair, SurvivorsTtl, checked, copied, has_write, is_own, last_own_update,
+)
+from everwrite.replica.ttl.field_conflicts cimport may_end_fields, queue_field_leftovers
+from everwrite.replica.ttl.lapses cimport Lapse, find_lapse
+from everwrite.replica.ttl.lifetime_conflicts cimport is_recorded, merge_recorded
+from everwrite.replica.ttl.renumbering_repairs cimport may_renumber, renumbering_repair
+from everwrite.replica.ttl.repair_table cimport RepairTable
+from everwrite.replica.ttl.unrecorded_conflicts cimport merge_unrecorded
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
+from everwrite.util.status cimport Status
+
+from everwrite.errors import ReadOnlyError, TooLargeError
+
+cdef enum:
+    QUIET_MS = 10000             # a repair stops waiting for an origin that has sent nothing for so long
+    WATCHED_MAX = 10000          # for a store that never raises its horizon
+
+
+cdef class ExpiryConflicts:
+    """The queues of repairs; `len` is the number of keys in each, summed."""
+
+    def __cinit__(self, Keyspace keys not None):
+        self.keys = keys
+        self.enabled = True
+        self.urgent = []
+        self.restored = {}
+        self.progress = {}
+
+    def __len__(self):
+        return 0 if self.due is None else len(self.due) + len(self.waiting)
+
+    @property
+    def memory_bytes(self):
+        """What the queued repairs take in memory."""
+        return 0 if self.due is None else self.due.held_bytes + self.waiting.held_bytes + self.watched.held_bytes
+
+    cdef int apply(self, Slice body) noexcept nogil:
+        cdef Change change
+        cdef int status = change_parse(body, &change)
+        if status >= 0:
+            status = self.keys.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1))
+        if status >= 0:
+            status = check_guards(self.keys, &change)
+        if status != Status.OK:
+            return status
+        if not self.enabled or is_defeated(&self.keys.head, &change):
+            return merge_change(self.keys, &change)
+        if may_renumber(&change):
+            status = self._queue_renumbering(&change)
+            if status < 0 or not change.flags & CHANGE_FULL_STATE:
+                return status or merge_change(self.keys, &change)
+        if is_own(self.keys, change.dot.origin):
+            return merge_change(self.keys, &change)
+        if self.keys.head.collection_count and may_end_fields(self.keys, &change):
+            if (status := queue_field_leftovers(self, &change)) < 0:
+                return status
+        return merge_recorded(self, &change) if is_recorded(self, &change) else merge_unrecorded(self, &change)
+
+    cdef int fail(self, object error) noexcept:
+        self.keys.errors.stop_writing(error)
+        return Status.ERR_FAILED
+
+    # ---- queues ----
+
+    cdef int queue(self, object repair) except -1:
+        cdef Repair queued = repair
+        _open_tables(self)
+        cdef RepairTable table = self.waiting if queued.writers else self.due
+        if table is self.due and repair in (waiting := self.waiting.get(queued.key)):
+            self.waiting.put(queued.key, [each for each in waiting if each is not repair])
+        return table.put(queued.key, [*[each for each in table.get(queued.key) if each is not repair], repair])
+
+    cdef int queue_urgent(self, object repair) except -1:
+        self.urgent.append(repair)
+        self.has_urgent = True
+        return 0
+
+    cdef object find_extension(self):
+        if not self.watching:
+            return None
+        key = copied(self.keys.loaded_key())
+        for repair in self.watched.get(key) or self.waiting.get(key):
+            if type(repair) is Extension and (<Extension>repair).is_watched:
+                return repair
+        return None
+
+    cdef int keep_extension(self, object repair) except -1:
+        """Other replicas may end the same lifetime, until all have seen the extension."""
+        cdef Extension extension = repair
+        _open_tables(self)
+        if extension.is_watched:
+            for other in self.waiting.get(extension.key):
+                if other is not repair and type(other) is Extension:
+                    (<Extension>other).is_watched = False
+            self.watched.put(extension.key, [] if extension.writers else [repair])
+            self.watching = True
+        # With a horizon, `_unwatch_stable` ends the watch. Ending it sooner can lose content or undo a removal.
+        while len(self.watched) > WATCHED_MAX and self.keys.horizon.base.size == 0:
+            self.watched.put(self.watched.first(), [])
+        return self.queue(repair) if extension.writers else 0
+
+    cdef int forget_removed(self, const Change* change, bint only_ended) noexcept with gil:
+        cdef Reader r = reader_of(change.parts)
+        cdef Part part
+        cdef Extension repair
+        try:
+            repair = self.find_extension()
+            if repair is None or 1 << repair.kind & JOINED_KINDS:
+                return Status.OK
+            while part_next(&r, &part) == 1:
+                if part.tag != PART_ELEMENT or part.kind != repair.kind or part.flags & ELEMENT_TOTAL:
+                    continue
+                if only_ended and not _names_missing_write(self.keys, &part):
+                    continue
+                repair.content.discard(copied(part.name))
+                if part.kind == KIND_JSON and not part.flags and json_is_run(part.name):
+                    for name in json_run_item_names(copied(part.name)):
+                        repair.content.discard(name)
+                if part.kind == KIND_JSON and part.name.size == 1 and part.flags and not json_is_trace(part.value):
+                    repair.content.clear()      # a new document
+            return Status.OK
+        except BaseException as error:
+            # Native callers take no exception.
+            return self.fail(error)
+
+    cdef int _queue_renumbering(self, const Change* change) noexcept with gil:
+        try:
+            repair = renumbering_repair(self.keys, change)
+            return Status.OK if repair is None else self.queue_urgent(repair)
+        except BaseException as error:
+            # Native callers take no exception.
+            return self.fail(error)
+
+    # ---- making the repairs ----
+
+    cdef int _run(self, object repair) except -1:
+        """Make a repair, or a step of a large one. Returns the number of updates."""
+        cdef int made = 0
+        checked(self.keys, self.keys.begin(bytes_slice((<Repair>repair).key)))
+        (<Repair>repair).is_unfinished = False
+        cdef Lapse lapse = find_lapse(self) if type(repair) is SurvivorsTtl else None
+        try:
+            # Without a head the key's partition has moved away.
+            if self.keys.head.size or self.keys.head.collection_count:
+                made = (<Repair>repair).run(self.keys)
+        except TooLargeError:
+            pass    # it can never be logged, and must not block the queue
+        if made and lapse is not None:
+            lapse.before.updated = last_own_update(self.keys)   # no client has made this update
+        if made and type(repair) is LostTtl:
+            self.newest_restored = self.keys.head.expiry_dot.timestamp
+            self.restored[self.newest_restored] = repair
+            if len(self.restored) > 2 * WATCHED_MAX:
+                self.restored = dict(list(self.restored.items())[WATCHED_MAX:])
+        return made
+
+    cdef int repair_urgent(self) noexcept with gil:
+        urgent, self.urgent, self.has_urgent = self.urgent, [], False
+        try:
+            for repair in urgent:
+                try:
+                    self._run(repair)
+                except ReadOnlyError:
+                    self.queue(repair)
+            return Status.OK
+        except BaseException as error:
+            # Native callers take no exception.
+            return self.fail(error)
+
+    cdef int repair(self, bint wait, int limit) except -1:
+        cdef int step, made = 0
+        if self.due is None or not (self.watching or len(self)):
+            return 0
+        with nogil:
+            self.keys.lock()
+        try:
+            for table in (self.due, self.waiting):
+                while made < limit and (step := self._run_first(table, wait, limit)) >= 0:
+                    made += step
+            self._unwatch_stable(limit)
+            if len(self.waiting) == 0:
+                self.progress.clear()
+            self.has_lapses &= len(self) != 0
+        finally:
+            self.keys.unlock()
+        return made
+
+    cdef int _run_first(self, RepairTable table, bint wait, int limit) except -2:
+        """Make the oldest repair. Returns its updates, at least `limit` if it is unfinished; -1: none is due."""
+        if (key := table.first()) is None:
+            return -1
+        repairs = table.get(key)
+        cdef Repair repair = repairs[0]
+        if wait and not all([self._caught_up(origin, since_ms) for origin, since_ms in repair.writers.items()]):
+            return -1
+        cdef int made = self._run(repair)
+        if repair.is_unfinished:
+            return max(made, limit)
+        table.put(key, repairs[1:])
+        if type(repair) is Extension:
+            repair.writers = {}
+            (<Extension>repair).content.clear()
+            self.keep_extension(repair)
+        return made
+
+    cdef int _unwatch_stable(self, int limit) except -1:
+        cdef Extension oldest
+        for _ in range(limit):
+            if (key := self.watched.first()) is None:
+                break
+            oldest = self.watched.get(key)[0]
+            if not vector_covers(&self.keys.horizon.base, oldest.ttl.origin, oldest.ttl.timestamp):
+                break
+            self.watched.put(key, [])
+        self.watching = len(self.watched) != 0 or len(self.waiting) != 0
+        return 0
+
+    cdef bint _caught_up(self, origin, int64_t since_ms) except -1:
+        """Whether the updates that the store of `origin` had made by `since_ms` have arrived, or it sends no more."""
+        cdef uint64_t store_id = origin >> 16
+        cdef uint64_t applied = 0
+        cdef int64_t now = self.keys.clock.now_ms()
+        cdef size_t i
+        # The writer may have restarted as another incarnation.
+        for i in range(self.keys.applied.size):
+            if self.keys.applied.dots[i].origin >> 16 == store_id:
+                applied = max(applied, self.keys.applied.dots[i].timestamp)
+        if <int64_t>(applied >> 16) > since_ms:
+            return True
+        if self.progress.get(origin, (None,))[0] != applied:
+            self.progress[origin] = applied, now
+        return abs(now - self.progress[origin][1]) >= QUIET_MS
+
+
+cdef int _open_tables(ExpiryConflicts conflicts) except -1:
+    """The keyspace has no map yet when it gets its `ExpiryConflicts`."""
+    if conflicts.due is None:
+        lsm = conflicts.keys.lsm
+        conflicts.waiting, conflicts.watched, conflicts.due = RepairTable(lsm), RepairTable(lsm), RepairTable(lsm)
+    return 0
+
+
+cdef bint _names_missing_write(Keyspace keys, const Part* part) except -1:
+    cdef size_t i
+    checked(keys, keys.load_element(part.kind, part.name))
+    for i in range(part.dot_count):
+        if not has_write(&keys.element, dot_at(part.dots, i)):
+            return True
+    return False

@@ -1,0 +1,194 @@
+"""Updates that have expired here; see lapses.pxd."""
+
+cimport cython
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
+from everwrite.crdt.ttl.lifetimes cimport (
+    KEY_EVICTION, LifetimeEnd, has_passed, is_repaired, newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
+    ttl_after_resets, ttl_of_survivors,
+)
+from everwrite.crdt.state cimport Head, TtlWrite, head_deadline, head_live_kinds, head_ttl_dot, head_write_dot, row_live
+from everwrite.crdt.ttl.ttl_writes cimport ttl_setter
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
+from everwrite.replica.ttl.expiry_repairs cimport Leftovers, copied, has_unstable_updates, is_own, last_own_update
+from everwrite.util.coding cimport Reader, buffer_slice, reader_of
+
+from everwrite.replica.ttl.expiry_repairs import own_removals
+
+
+@cython.auto_pickle(True)
+cdef class Lapse(Leftovers):
+    """Removes this store's updates if their lifetime is over when the backlog has arrived."""
+
+    cdef int run(self, Keyspace keys) except -1:
+        return Leftovers.run(self, keys) if self.is_over else 0
+
+
+cdef Standing standing_of(Keyspace keys) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef TtlWrite kept
+    cdef Standing now = Standing(
+        ttl_after_resets(head), True, newest_reset(head), head.replacement.dot, Dot(0, 0), last_own_update(keys)
+    )
+    if is_repaired(head):
+        # A repair may have overtaken the write that decides. It never restores a TTL that has passed.
+        kept = ttl_of_survivors(head, no_ttl_write(), &keys.nothing)
+        if kept.deadline == head_deadline(head) or not has_passed(kept, keys.clock.now_ms()):
+            now.ttl = kept
+    now.holds = head.ttl_count == 0 or dot_compare(ttl_setter(head), now.ttl.dot) == 0
+    # The delete of a key that has never had a TTL writes no record.
+    if head.has_register and head.tombstone and dot_compare(head.dot, now.removal) > 0:
+        now.removal = head.dot
+    if head.has_lifetimes:
+        now.ended = head.lifetimes.ended
+        if dot_compare(head.lifetimes.deletion, now.removal) > 0:
+            now.removal = head.lifetimes.deletion
+    return now
+
+
+cdef bint _may_have_live_updates(Keyspace keys) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef size_t i
+    for i in range(head.size):
+        if is_own(keys, head.rows[i].origin) and row_live(&head.rows[i]):
+            return True
+    return head_live_kinds(head) != 0 or (head.has_register and not head.tombstone and is_own(keys, head.dot.origin))
+
+
+cdef bint _starts_lapse(Keyspace keys, const Standing* before) noexcept nogil:
+    cdef Standing now = standing_of(keys)
+    cdef int64_t now_ms = keys.clock.now_ms()
+    if _is_over(keys, before, &now):
+        return True
+    if not has_passed(before.ttl, now_ms):
+        return has_passed(now.ttl, now_ms)
+    return (
+        dot_compare(now.ttl.dot, before.ttl.dot) != 0 or now.ttl.deadline != before.ttl.deadline
+        or dot_compare(now.reset, before.reset) != 0 or dot_compare(now.removal, before.removal) != 0
+    )
+
+
+cdef bint may_lapse(Keyspace keys, const Standing* before, bint has_lapses) noexcept nogil:
+    if not ((keys.head.has_expiry or keys.head.has_lifetimes or before.ttl.deadline) and has_unstable_updates(keys)):
+        return False
+    return _may_have_live_updates(keys) and (has_lapses or _starts_lapse(keys, before))
+
+
+cdef Lapse find_lapse(ExpiryConflicts conflicts):
+    if not conflicts.has_lapses:
+        return None
+    key = copied(conflicts.keys.loaded_key())
+    for repair in conflicts.waiting.get(key) + conflicts.due.get(key):
+        if type(repair) is Lapse and (<Lapse>repair).before.updated == last_own_update(conflicts.keys):
+            return repair
+    return None
+
+
+cdef int follow_lapse(ExpiryConflicts conflicts, const Standing* before, Dot previous, bytes state) except -1:
+    cdef Keyspace keys = conflicts.keys
+    cdef Standing now = standing_of(keys)
+    cdef Lapse lapse = find_lapse(conflicts)
+    if lapse is None:
+        if not _starts_lapse(keys, before):
+            return 0
+        lapse = Lapse()
+        lapse.key, lapse.before, lapse.is_recorded = copied(keys.loaded_key()), before[0], True
+        lapse.writers[head_ttl_dot(&keys.head).origin] = keys.clock.now_ms()
+    cdef bint has_ended = _has_ended(keys, &lapse.before, &now)
+    lapse.is_over = _is_over(keys, &lapse.before, &now)
+    lapse.ttl = now.ended if has_ended else _lifetime_ttl(keys, lapse.before.ttl, now.removal).dot
+    if state and not lapse.state:
+        lapse.previous, lapse.state = previous, state
+    if has_ended:
+        lapse.writers = {}
+    if lapse.is_over and lapse.parts is None:
+        # Without anything to remove, the state still shows a third replica what this store had removed itself.
+        if not lapse.plan(keys, own_removals(keys, lapse.ttl)) and lapse.state and keys.head.collection_count:
+            lapse.plan(keys, [b""])
+    conflicts.queue(lapse)
+    conflicts.has_lapses = True
+    return 0
+
+
+# ---- the decision ----
+
+
+cdef inline bint _is_collectable(Keyspace keys, Dot dot) noexcept nogil:
+    """Whether this store has had the update, although its head may no longer show that."""
+    return vector_covers(keys.key_horizon(), dot.origin, dot.timestamp)
+
+
+cdef bint _is_removed(Keyspace keys, const Standing* before, const Standing* now) noexcept nogil:
+    """Whether a newer delete or replacement has arrived, or a restart that had not seen the TTL."""
+    cdef Dot dropped = keys.head.lifetimes.dropped.dot if keys.head.has_lifetimes else Dot(0, 0)
+    if dot_compare(now.reset, before.reset) > 0 and dot_compare(now.reset, before.ttl.dot) > 0:
+        if dot_compare(dropped, before.ttl.dot) < 0 and not _is_collectable(keys, now.reset):
+            return True
+    if dot_compare(now.removal, before.removal) <= 0 or dot_compare(now.removal, before.ttl.dot) <= 0:
+        return False
+    # The changes of a replacement count once, as they do in a state.
+    if dot_compare(now.removal, keys.head.replacement.dot) == 0 and before.ttl.dot.origin == now.removal.origin:
+        if before.ttl.dot.timestamp > keys.head.replacement.after:
+            return False
+    return not _is_collectable(keys, now.removal)
+
+
+cdef TtlWrite _own_or_missed_ttl(Keyspace keys, TtlWrite own, Dot removal) noexcept nogil:
+    """The newer of `own` and a TTL that the newest reset has overwritten unseen."""
+    cdef TtlWrite write = newest_ttl_write(&keys.head)
+    if dot_compare(write.dot, keys.head.replacement.dot) == 0 or _is_collectable(keys, write.dot):
+        return own
+    if keys.head.has_lifetimes and dot_compare(write.dot, keys.head.lifetimes.dropped.dot) <= 0:
+        return own
+    if dot_compare(write.dot, removal) >= 0 and dot_compare(write.dot, newest_reset(&keys.head)) >= 0:
+        return own
+    return write if dot_compare(own.dot, write.dot) < 0 else own
+
+
+cdef TtlWrite _lifetime_ttl(Keyspace keys, TtlWrite own, Dot removal) noexcept nogil:
+    """The newest TTL that updates with the TTL `own` could have had at the newest reset."""
+    cdef TtlWrite dropped = keys.head.lifetimes.dropped if keys.head.has_lifetimes else no_ttl_write()
+    own = _own_or_missed_ttl(keys, own, removal)
+    return dropped if dot_compare(dropped.dot, own.dot) > 0 and not _is_collectable(keys, dropped.dot) else own
+
+
+cdef bint _is_eviction_of(const Head* head, Dot ttl) noexcept nogil:
+    cdef Reader ends = reader_of(buffer_slice(&head.lifetimes.ends))
+    cdef LifetimeEnd end
+    while next_lifetime_end(&ends, &end):
+        if end.cause == KEY_EVICTION and dot_compare(end.ttl, ttl) == 0:
+            return True
+    return False
+
+
+cdef inline int64_t _time_of_decision(Keyspace keys) noexcept nogil:
+    return max(keys.clock.now_ms(), <int64_t>(newest_reset(&keys.head).timestamp >> 16))
+
+
+cdef bint _has_ended(Keyspace keys, const Standing* before, const Standing* now) noexcept nogil:
+    """Whether another replica has ended the lifetime of the updates."""
+    if now.ended.timestamp == 0 or not (dot_compare(now.ended, before.ended) > 0 or _is_removed(keys, before, now)):
+        return False
+    cdef TtlWrite own = _own_or_missed_ttl(keys, before.ttl, now.removal)
+    cdef int order = dot_compare(now.ended, own.dot)
+    if order == 0:
+        # Without an expiry time, this store's updates have followed the removal of the expired key.
+        return own.deadline != 0 and (before.holds or has_passed(before.ttl, _time_of_decision(keys)))
+    return order > 0 and not _is_collectable(keys, now.ended) and (
+        has_passed(before.ttl, _time_of_decision(keys)) or _is_eviction_of(&keys.head, now.ended)
+    )
+
+
+cdef bint _is_over(Keyspace keys, const Standing* before, const Standing* now) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef int64_t now_ms = _time_of_decision(keys)
+    if _has_ended(keys, before, now):
+        return True
+    if not (has_passed(before.ttl, now_ms) and _is_removed(keys, before, now)):
+        return False
+    # A SET keeps concurrent increments, and a state does not show whether a delete has preceded it.
+    if head.has_register and not head.tombstone and dot_compare(head_write_dot(head), before.ttl.dot) > 0:
+        return False
+    return has_passed(_lifetime_ttl(keys, before.ttl, now.removal), now_ms)

@@ -1,0 +1,17 @@
+"""Conflicts between this store's updates and other replicas' resets of a key, found in its lifetime record.
+
+The rules read only the key's state before and after a merge, so a state has the effect of the changes that it includes:
+
+- This store has extended the TTL in time. Then the lifetime did not end, and the removed content is written back.
+- Its updates belong to a lifetime that has ended. Then they are removed, too (lapses.pxd).
+- They survive a reset that had not seen their TTL. Then they get that one back.
+
+Thread safety: needs the lock. The change's key is loaded, and its guards hold.
+"""
+
+from everwrite.crdt.change cimport Change
+from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
+
+# False for a change that a replica has made before the cluster version was 0.6.
+cdef bint is_recorded(ExpiryConflicts conflicts, const Change* change) noexcept nogil
+cdef int merge_recorded(ExpiryConflicts conflicts, const Change* change) noexcept nogil

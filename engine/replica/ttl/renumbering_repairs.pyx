@@ -1,0 +1,268 @@
+"""Planning the repair of a renumbering; see renumbering_repairs.pxd.
+
+A *path* is an element's name as a tuple of JSON steps; that of a list's item has one step.
+"""
+
+cimport cython
+
+from everwrite.crdt.change cimport (
+    CHANGE_FULL_STATE, ELEMENT_WRITE, PART_ELEMENT, PART_ELEMENT_STATE, Change, Part, dot_at, floor_at, part_next,
+)
+from everwrite.crdt.clock cimport Dot, vector_dict
+from everwrite.crdt.json_format cimport json_is_trace
+from everwrite.crdt.state cimport (
+    KIND_JSON, KIND_SEQUENCE, Head, Row, element_add_dot, element_decode, element_live, head_context_dict, head_decode,
+    row_live,
+)
+from everwrite.keys.races.assumptions cimport ASSUMED_UPDATE
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
+from everwrite.keys.elements cimport put_written
+from everwrite.types.json.json_view cimport json_sliced, json_steps_of
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, copied, is_own
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Reader, buffer_slice, empty_slice, get_slice, reader_left, reader_of
+
+from everwrite.crdt.clock import merge
+from everwrite.crdt.positions import RENUMBERED_MARK, identity_of, inserted_by, late_moves
+from everwrite.replica.ttl.expiry_repairs import entries_of
+from everwrite.replica.ttl.renumbered_states import LiveElement, Side, StatePlan
+
+cdef enum:
+    MOVED_NAME_BYTES_MIN = 256
+    LONGEST_MOVED_BYTES_MIN = 1024
+
+
+@cython.auto_pickle(True)
+cdef class MovedItems(Repair):
+    """Leaves one copy of each item that still exists."""
+
+    cdef int kind
+    cdef list removals          # names
+    cdef dict writes            # values by name
+    cdef dict sources           # of the writes that depend on the survival of their old copy, its name
+    cdef set causes             # dots: a replica must not remove one copy before it has the other
+
+    cdef int run(self, Keyspace keys) except -1:
+        for name, source in self.sources.items():
+            checked(keys, keys.load_element(self.kind, bytes_slice(source)))
+            if not element_live(&keys.element):
+                self.writes.pop(name, None)     # the state has also brought a winning delete or a replacement
+        checked(keys, delta_begin(keys))
+        for name in [*self.removals, *self.writes]:
+            checked(keys, keys.load_element(self.kind, bytes_slice(name)))
+            while self.causes:
+                origin, timestamp = self.causes.pop()
+                checked(keys, element_add_dot(&keys.element, Dot(origin, timestamp), empty_slice()))
+            value, flags = self.writes.get(name, b""), ELEMENT_WRITE * (name in self.writes)
+            checked(keys, put_element(keys, self.kind, bytes_slice(name), flags, bytes_slice(value), 0, True))
+        return 1 + checked(keys, delta_end(keys))
+
+
+cdef inline bint _may_be_moved(const Part* part) noexcept nogil:
+    return (
+        part.tag == PART_ELEMENT_STATE and part.kind in (KIND_SEQUENCE, KIND_JSON)
+        and part.name.size >= MOVED_NAME_BYTES_MIN
+    )
+
+
+cdef bint may_renumber(const Change* change) noexcept nogil:
+    cdef Reader r = reader_of(change.parts)
+    cdef bint removes = False, writes = False
+    cdef Part part
+    if change.flags & CHANGE_FULL_STATE:
+        while reader_left(&r) > MOVED_NAME_BYTES_MIN and part_next(&r, &part) == 1:
+            if _may_be_moved(&part):
+                return True
+        return False
+    if change.parts.size < LONGEST_MOVED_BYTES_MIN or change.parts.data[0] != PART_ELEMENT:
+        return False
+    while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT and part.kind in (KIND_SEQUENCE, KIND_JSON):
+        removes |= part.flags == 0 and part.name.size >= LONGEST_MOVED_BYTES_MIN
+        writes |= part.flags == ELEMENT_WRITE and part.name.size >= MOVED_NAME_BYTES_MIN
+    return removes and writes
+
+
+cdef tuple _path_of(int kind, bytes name):
+    return tuple(json_steps_of(name)) if kind == KIND_JSON else (b"[" + name,)
+
+
+cdef bytes _name_of_path(int kind, tuple path):
+    *parents, last = path
+    if kind != KIND_JSON:
+        return last[1:]
+    return b"".join([bytes([len(path)]), *[json_sliced(step) for step in parents], last])
+
+
+cdef tuple _path_identity(tuple path):
+    return tuple([identity_of(step[1:]) if step.startswith(b"[") else step for step in path])
+
+
+cdef dict _live_elements(Keyspace keys, int kind, entries):
+    """By path, the live ones with long names among pairs of name and encoded element."""
+    cdef Reader r
+    cdef size_t i
+    found = {}
+    for name, stored in entries:
+        if len(name) < MOVED_NAME_BYTES_MIN:
+            continue
+        checked(keys, element_decode(&keys.element, bytes_slice(stored)))
+        if not element_live(&keys.element):
+            continue
+        dots, writes = set(), set()
+        for i in range(keys.element.size):
+            dots.add(dot := (keys.element.dots[i].dot.origin, keys.element.dots[i].dot.timestamp))
+            if kind != KIND_JSON or not json_is_trace(keys.element.dots[i].value):
+                writes.add(dot)
+        for i in range(keys.element.row_count):
+            if row_live(&keys.element.rows[i]):
+                dots.add((keys.element.rows[i].origin, keys.element.rows[i].counter))
+        keys.encoded.size = 0
+        checked(keys, put_written(kind, empty_slice(), &keys.element, &keys.encoded))
+        r = reader_of(buffer_slice(&keys.encoded))
+        get_slice(&r)
+        found[_path_of(kind, name)] = LiveElement(copied(get_slice(&r)), dots, writes)
+    return found
+
+
+cdef class Renumbering:
+    """A change's moves, and the loaded key's elements that they concern."""
+
+    cdef int kind
+    cdef bint is_repair         # which has only some of the moves, and begins with a removal
+    cdef dict removed           # by path, the dots and floors that the change removes
+    cdef dict written           # by identity, the path and value of each copy that it writes
+    cdef tuple array            # the path above the items
+    cdef dict moves             # from old positions to new ones
+
+    cdef int read(self, const Change* change) except -1:
+        cdef Reader r = reader_of(change.parts)
+        cdef Part part
+        cdef Row floor
+        cdef size_t i
+        self.removed, self.written, self.moves = {}, {}, {}
+        while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT and part.kind == (self.kind or part.kind):
+            self.is_repair |= not (self.kind or part.flags)
+            self.kind, path = part.kind, _path_of(part.kind, copied(part.name))
+            if part.flags == ELEMENT_WRITE:
+                self.written[_path_identity(path)] = path, copied(part.value)
+            elif part.flags == 0:
+                dots = self.removed[path] = set()
+                for i in range(part.dot_count):
+                    dots.add((dot_at(part.dots, i).origin, dot_at(part.dots, i).timestamp))
+                for i in range(part.floor_count):
+                    floor_at(part.floors, i, &floor)
+                    dots.add((floor.origin, floor.floor))
+        sources = {_path_identity(path): path for path in self.removed}
+        self.written = {item: copy for item, copy in self.written.items() if sources.get(item, copy[0]) != copy[0]}
+        for item, (path, _) in self.written.items():
+            depth = len(path) - 1
+            if sources[item][depth] != path[depth] and RENUMBERED_MARK in path[depth]:
+                self.array, self.moves[sources[item][depth][1:]] = path[:depth], path[depth][1:]
+        return len(self.moves)
+
+    cdef dict held(self, Keyspace keys):
+        """By path, the value of each live element in the array, and its updates that the change has not seen."""
+        found, depth = {}, len(self.array)
+        for path, element in _live_elements(keys, self.kind, entries_of(keys, self.kind)).items():
+            if len(path) > depth and path[:depth] == self.array and path[depth].startswith(b"["):
+                found[path] = element.value, element.dots.difference(self.removed.get(path, ()))
+        return found
+
+    cdef bint plan(self, Keyspace keys, MovedItems repair) except -1:
+        """Fill in the repair. Returns whether its result may fit no serial order."""
+        depth, targets = len(self.array), {identity_of(new): new for new in self.moves.values()}
+        held = self.held(keys)
+        positions = {path[depth][1:] for path in held}
+        twins = {each for each in positions if identity_of(each) in targets and each not in self.moves}
+        # All replicas keep the same one of two renumbered copies.
+        moves = self.moves | {each: min(each, targets[identity_of(each)]) for each in twins}
+        for old, new in late_moves(self.moves, positions).items() if not (twins or self.is_repair) else ():
+            # Replicas could choose different positions, so only the store that has inserted the item moves it.
+            if is_own(keys, inserted_by(old)[0]):
+                moves[old] = new
+        kept, inexact = set(), False
+        for path, (value, unseen) in held.items():
+            if (position := moves.get(path[depth][1:])) is None:
+                continue
+            home = (*self.array, b"[" + position, *path[depth + 1 :])
+            kept.add(home)
+            if unseen:
+                repair.causes.update(unseen)
+            if not unseen or home == path:
+                continue
+            if self.written.get(_path_identity(path)) != (home, value):
+                # Another replica's copy could undo what the author has done since its own repair.
+                inexact = True
+                if not any([is_own(keys, origin) for origin, _ in unseen]):
+                    continue
+                repair.writes[_name_of_path(self.kind, home)] = value
+            repair.removals.append(_name_of_path(self.kind, path))
+        repair.removals += [_name_of_path(self.kind, path) for path, _ in self.written.values() if path not in kept]
+        return inexact or bool(twins and repair.removals)
+
+
+cdef inline bint _is_unseen(Keyspace keys, Dot dot) noexcept:
+    return keys.key_context(dot.origin) < dot.timestamp
+
+
+cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repair):
+    """Fill in the repair. If its result may fit no serial order, returns an origin that has caused that."""
+    cdef Reader ahead, r = reader_of(change.parts)
+    cdef const Head* head = &keys.theirs
+    cdef Part part
+    part_next(&r, &part)
+    checked(keys, head_decode(&keys.theirs, part.value))
+    context = merge(head_context_dict(&keys.head), vector_dict(keys.background()))
+    if not context or merge(context, head_context_dict(head)) == context:
+        return None     # nothing is concurrent
+    # Without such a name nothing is copied, however large the state is.
+    ahead = r
+    while part_next(&ahead, &part) == 1:
+        if _may_be_moved(&part) and RENUMBERED_MARK in copied(part.name):
+            break
+    else:
+        return None
+    entries = []
+    while part_next(&r, &part) == 1:
+        if _may_be_moved(&part) and part.kind == (repair.kind or part.kind):
+            repair.kind = part.kind
+            entries.append((copied(part.name), copied(part.value)))
+    if not any([RENUMBERED_MARK in name for name, _ in entries]):
+        return None
+    mine = Side(_live_elements(keys, repair.kind, entries_of(keys, repair.kind)), context)
+    theirs = Side(_live_elements(keys, repair.kind, entries), head_context_dict(head))
+    deletes = []
+    # An override and the repair of an expiry also write old positions again, and both set the TTL.
+    if keys.head.has_register and not (head.has_expiry and _is_unseen(keys, head.expiry_dot)):
+        deletes.append((keys.head.dot.origin, keys.head.dot.timestamp))
+    plan = StatePlan(
+        mine, theirs, lambda origin: is_own(keys, origin),
+        (head.has_register and _is_unseen(keys, head.dot)) or _is_unseen(keys, head.replacement.dot),
+        lambda dot: bool(deletes and (theirs.unseen(deletes) or dot[1] <= deletes[0][1])),
+    )
+    plan.make()
+    repair.removals, repair.causes = [_name_of_path(repair.kind, path) for path in plan.removals], plan.causes
+    for target, (source, value) in plan.moves.items():
+        name = _name_of_path(repair.kind, target)
+        repair.writes[name], repair.sources[name] = value, _name_of_path(repair.kind, source)
+    return min(mine.unseen(plan.causes), default=(None,))[0] if plan.inexact else None
+
+
+cdef Repair renumbering_repair(Keyspace keys, const Change* change):
+    cdef Renumbering renumbering = Renumbering()
+    cdef MovedItems repair = MovedItems()
+    repair.key, repair.removals, repair.writes, repair.sources, rival = copied(keys.loaded_key()), [], {}, {}, None
+    try:
+        if change.flags & CHANGE_FULL_STATE:
+            rival = _plan_for_state(keys, change, repair)
+        elif renumbering.read(change):
+            repair.kind, repair.causes = renumbering.kind, {(change.dot.origin, change.dot.timestamp)}
+            if renumbering.plan(keys, repair):
+                rival = change.dot.origin
+    except ValueError:
+        return None     # a step that is no position, which no renumbering writes
+    if rival is not None and keys.assumptions is not None:
+        # Of two copies the last one wins, and the items that only one renumbering has moved may be out of order.
+        keys.assumptions.report(ASSUMED_UPDATE, keys.loaded_key(), rival)
+    return repair if repair.removals else None

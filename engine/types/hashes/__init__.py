@@ -1,0 +1,1 @@
+"""Hashes (maps) and the TTLs of their fields."""

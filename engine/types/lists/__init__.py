@@ -1,0 +1,1 @@
+"""Lists, stored as sequences of positions."""

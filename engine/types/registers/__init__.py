@@ -1,0 +1,1 @@
+"""Flags, and multi-value, max and min registers."""

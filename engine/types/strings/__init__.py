@@ -1,0 +1,1 @@
+"""Strings and counters, with their edits, bit writes and siblings."""

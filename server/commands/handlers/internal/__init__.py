@@ -1,0 +1,1 @@
+"""Internal `EW.*` commands, which nodes and tools send."""

@@ -1,0 +1,166 @@
+"""The steps of a transaction or script; see steps.pxd."""
+
+from libc.stdint cimport uint64_t
+from libc.stdlib cimport calloc, free
+
+from everwrite.keys.races.assumptions cimport key_cell
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.races.order_checks cimport EFFECT_ON_SOURCE, depend_on, effect_bit
+from everwrite.keys.replacements cimport op_end_refill
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, slice_of
+from everwrite.util.status cimport Status
+
+cdef extern from *:
+    """
+    static __thread void* ew_steps;
+    """
+    void* ew_steps
+
+cdef enum:
+    STEP_MARKS_MIN = 32
+    STEP_FLAG_BITS = 5
+    DEFERRED_BYTES_MAX = 1 << 20    # more dependencies would only displace each other
+
+
+cdef struct Deletion:
+    uint64_t after      # the store's last timestamp then
+    size_t start        # of the key in `names`
+    size_t size
+
+
+cdef struct Steps:
+    uint64_t* marks     # a hash table of keys' cells, with StepFlags as their lowest bits
+    size_t capacity
+    size_t count
+    Buffer deletions    # oldest first
+    Buffer names
+    Buffer deferred
+    bint failed         # out of memory
+
+
+cdef void steps_begin(Keyspace keys) noexcept nogil:
+    global ew_steps
+    # Without memory for them, each command merges by itself.
+    cdef Steps* steps = <Steps*>calloc(1, sizeof(Steps)) if keys.has_other_regions else NULL
+    if steps != NULL:
+        buffer_init(&steps.deletions)
+        buffer_init(&steps.names)
+        buffer_init(&steps.deferred)
+    ew_steps = steps
+
+
+cdef int steps_end(Keyspace keys, bint commits) noexcept nogil:
+    global ew_steps
+    cdef Steps* steps = <Steps*>ew_steps
+    cdef int status = Status.OK
+    if steps == NULL:
+        return Status.OK
+    ew_steps = NULL
+    if commits:
+        status = Status.ERR_MEMORY if steps.failed else _end_refills(keys, steps)
+        _record_deferred(keys, steps)
+    free(steps.marks)
+    buffer_free(&steps.deletions)
+    buffer_free(&steps.names)
+    buffer_free(&steps.deferred)
+    free(steps)
+    return min(status, 0)
+
+
+cdef int _end_refills(Keyspace keys, const Steps* steps) noexcept nogil:
+    cdef const Deletion* deletion
+    cdef size_t left = steps.deletions.size // sizeof(Deletion)
+    cdef int status = Status.OK
+    # The last delete of a key counts.
+    while left and status >= 0:
+        left -= 1
+        deletion = <const Deletion*>steps.deletions.data + left
+        status = op_end_refill(keys, slice_of(steps.names.data + deletion.start, deletion.size), deletion.after)
+    return status
+
+
+cdef void _record_deferred(Keyspace keys, const Steps* steps) noexcept nogil:
+    cdef uint64_t end = keys.last_timestamp() if keys.last_timestamp() != keys.counts.timestamp else 0
+    cdef const Deferred* each
+    cdef size_t i
+    cdef int flags
+    for i in range(steps.deferred.size // sizeof(Deferred)):
+        each = <const Deferred*>steps.deferred.data + i
+        flags = _flags_of(steps, each.key)
+        # Nothing depends on a value that was deleted unread.
+        if flags & StepFlag.STEP_DELETED and not flags & StepFlag.STEP_READ:
+            if each.effects != effect_bit(EFFECT_ON_SOURCE):
+                continue
+        if flags & each.needs == each.needs and max(end, each.timestamp):
+            depend_on(keys, each.key, each.cell, each.effects, max(end, each.timestamp))
+
+
+cdef bint has_steps() noexcept nogil:
+    return ew_steps != NULL
+
+
+cdef uint64_t* _step_mark(const Steps* steps, uint64_t cell) noexcept nogil:
+    """The key's slot, or the free one for it."""
+    cdef size_t at = cell >> STEP_FLAG_BITS & (steps.capacity - 1)
+    while steps.marks[at] and steps.marks[at] >> STEP_FLAG_BITS != cell >> STEP_FLAG_BITS:
+        at = (at + 1) & (steps.capacity - 1)
+    return &steps.marks[at]
+
+
+cdef int _flags_of(const Steps* steps, uint64_t cell) noexcept nogil:
+    return <int>(_step_mark(steps, cell)[0] & ((1 << STEP_FLAG_BITS) - 1)) if steps.count else 0
+
+
+cdef bint _grow_marks(Steps* steps) noexcept nogil:
+    cdef uint64_t* old = steps.marks
+    cdef size_t i, old_capacity = steps.capacity, capacity = max(2 * old_capacity, <size_t>STEP_MARKS_MIN)
+    cdef uint64_t* marks = <uint64_t*>calloc(capacity, sizeof(uint64_t))
+    if marks == NULL:
+        return False
+    steps.marks, steps.capacity = marks, capacity
+    for i in range(old_capacity):
+        if old[i]:
+            _step_mark(steps, old[i])[0] = old[i]
+    free(old)
+    return True
+
+
+cdef void mark_step(Slice key, int flag) noexcept nogil:
+    cdef Steps* steps = <Steps*>ew_steps
+    if steps == NULL:
+        return
+    if 2 * steps.count >= steps.capacity and not _grow_marks(steps):
+        steps.failed = True
+        return
+    cdef uint64_t cell = key_cell(key) >> STEP_FLAG_BITS << STEP_FLAG_BITS
+    cdef uint64_t* mark = _step_mark(steps, cell)
+    steps.count += mark[0] == 0
+    mark[0] |= cell | <uint64_t>flag
+
+
+cdef int step_flags(Slice key) noexcept nogil:
+    return _flags_of(<const Steps*>ew_steps, key_cell(key)) if ew_steps != NULL else 0
+
+
+cdef void defer_dependency(Deferred dependency) noexcept nogil:
+    cdef Steps* steps = <Steps*>ew_steps
+    if steps != NULL and steps.deferred.size < DEFERRED_BYTES_MAX:
+        put_bytes(&steps.deferred, &dependency, sizeof(Deferred))
+
+
+cdef void note_deletion(Keyspace keys, Slice key) noexcept nogil:
+    cdef Steps* steps = <Steps*>ew_steps
+    cdef Deletion deletion
+    if steps != NULL and keys.is_shared(key):
+        mark_step(key, StepFlag.STEP_DELETED)
+        deletion = Deletion(keys.last_timestamp(), steps.names.size, key.size)
+        if put_bytes(&steps.names, key.data, key.size) or put_bytes(&steps.deletions, &deletion, sizeof(Deletion)):
+            steps.failed = True
+
+
+cdef void forget_undone_deletions(Keyspace keys) noexcept nogil:
+    cdef Steps* steps = <Steps*>ew_steps
+    while steps != NULL and steps.deletions.size:
+        if (<const Deletion*>(steps.deletions.data + steps.deletions.size) - 1).after <= keys.last_timestamp():
+            break
+        steps.deletions.size -= sizeof(Deletion)

@@ -1,0 +1,40 @@
+"""Rows of the command table: hash commands."""
+
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key
+from everwrite.server.commands.types.sets.rows import SAMPLED, SCANNED
+
+ROWS: tuple[Row, ...] = (
+    Row("hget", 3, "readonly fast cacheable", "@hash", "2.0.0", "Get the value of a field", keys=(key(1, "RO access"),),
+        run=Native("collection_commands")),
+    Row("hmget", -3, "readonly fast cacheable", "@hash", "2.0.0", "Get the values of several fields",
+        keys=(key(1, "RO access"),), run=Native("collection_commands")),
+    Row("hgetall", 2, "readonly cacheable", "@hash", "2.0.0", "Get all fields and values of a hash",
+        keys=(key(1, "RO access"),), run=Native("collection_commands"),
+        differs="Fields come in byte order, not in the order of insertion."),
+    Row("hexists", 3, "readonly fast cacheable", "@hash", "2.0.0", "Test for a field of a hash", keys=(key(1, "RO"),),
+        run=Native("collection_commands")),
+    Row("hlen", 2, "readonly fast cacheable", "@hash", "2.0.0", "Count the fields of a hash", keys=(key(1, "RO"),),
+        run=Native("collection_commands")),
+    Row("hset", -4, "write denyoom fast", "@hash", "2.0.0", "Set fields of a hash", keys=(key(1, "RW update"),),
+        run=Native("collection_commands"), merge=merges.FIELDS),
+    Row("hmset", -4, "write denyoom fast", "@hash", "2.0.0", "Set fields of a hash (use HSET)",
+        keys=(key(1, "RW update"),), run=Native("collection_commands"), merge=merges.FIELDS, event="hset"),
+    Row("hdel", -3, "write fast quiet_at_zero", "@hash", "2.0.0", "Delete fields of a hash",
+        keys=(key(1, "RW delete"),), run=Native("collection_commands"), merge=merges.ADD_WINS),
+    Row("hincrby", 4, "write denyoom fast", "@hash", "2.0.0", "Add to a counter in a hash",
+        keys=(key(1, "RW access update"),), run=Native("collection_commands"), merge=merges.INCREMENTS_ADD),
+    Row("hsetnx", 4, "write denyoom fast quiet_at_zero", "@hash", "2.0.0", "Set a field if it does not exist",
+        keys=(key(1, "RW insert"),), run=Native("collection_commands"),
+        merge=merges.IF_ABSENT, event="hset"),
+    Row("hkeys", 2, "readonly", "@hash", "2.0.0", "Get all fields of a hash", keys=(key(1, "RO access"),),
+        run=Native("collection_commands")),
+    Row("hvals", 2, "readonly", "@hash", "2.0.0", "Get all values of a hash", keys=(key(1, "RO access"),),
+        run=Native("collection_commands")),
+    Row("hstrlen", 3, "readonly fast", "@hash", "3.2.0", "Get the length of a field's value", keys=(key(1, "RO"),),
+        run=Native("collection_commands")),
+    Row("hrandfield", -2, "readonly", "@hash", "6.2.0", "Get random fields", keys=(key(1, "RO access"),),
+        run=Native("collection_commands"), differs=SAMPLED),
+    Row("hscan", -3, "readonly", "@hash", "2.8.0", "Iterate over the fields of a hash", keys=(key(1, "RO access"),),
+        run=Native("collection_commands"), differs=SCANNED),
+)  # fmt: skip

@@ -1,0 +1,61 @@
+"""Rows of the command table: JSON commands. `since` is the version of RedisJSON."""
+
+from typing import Final
+
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
+from everwrite.server.commands.types.json import json_commands as run
+
+_READ: Final = (key(1, "RO access"),)
+_UPDATE: Final = (key(1, "RW access update"),)
+_INSERT: Final = (key(1, "RW insert"),)
+_DELETE: Final = (key(1, "RW delete"),)
+
+ROWS: tuple[Row, ...] = (
+    Row("json.set", -4, "write denyoom", "@json", "1.0.0", "Set the value at a path",
+        keys=(key(1, "RW update"),), run=run.put, shortcut=Native("json_shortcuts"),
+        merge=merges.JSON_SET, differs="FPHA is accepted, and numbers stay doubles."),
+    Row("json.mset", -4, "write denyoom", "@json", "2.6.0", "Set values in several documents",
+        keys=(key_range(1, -1, 3, "RW update"),), run=run.put_many, merge=merges.PATHS,
+        differs="It is atomic, so its keys must be in one replica set."),
+    Row("json.merge", 4, "write denyoom", "@json", "2.6.0", "Apply a merge patch (RFC 7396) at a path",
+        keys=(key(1, "RW update"),), run=run.merge, merge=merges.PATHS),
+    Row("json.get", -2, "readonly", "@json", "1.0.0", "Get the values at paths as JSON text", keys=_READ, run=run.get,
+        shortcut=Native("json_shortcuts"), differs="There is no FORMAT option."),
+    Row("json.mget", -3, "readonly", "@json", "1.0.0", "Get the values at a path from several documents",
+        keys=(key_range(1, -2, 1, "RO access"),), run=run.get_many, split="in_order"),
+    Row("json.del", -2, "write", "@json", "1.0.0", "Delete the values at a path",
+        keys=_DELETE, run=run.delete, merge=merges.REMOVES_SEEN),
+    Row("json.forget", -2, "write", "@json", "1.0.0", "The same as JSON.DEL", keys=_DELETE, run=run.delete,
+        merge=merges.REMOVES_SEEN, event="json.del"),
+    Row("json.clear", -2, "write", "@json", "2.0.0", "Empty containers and set numbers to 0",
+        keys=_DELETE, run=run.clear, merge=merges.REMOVES_SEEN),
+    Row("json.type", -2, "readonly", "@json", "1.0.0", "Get the types of values", keys=_READ, run=run.type_of),
+    Row("json.resp", -2, "readonly", "@json", "1.0.0", "Get values as nested RESP arrays", keys=_READ, run=run.resp),
+    Row("json.numincrby", 4, "write denyoom", "@json", "1.0.0", "Add to numbers",
+        keys=_UPDATE, run=run.increment, merge=merges.INCREMENTS_ADD, differs="Increments have 17 decimal places."),
+    Row("json.nummultby", 4, "write denyoom", "@json", "1.0.0", "Multiply numbers",
+        keys=_UPDATE, run=run.multiply, merge=merges.REWRITES),
+    Row("json.toggle", -2, "write denyoom", "@json", "2.0.0", "Negate booleans",
+        keys=_UPDATE, run=run.toggle, merge=merges.REWRITES),
+    Row("json.strappend", -3, "write denyoom", "@json", "1.0.0", "Append to strings",
+        keys=_INSERT, run=run.append_text, merge=merges.REWRITES),
+    Row("json.strlen", -2, "readonly", "@json", "1.0.0", "Get the lengths of strings in bytes",
+        keys=_READ, run=run.text_length),
+    Row("json.arrappend", -4, "write denyoom", "@json", "1.0.0", "Append values to arrays",
+        keys=_INSERT, run=run.append, merge=merges.INSERTS),
+    Row("json.arrinsert", -5, "write denyoom", "@json", "1.0.0", "Insert values into arrays before an index",
+        keys=_INSERT, run=run.insert, merge=merges.INSERTS),
+    Row("json.arrpop", -2, "write", "@json", "1.0.0", "Remove and return an item of arrays",
+        keys=(key(1, "RW access delete"),), run=run.pop, merge=merges.POPS),
+    Row("json.arrtrim", 5, "write", "@json", "1.0.0", "Keep a range of the items of arrays",
+        keys=_DELETE, run=run.trim, merge=merges.REMOVES_RANGE),
+    Row("json.arrindex", -4, "readonly", "@json", "1.0.0", "Find a value in arrays", keys=_READ, run=run.index_of),
+    Row("json.arrlen", -2, "readonly", "@json", "1.0.0", "Get the lengths of arrays", keys=_READ, run=run.array_length),
+    Row("json.objkeys", -2, "readonly", "@json", "1.0.0", "Get the names in objects", keys=_READ, run=run.object_keys),
+    Row("json.objlen", -2, "readonly", "@json", "1.0.0", "Count the members of objects",
+        keys=_READ, run=run.object_length),
+    Row("json.debug", -2, "", "", "1.0.0", "Inspect a document"),
+    Row("json.debug|memory", -3, "readonly", "@json", "1.0.0", "Estimate the stored size of values in bytes",
+        keys=(key(2, "RO"),), run=run.memory),
+)  # fmt: skip

@@ -1,0 +1,1 @@
+"""Commands on flags, and on multi-value, max and min registers."""

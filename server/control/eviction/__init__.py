@@ -1,0 +1,1 @@
+"""Applies the eviction settings, and chooses the region that evicts an excess."""

@@ -1,0 +1,1 @@
+"""Resyncs and large transfers to a peer that is behind."""

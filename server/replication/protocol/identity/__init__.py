@@ -1,0 +1,1 @@
+"""Guards against foreign, rolled-back, cloned and expelled stores."""

@@ -1,0 +1,1 @@
+"""Ring membership and the placement rule."""

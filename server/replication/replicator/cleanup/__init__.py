@@ -1,0 +1,1 @@
+"""Decides when expired keys and tombstones can be removed."""

@@ -1,0 +1,1 @@
+"""Merkle reconciliation: bootstrap, hand-off, anti-entropy and repair."""

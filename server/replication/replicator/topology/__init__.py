@@ -1,0 +1,1 @@
+"""Decides which logs flow over which links: gateways, relays and backfills."""

@@ -1,0 +1,494 @@
+"""The topology at work: what a node follows and sends, given its peers and how they are.
+
+Sans-I/O; the replication machine drives it. In a mesh a node that is alone in its region follows every peer and sends
+its own updates, and to each peer what that one has lost. So does, apart from what others have lost, each node of a
+region whose keys are spread over its nodes; there a gateway passes on what it receives (relays.py).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from everwrite.errors import PeerError
+from everwrite.server.common.placement.region_paths import MESH, Paths, Topology
+from everwrite.server.common.placement.ring import Ring, bitmap_of, partitions_in
+from everwrite.server.common.placement.topology import Place, Selection, View, gateway_of
+from everwrite.server.replication.protocol.identity.expulsions import (
+    expelled_stores,
+    places_of_stores,
+    regions_out,
+    stores_over,
+)
+from everwrite.server.replication.protocol.peer import Peer, PeerTable
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.reports import Reporter, origin_names
+from everwrite.server.replication.protocol.ring.membership import Membership
+from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.wire.messages import Batch, Heartbeat, Hello, KeyState, Message, Route
+from everwrite.server.replication.replicator.region import Region
+from everwrite.server.replication.replicator.topology.rests import Rests
+
+__all__ = ["STANDBY", "Gateways"]
+
+# How far behind a region's log this one may be to pass that on.
+PASSED_SECONDS: Final = 3.0
+BEHIND: Final = "!"
+# How often this node looks into its log for who is who, and who was expelled.
+NAMES_INTERVAL: Final = 0.2
+# A new view rearranges every link. With many peers, changes are gathered for so long. The time doubles while they keep
+# coming (flap damping): under overload, rerouting would otherwise cause the lag that causes more rerouting.
+PACE_SECONDS: Final = 0.25
+PACE_SECONDS_MAX: Final = 4.0
+# The cause with which a node leaves a peer that another node of its region follows.
+STANDBY: Final = "standby"
+_NOBODY: Final[frozenset[str]] = frozenset()
+
+
+class Gateways:
+    """See the module. What is alive is told by `region`, what the nodes hold by `membership`."""
+
+    def __init__(
+        self,
+        store: ReplicatedStore,
+        identity: Identity,
+        peers: PeerTable,
+        reporter: Reporter,
+        region: Region,
+        membership: Membership,
+        rests: Rests,
+        topology: Topology = MESH,
+    ) -> None:
+        self._topology = self._configured = topology
+        self._passes_on = topology.passes_on
+        self._membership = membership
+        self._whole_by: tuple[Ring | None, bool] = None, False
+        # The ring, what is leaving, and the partitions of which the keys are here, then; None: all of them.
+        self._kept_by: tuple[Ring | None, frozenset[int], frozenset[int] | None] = None, frozenset(), None
+        self._store = store
+        self._own = Place(identity.region, identity.node)
+        self._peers = peers
+        self._arranged = 0
+        self._unmet: frozenset[tuple[str, str]] = frozenset()
+        self._reporter = reporter
+        self._region = region
+        self._named: frozenset[int] = frozenset()
+        self._names: dict[int, Place] = {}
+        self._view = View(self._own, store.store_id, frozenset({self._own.node}), {}, self.whole)
+        # The region from which changes have come last, and the applied vector as of the last look.
+        self._brings: str | None = None
+        self._positions: dict[int, int] = {}
+        self._committed: Mapping[int, int] = {}
+        self._brought: frozenset[int] = frozenset()
+        # The regions that this node reaches itself, and those to which its region can pass changes on.
+        self._told_reach: tuple[tuple[str, ...], tuple[str, ...]] = (), ()
+        # The stores that were expelled, and whether that is yet to be acted on.
+        self._expelled = expelled_stores(store)
+        self._expels = bool(self._expelled)
+        # Those that nobody writes with any more, for other reasons, and whether links are yet to be arranged by that.
+        self._over: frozenset[int] = frozenset()
+        self._ends = False
+        self._read_at = float("-inf")
+        self._was_complete: bool | None = None
+        # Of nodes that may not hold everything those that can relay to each other: they needn't have what they pass on.
+        self._there: frozenset[str] = frozenset()
+        # What the view's places were made of, and what followed from it for links, by the origins that there were.
+        self._made_of: tuple[object, ...] = ()
+        # The links with the logs of other regions, by region, those of them that are far behind, and `_look_at_links`.
+        self._far: list[tuple[str, Receiver]] = []
+        self._late: list[str] = []
+        self.lagging = False  # one of them may become or cease to be far behind within a second
+        self._linked: set[str] = set()
+        self._rests = rests
+        self._pace, self._paced_until = PACE_SECONDS, -math.inf
+        self._news = False  # a heartbeat has told something new, or the log may have
+        self._shares: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
+        # The results of `_partitions` under the current `_kept_by`, by region, node and wanted partitions.
+        self._sent_partitions: dict[tuple[str, str, bytes], bytes] = {}
+        self.residency = membership.residency
+        self.residency.followers.append(self._rearrange)
+
+    def _rearrange(self) -> None:
+        self._ends = True
+
+    @property
+    def anywhere(self) -> bool:
+        """Whether changes may come by way of others than their authors: then positions that change so are told, too."""
+        return self._passes_on or len(self._peers) > 1 or any(peer.region == self._own.region for peer in self._peers)
+
+    @property
+    def _several(self) -> bool:
+        """Whether others may stand in for this node, as far as it can be known: in its region, or hubs elsewhere."""
+        ring = self._membership.ring
+        return self._passes_on or ring is None or len(ring.nodes) > 1
+
+    @property
+    def whole(self) -> bool:
+        """Whether each node of the region holds everything, and this one does, with nothing yet to be filled."""
+        ring = self._membership.ring
+        if ring is not self._whole_by[0]:
+            settled = ring is not None and not ring.sharded and not ring.moving()
+            self._whole_by = ring, settled and not self._stores_nothing
+        return self._whole_by[1]
+
+    @property
+    def passes_on(self) -> bool:
+        """Whether changes pass through other regions, so that `note_batch` and `committed` have to be called."""
+        return self._passes_on
+
+    def is_eager(self, link: Sender) -> bool:
+        """Whether changes may leave on a link while the local fsync runs.
+
+        A power loss may then take changes that the peer has. They come back by its log, but only if that has all keys.
+        """
+        identity = link.session.identity
+        near = identity is not None and identity.region == self._own.region
+        return near and self.whole and not self._membership.anywhere_sharded
+
+    def look(self, now: float, *, stirred: bool) -> bool:
+        """Look who is there; True when it isn't as it was the last time.
+
+        `stirred`: something may have happened to a link since.
+        """
+        if self._expels:
+            self._expels = False
+            for region in regions_out(self._expelled, self._stores()) - {self._own.region}:
+                self._membership.leave_out(region)
+        ring, leaving = self._membership.ring, self._membership.leaving
+        anew, self._arranged = self._ends or self._peers.arranged != self._arranged, self._peers.arranged
+        self._ends = False
+        anew |= self._membership.unmet != self._unmet
+        topology = self._membership.topology or self._configured
+        if self.residency.active:
+            topology = self.residency.usable(topology, self._membership.rings())
+        if topology is not self._topology and topology != self._topology:
+            # Others may do so a little earlier or later: see region_paths.py.
+            self._topology, self._passes_on = topology, topology.passes_on
+            self._made_of, self._told_reach, self.lagging, anew = (), ((), ()), False, True
+        self._unmet = self._membership.unmet
+        if self._kept_by[0] is not ring or self._kept_by[1] != leaving:
+            anew = True
+            held = self._membership.holdings()
+            self._sent_partitions.clear()
+            self._kept_by = ring, leaving, None if ring is None or len(held) == ring.partitions else held | leaving
+        # A node that has caught up may relay from then on.
+        stirred |= anew or self._news or self._region.complete is not self._was_complete
+        self._news = False
+        if not self._several or not (stirred or self._passes_on):
+            return anew
+        if now < self._paced_until and not anew:
+            self._news = (self._passes_on and self._note_brought() != self._view.brought) or stirred
+            return False
+        brought = self._view.brought
+        if self._passes_on:
+            stirred |= self._look_at_links(stirred)
+            brought = self._note_brought()
+        renewed = (stirred or brought != self._view.brought) and self._renew_view(brought)
+        if renewed and self._peers.many:
+            # Only under overload is damping worth a later failover.
+            flapping = self._rests.is_overloaded() and now < self._paced_until + self._pace
+            self._pace = min(2 * self._pace, PACE_SECONDS_MAX) if flapping else PACE_SECONDS
+            self._paced_until = now + self._pace
+        return renewed or anew
+
+    def next_time(self) -> float | None:
+        """When a `look` that was put off is due; None if there is none."""
+        return self._paced_until if self._news and self._paced_until > -math.inf else None
+
+    def _renew_view(self, brought: frozenset[int]) -> bool:
+        """Whether it is another one."""
+        ring = self._membership.ring
+        self._was_complete = self._region.complete
+        # Suspected ones included: to take over from a node that is slow for a second costs more than to wait.
+        alive = self._region.others_connected()
+        # One that has yet to catch up would relay late; but while nobody else is there, late is better than never.
+        if self._region.complete or not alive:
+            alive |= {self._own.node}
+        holders = ring.data_nodes() if ring is not None and not self.whole and not self._stores_nothing else ()
+        there = frozenset(self._membership.heard().intersection(holders)) if holders else _NOBODY
+        before, places = self._view, self._view.places
+        made_of = self._names, [(peer.region, peer.node, peer.origin) for peer in self._peers]
+        if made_of != self._made_of:
+            self._made_of, places = made_of, {**self._names, **self._told(), before.own_store: self._own}
+        paths = self._paths()
+        view = View(self._own, before.own_store, alive, places, self.whole, paths, brought)
+        if view == before and there == self._there:
+            return False
+        self._view, self._there = view, there
+        self._shares.clear()
+        return True
+
+    # -- between regions --------------------------------------------------------------------------
+
+    def handle(self, _now: float, link: Receiver | Sender, message: Message) -> bool:
+        """Note whom others reach, and over which links changes come. It is for the links to take the message."""
+        if isinstance(message, Heartbeat):
+            if message.reaches is not None:
+                before, link.session.reaches = link.session.reaches, frozenset(message.reaches)
+                self._news |= link.session.reaches != before
+            self._news |= isinstance(link, Receiver) and link.complete != message.complete
+        elif isinstance(message, (Batch, KeyState)):
+            self.note_source(link)
+        return False
+
+    def note_source(self, link: Receiver | Sender) -> None:
+        """The changes that are applied next come from this link."""
+        if link.session.identity is not None:
+            self._brings = link.session.identity.region
+
+    def note_batch(self, link: Receiver) -> bool:
+        """A batch of this link has been applied. Returns whether `look` has to follow."""
+        self.note_source(link)
+        return self._note_brought() != self._view.brought
+
+    def _note_brought(self) -> frozenset[int]:
+        """The stores whose updates this node is the first of its region to have."""
+        brought, places = self._brought, self._view.places
+        before, self._positions = self._positions, self._store.applied_dict()
+        far = self._brings != self._own.region
+        for origin, _ in self._positions.items() ^ before.items():
+            if ((store := origin >> 16) in brought) == far:
+                continue
+            # Neighbours send their own updates themselves.
+            if store not in places or places[store].region != self._own.region:
+                brought ^= {store}
+        self._brought = brought
+        return brought
+
+    def reaches(self, link: Receiver | Sender) -> tuple[str, ...]:
+        """What a heartbeat says there of the regions that changes can be passed on to from here."""
+        near = link.session.identity is not None and link.session.identity.region == self._own.region
+        return self._told_reach[0 if near else 1]
+
+    def tells_anew(self) -> bool:
+        """Whether that isn't what it was the last time."""
+        before = self._told_reach
+        if self._passes_on:
+            there = self._view.paths.reach[self._own.region] if self.whole else ()
+            self._told_reach = tuple(sorted(self._linked)), tuple(sorted(there))
+        return self._told_reach != before
+
+    def committed(self, positions: Mapping[int, int]) -> None:
+        """Tell those how far this node is whose changes have come by way of other regions."""
+        for peer in self._peers if self._passes_on else ():
+            link, origin = peer.receiver, peer.origin or 0
+            if link is not None and positions.get(origin) != self._committed.get(origin):
+                # The other positions follow with the next heartbeat.
+                frame = link.remind({origin: positions.get(origin, 0)}) if link.session.hello is not None else None
+                self._membership.send(link, [frame] if frame is not None else [])
+        self._committed = positions
+
+    def route(self, peer: Peer) -> tuple[bool, str | None]:
+        """How this node's changes get to a peer: whether through another node of its region, and by way of which other
+        region, if any."""
+        own = self._own.region
+        via = self._view.paths.way(own, peer.region)[1] if peer.region != own and self._passes_on else own
+        return self._reached_otherwise(peer), None if via in (own, peer.region) else via
+
+    def hubs(self) -> dict[str, str]:
+        """For each region that gets this region's changes through a hub, the first hub on the way."""
+        if not self._passes_on:
+            return {}
+        own, paths = self._own.region, self._view.paths
+        regions = {*self._topology.regions, *(name for names in paths.reach.values() for name in names)} - {own}
+        return {region: hub for region in sorted(regions) if (hub := paths.first_hub(own, region))}
+
+    def _look_at_links(self, stirred: bool) -> bool:
+        """Note the other regions whose logs this node receives, with BEHIND before those of which it is far behind
+        some; whether these may be others than before."""
+        if stirred:
+            links = [(peer.region, peer.receiver) for peer in self._peers if peer.region != self._own.region]
+            self._far = [(name, link) for name, link in links if link is not None and link.session.hello is not None]
+        lags = [(region, lag) for region, link in self._far if (lag := link.lag_seconds()) >= PASSED_SECONDS - 1]
+        self.lagging, late = bool(lags), [region for region, lag in lags if lag >= PASSED_SECONDS]
+        if not stirred and late == self._late:
+            return False
+        self._late, self._linked = late, {BEHIND + region if region in late else region for region, _ in self._far}
+        return True
+
+    def _paths(self) -> Paths:
+        """The ways between regions, as they are now: the same object as long as they are, which keeps what it found."""
+        reach: dict[str, frozenset[str]] = {}
+        if self._passes_on:
+            own = self._own.region
+            for peer in self._peers:
+                for link in (peer.receiver, peer.sender):
+                    if link is not None:
+                        reach[peer.region] = reach.get(peer.region, _NOBODY) | link.session.reaches
+            # What one node is behind with, the region can't pass on.
+            near = reach.get(own, _NOBODY) | self._linked
+            reach[own] = frozenset([name for name in near if name[0] != BEHIND and BEHIND + name not in near])
+        paths = self._view.paths
+        return paths if paths.reach == reach and paths.topology is self._topology else Paths(self._topology, reach)
+
+    def read_names(self, now: float) -> None:
+        """Take in what stores have told of themselves in their logs, and who was expelled, if it is time to."""
+        if now < self._read_at:
+            return
+        self._news = True
+        self._read_at = now + NAMES_INTERVAL * (5 if self._peers.many else 1)
+        expelled = expelled_stores(self._store)
+        if expelled != self._expelled:
+            # Acted on by `look`: then all links are arranged anew before this node reports by other rings.
+            self._expelled, self._expels = expelled, True
+        applied = self._store.applied
+        origins = frozenset(applied)
+        if origins != self._named:
+            names = origin_names(self._store)
+            self._names = {origin >> 16: Place(*name) for origin, name in names.items()}
+            # An origin's name is the first of its updates; one that still lacks it is looked for again.
+            self._named = origins & frozenset(names)
+        linked = (peer for peer in self._peers if peer.receiver is not None or peer.sender is not None)
+        there = {**_places(linked), self._store.store_id: self._own}
+        over = stores_over({**self._names, **there}, there, applied, self._membership.rings())
+        if over != self._over:
+            self._over, self._ends = over, True
+
+    def _stores(self) -> list[tuple[str, int]]:
+        """The region and newest store of each node that is known."""
+        applied, newest = self._store.applied, dict[tuple[str, str], int]()
+        names = origin_names(self._store)
+        for origin in sorted(names, key=lambda origin: applied.get(origin, 0)):
+            newest[names[origin]] = origin >> 16
+        newest |= {(place.region, place.node): store for store, place in self._told().items()}
+        places = places_of_stores(self._store, self._peers)
+        return [(place[0], store) for place, store in newest.items() if places[store] == place]
+
+    def follows(self, peer: Peer) -> bool:
+        """Whether this node should dial the peer and receive its log."""
+        if peer.region in self._membership.left_out:
+            return False
+        if peer.region == self._own.region:
+            return True
+        if self._stores_nothing:
+            return False
+        if not self._several or peer.node is None or (peer.region, peer.node) in self._unmet:
+            return True
+        return self._view.follows(Place(peer.region, peer.node)) or self._owes(peer)
+
+    def others_follow(self) -> list[Peer]:
+        """The peers in other regions whose gateway is another node while this whole region is up."""
+        near = [peer.node for peer in self._peers if peer.region == self._own.region and peer.node]
+        nodes = frozenset(ring.data_nodes() if (ring := self._membership.ring) else (self._own.node, *near))
+        far = (peer for peer in self._peers if peer.region != self._own.region)
+        return [
+            peer for peer in far if peer.node and gateway_of(Place(peer.region, peer.node), nodes) != self._own.node
+        ]
+
+    def relay(self, peer: Peer) -> str | None:
+        """The node that takes the log of another region's node for all of this region, whose nodes hold some partitions
+        each; None where each takes it itself."""
+        if peer.region == self._own.region or peer.node is None or len(self._there) < 2:
+            return None
+        gateway = gateway_of(Place(peer.region, peer.node), self._there)
+        # What this node has lost of its own log only the peer itself gives back.
+        return None if gateway != self._own.node and self._owes(peer) else gateway
+
+    def selection(self, now: float, link: Sender) -> Selection:
+        """What the link to a peer carries. Raises PeerError when what it wants makes no sense."""
+        hello = link.session.hello
+        assert hello is not None, "before its hello nothing is known of a peer"
+        carried, partitions = self._carried(now, link, hello), self._partitions(link, hello)
+        if self.residency.plan.epoch:
+            carried = self.residency.relayable(carried, hello.region)
+            if not partitions and self.residency.lacking(hello.region):
+                # As from a sharded node: a resync then claims only the carried stores, and passes on no horizon.
+                partitions = b"\xff"
+        if link.route is not Route.RELAYING or not partitions:
+            return Selection(carried, partitions, partitions)
+        # Never as if it held everything: what that means for a resync and for the horizon doesn't hold there.
+        kept = self._kept_by[2]
+        every = range(8 * len(partitions))
+        return Selection(carried, partitions, bitmap_of(every if kept is None else kept, len(every)))
+
+    def _carried(self, now: float, link: Sender, hello: Hello) -> frozenset[int]:
+        # Not what is durable: without durability `always` streams carry more than that, and it may never become so.
+        place, here = Place(hello.region, hello.node), self._store.applied_dict()
+        stalled = [origin >> 16 for origin in link.stalls.look(now, link.acked, here)]
+        # What some have of the last updates of a store that is over nobody but they can tell the others.
+        if not self._several:
+            return self._over.union(self._expelled, stalled, (self._store.store_id, hello.store_id))
+        peer_store, found = hello.store_id, self._shares.get(place)
+        if found is None or found[0] != peer_store or not found[1].issuperset(here):
+            carried = self._view.carried(place, peer_store, {origin >> 16 for origin in here})
+            self._shares[place] = found = peer_store, frozenset(here), carried
+        if not (stalled or self._expelled or self._over):
+            return found[2]
+        helped = [store for store in stalled if self._view.may_help(store)]
+        return found[2].union(helped, self._expelled, self._over if self.whole else ())
+
+    def _partitions(self, link: Sender, hello: Hello) -> bytes:
+        """Those that the peer wants, but to a node of the region no fewer than it has by this node's ring.
+
+        Else a write that counts on it could pass it over before it has said that it wants the partition, and be taken
+        for acknowledged. What was handed off and purged here is passed over: what such changes build on is gone, and
+        who holds the partition has got them.
+        """
+        if self._kept_by[0] is not self._membership.ring:
+            return self._find_partitions(link, hello)
+        key = hello.region, hello.node, link.wanted
+        if (found := self._sent_partitions.get(key)) is None:
+            if len(self._sent_partitions) > 2 * len(self._peers):
+                self._sent_partitions.clear()
+            found = self._sent_partitions[key] = self._find_partitions(link, hello)
+        return found
+
+    def _find_partitions(self, link: Sender, hello: Hello) -> bytes:
+        kept = self._kept_by[2]
+        wanted = self.wanted(link, hello)
+        if kept is None or self._membership.ring is None:
+            return wanted
+        partitions = self._membership.ring.partitions
+        chosen = partitions_in(wanted) if wanted else frozenset(range(partitions))
+        # A bitmap even for all: without one, a resync would claim other nodes' writes that skipped this node.
+        return bitmap_of(chosen & kept, partitions)
+
+    def wanted(self, link: Sender, hello: Hello) -> bytes:
+        """The partitions that the peer wants, or holds by this node's ring (a bitmap; empty: all)."""
+        ring, wanted = self._membership.ring, link.wanted
+        if ring is None or not wanted:
+            return wanted
+        if 8 * len(wanted) != ring.partitions:
+            raise PeerError(
+                f"{link.session.who} wants partitions by a bitmap of {len(wanted)} bytes, but there are "
+                f"{ring.partitions} partitions: configure the same number in the whole cluster",
+                cause="illegal_message",
+            )
+        chosen = partitions_in(wanted)
+        if hello.region == self._own.region:
+            chosen |= ring.holdings(hello.node)
+        return b"" if len(chosen) == ring.partitions else bitmap_of(chosen, ring.partitions)
+
+    def _reached_otherwise(self, peer: Peer) -> bool:
+        """Whether this node's updates get to the peer through another node of its region."""
+        ring = self._membership.ring_of(peer.region)
+        if peer.sender is not None or peer.region == self._own.region or (ring is not None and ring.sharded):
+            return False
+        return any(other.sender is not None for other in self._peers if other.region == peer.region)
+
+    @property
+    def _stores_nothing(self) -> bool:
+        ring = self._membership.ring
+        return ring is not None and self._own.node not in ring.data_nodes()
+
+    def _owes(self, peer: Peer) -> bool:
+        """Whether the peer may hold updates of earlier incarnations of this node's store that are lost here."""
+        if self._reporter.recovered:
+            return False
+        held = peer.held_of_ours
+        return held is None or any(self._store.durable_applied.get(o, 0) < ts for o, ts in held.items())
+
+    def _told(self) -> Mapping[int, Place]:
+        return _places(self._peers)
+
+
+def _places(peers: Iterable[Peer]) -> dict[int, Place]:
+    """Where the stores of peers are, by what these have said."""
+    return {
+        peer.origin >> 16: Place(peer.region, peer.node)
+        for peer in peers
+        if peer.origin is not None and peer.node is not None
+    }

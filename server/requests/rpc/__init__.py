@@ -1,0 +1,1 @@
+"""Requests to other nodes: choosing a node, retries, hedging and deadlines."""

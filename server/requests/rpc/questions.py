@@ -1,0 +1,63 @@
+"""The reactor's quorum reads that are under way at other replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import trio
+
+from everwrite.replica.repair.read_repair import keys_in
+
+if TYPE_CHECKING:
+    from everwrite.server.replication.protocol.effects import Answered
+    from everwrite.server.replication.replicator.network.transport import Transport
+    from everwrite.server.requests.rpc.members import Members
+
+__all__ = ["Question", "Questions"]
+
+
+@dataclass(slots=True)
+class Question:
+    """A quorum read: how many of its parts are under way, and the answers to the part that lacks most.
+
+    One that was asked during a takeover also has its `keys`, and its `deadline` in trio's time.
+    """
+
+    number: int
+    parts: int
+    received: int = (1 << 64) - 1
+    required: int = 0
+    keys: list[bytes] | None = None
+    deadline: float = 0.0
+
+
+class Questions:
+    """Sends questions through `transport`. `in_takeover`: this node is catching up as a new leader."""
+
+    def __init__(self, transport: Transport, members: Members) -> None:
+        self.in_takeover = False
+        self._transport, self._members = transport, members
+        # By token: the question, whether this node is a replica of the part, and the answers that it needs.
+        self._parts: dict[int, tuple[Question, int, int]] = {}
+
+    def ask(self, number: int, level: int, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> None:
+        """Ask the members of each part; see `Frontend`."""
+        question = Question(number, len(parts))
+        if self.in_takeover:
+            question.keys = [key for _, _, text in parts for key in keys_in(text)]
+            question.deadline = trio.current_time() + seconds
+        for mask, answers, text in parts:
+            token = self._transport.ask(text, answers, seconds, self._members.names_in(mask))
+            self._parts[token] = question, mask & 1, (mask & 1) + answers
+
+    def answered(self, answered: Answered) -> Question | None:
+        """Take the end of a part. Returns its question if that was the last."""
+        if (part := self._parts.pop(answered.token, None)) is None:
+            return None
+        question, own, required = part
+        if own + answered.received - required < question.received - question.required:
+            question.received, question.required = own + answered.received, required
+        question.parts -= 1
+        return None if question.parts else question

@@ -1,0 +1,1 @@
+"""The in-memory indexes, and keeping them in step with the store."""

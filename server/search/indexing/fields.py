@@ -1,0 +1,252 @@
+"""The index of one field, for each type.
+
+`parse` takes a hash's value (bytes) or the matches of a JSON path (a list), and raises ValueError if they do not suit
+the type. `put` takes its result, or None for no value.
+
+A field of the `MIRRORED_TYPES` can stand in for the store: `values_of` gives the stored values of all documents but the
+`unmirrored` ones, such as those with an array, or with a tag that was split or case-folded.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+import Stemmer
+from pyroaring import BitMap
+
+from everwrite.server.search.indexing.columns import DOCS_PER_STEP, Array, Column, bitmap_of, ids_in, slices_of
+from everwrite.server.search.indexing.containers import untracked_list
+from everwrite.server.search.indexing.terms import Terms
+from everwrite.server.search.indexing.vectors import Vectors, parse_vector
+from everwrite.server.search.schema.definitions import Definition, Field
+from everwrite.server.search.schema.tokens import fold_case, words_of
+from everwrite.server.search.schema.words import number_in
+from everwrite.server.search.steps import Steps
+
+__all__ = [
+    "MIRRORED_TYPES", "FieldIndex", "NumberField", "Raw", "TermField", "VectorField", "field_index", "meters_between",
+]  # fmt: skip
+
+Raw = bytes | list[Any]
+EARTH_RADIUS_METERS: Final = 6372797.560856  # as in GEODIST
+STEMMED_BYTES_MAX: Final = 64
+MIRRORED_TYPES: Final = ("TAG", "NUMERIC")
+_ENTRY_BYTES: Final = 56
+
+
+def _scalars(matches: list[Any]) -> list[Any]:
+    return [item for each in matches for item in (each if isinstance(each, list) else (each,)) if item is not None]
+
+
+def _is_scalar(raw: Raw) -> bool:
+    return isinstance(raw, bytes) or (len(raw) == 1 and type(raw[0]) in (str, int, float))
+
+
+def _strings(raw: Raw, *, booleans: bool = False) -> list[bytes]:
+    if isinstance(raw, bytes):
+        return [raw]
+    items = [str(each).lower() if booleans and isinstance(each, bool) else each for each in _scalars(raw)]
+    if not all(isinstance(each, str) for each in items):
+        raise ValueError("the value is not a string")
+    return [each.encode() for each in items]
+
+
+def _stem(stemmer: Callable[[bytes], bytes], word: bytes) -> bytes:
+    try:
+        return stemmer(word) if len(word) <= STEMMED_BYTES_MAX else word
+    except UnicodeError:
+        return word
+
+
+class TermField:
+    """TEXT or TAG. If it is SORTABLE, `sort_keys` has each document's first value."""
+
+    def __init__(self, field: Field, definition: Definition) -> None:
+        self.field, self.present, self._stop_words = field, BitMap(), definition.stop_words
+        stems = field.type == "TEXT" and b"NOSTEM" not in field.flags
+        self.terms = Terms(partial(_stem, Stemmer.Stemmer(definition.language, 0).stemWord) if stems else None)
+        self.sort_keys: list[bytes | None] | None = untracked_list() if b"SORTABLE" in field.flags else None
+        self._sort_bytes, self.unmirrored = 0, BitMap()
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the memory in use."""
+        return self.terms.size_bytes + self._sort_bytes
+
+    def containers(self) -> list[Any]:
+        """See `Index.dismantle`."""
+        return [*self.terms.containers(), self.sort_keys]
+
+    def parse(self, raw: Raw) -> tuple[list[bytes | None], bytes] | None:
+        """The terms, and the first value."""
+        field, flags = self.field, self.field.flags
+        texts = _strings(raw, booleans=field.type == "TAG")
+        terms: list[bytes | None] = []
+        for text in () if b"NOINDEX" in flags else texts:
+            if field.type == "TEXT":
+                if terms:
+                    terms.append(None)
+                terms += words_of(text, self._stop_words) if text or b"INDEXEMPTY" not in flags else [b""]
+                continue
+            for tag in map(bytes.strip, text.split(field.separator)) if field.separator else (text,):
+                if tag or b"INDEXEMPTY" in flags:
+                    terms.append(tag if b"CASESENSITIVE" in flags else fold_case(tag))
+        return (terms, texts[0]) if texts else None
+
+    def put(self, doc: int, value: tuple[list[bytes | None], bytes] | None) -> None:
+        """Replace a document's value."""
+        while self.sort_keys is not None and len(self.sort_keys) <= doc:
+            self.sort_keys.append(None)
+        if doc in self.present:
+            self.present.remove(doc)
+            self.terms.remove(doc)
+            if self.sort_keys is not None:
+                self._sort_bytes -= _ENTRY_BYTES + len(self.sort_keys[doc] or b"")
+                self.sort_keys[doc] = None
+        if value is not None:
+            self.present.add(doc)
+            self.terms.add(doc, value[0])
+            if self.sort_keys is not None:
+                self.sort_keys[doc] = key = value[1] if b"UNF" in self.field.flags else fold_case(value[1])
+                self._sort_bytes += _ENTRY_BYTES + len(key)
+
+    def mirrors(self, raw: Raw, value: tuple[list[bytes | None], bytes] | None) -> bool:
+        """Whether `values_of` will give `raw`, which was parsed as `value`."""
+        return value is not None and value[0] == [value[1]] and _is_scalar(raw)
+
+    def values_of(self, docs: list[int]) -> list[Any]:
+        """The tag of each document, or None."""
+        return self.terms.first_terms(docs)
+
+
+def _point(text: bytes) -> complex:
+    match [number_in(part) for part in text.replace(b",", b" ").split(None, 2)]:
+        case [float(longitude), float(latitude)] if abs(longitude) <= 180 and abs(latitude) <= 90:
+            return complex(longitude, latitude)
+    raise ValueError("the value is not 'longitude,latitude'")
+
+
+def meters_between(points: Array, longitude: float, latitude: float) -> Array:
+    """The haversine distances from one point to those of a GEO field."""
+    latitudes, latitude = np.radians(points.imag), math.radians(latitude)
+    across = np.sin(np.radians(points.real - longitude) / 2) ** 2 * np.cos(latitudes) * math.cos(latitude)
+    sines = np.sqrt(np.minimum(np.sin((latitudes - latitude) / 2) ** 2 + across, 1))
+    meters: Array = 2 * EARTH_RADIUS_METERS * np.arcsin(sines)
+    return meters
+
+
+class NumberField:
+    """NUMERIC, or GEO with points as complex numbers. `first` has each document's first value, or NaN."""
+
+    def __init__(self, field: Field) -> None:
+        self.field, self.present, self.unmirrored = field, BitMap(), BitMap()
+        self.first = Column(np.complex128 if field.type == "GEO" else np.float64, math.nan)
+        self._further: list[bytes] = untracked_list()
+        self._has_further, self._further_bytes = BitMap(), 0
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the memory in use."""
+        return self.first.values.nbytes + self._further_bytes
+
+    def containers(self) -> list[Any]:
+        """See `Index.dismantle`."""
+        return [self._further]
+
+    def parse(self, raw: Raw) -> list[Any] | None:
+        """The numbers or points."""
+        if self.field.type == "GEO":
+            return [_point(each) for each in _strings(raw)] or None
+        if isinstance(raw, bytes):
+            if (number := number_in(raw)) is not None:
+                return [number]
+        elif set(map(type, numbers := _scalars(raw))) <= {int, float}:
+            return list(map(float, numbers)) or None
+        raise ValueError("the value is not a number")
+
+    def put(self, doc: int, value: list[Any] | None) -> None:
+        """Replace a document's value."""
+        if doc in self._has_further:
+            self._further_bytes -= _ENTRY_BYTES + len(self._further[doc])
+            self._further[doc] = b""
+            self._has_further.remove(doc)
+        self.first[doc] = value[0] if value else math.nan
+        (self.present.add if value else self.present.discard)(doc)
+        if value and len(value) > 1:
+            self._further += [b""] * (doc + 1 - len(self._further))
+            self._further[doc] = packed = np.array(value[1:], self.first.values.dtype).tobytes()
+            self._further_bytes += _ENTRY_BYTES + len(packed)
+            self._has_further.add(doc)
+
+    def mirrors(self, raw: Raw, _value: object) -> bool:
+        """Whether `values_of` will give `raw`."""
+        return _is_scalar(raw)
+
+    def values_of(self, docs: list[int]) -> list[Any]:
+        """The first number of each document, or NaN."""
+        values: list[float] = self.first.values.take(docs).tolist()
+        return values
+
+    def select(self, docs: BitMap, test: Callable[[Array], Array]) -> Steps[BitMap]:
+        """Those of `docs` with a value that passes a vectorized test."""
+        found = BitMap()
+        if docs and 2 * len(docs) > (end := docs.max() + 1):
+            # Testing the whole column is cheaper than gathering most of it.
+            for start in range(0, end, DOCS_PER_STEP):
+                passed = np.flatnonzero(test(self.first.values[start : min(start + DOCS_PER_STEP, end)]))
+                found |= bitmap_of((passed + start).astype(np.uint32))
+                yield None
+            found &= docs
+        else:
+            for some in slices_of(docs):
+                ids = ids_in(some)
+                found |= bitmap_of(ids.compress(test(self.first.values.take(ids))))
+                yield None
+        for doc in (docs & self._has_further) - found if self._further else ():
+            if test(np.frombuffer(self._further[doc], self.first.values.dtype)).any():
+                found.add(doc)
+            yield None
+        return found
+
+
+class VectorField:
+    """VECTOR."""
+
+    def __init__(self, field: Field) -> None:
+        self.field, self.present, self.vectors = field, BitMap(), Vectors(field)
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the memory in use."""
+        return self.vectors.size_bytes
+
+    def containers(self) -> list[Any]:
+        """See `Index.dismantle`."""
+        return [self.vectors.segments]
+
+    def parse(self, raw: Raw) -> Array | None:
+        """The vector."""
+        if isinstance(raw, bytes):
+            return parse_vector(self.field, raw)
+        if len(raw) > 1 and isinstance(raw[0], list):
+            raise ValueError("several vectors in one field are not supported")
+        return None if raw == [None] else parse_vector(self.field, raw[0] if isinstance(raw[0], list) else raw)
+
+    def put(self, doc: int, value: Array | None) -> None:
+        """Replace a document's value."""
+        (self.present.discard if value is None else self.present.add)(doc)
+        self.vectors.put(doc, value)
+
+
+FieldIndex = TermField | NumberField | VectorField
+
+
+def field_index(field: Field, definition: Definition) -> FieldIndex:
+    """An empty index for a field."""
+    if field.type in ("TEXT", "TAG"):
+        return TermField(field, definition)
+    return VectorField(field) if field.type == "VECTOR" else NumberField(field)

@@ -1,0 +1,223 @@
+"""One index in memory: documents under dense ids, and the indexes of their fields. It knows nothing of the store.
+
+Invariant: the documents of an open snapshot do not change. While there is one, an update takes a new id, and the old
+one is retired until the snapshots that have it are closed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+from pyroaring import BitMap
+
+from everwrite.server.commands.resp.arguments import shown
+from everwrite.server.search.indexing.columns import Column, slices_of
+from everwrite.server.search.indexing.containers import SplitDict, untracked_list
+from everwrite.server.search.indexing.fields import (
+    MIRRORED_TYPES,
+    NumberField,
+    Raw,
+    TermField,
+    VectorField,
+    field_index,
+)
+from everwrite.server.search.schema.definitions import Definition
+from everwrite.server.search.steps import WAIT, Steps
+
+__all__ = ["Index", "Values"]
+
+# The raw value of each field of the schema, or None; or why the document could not be read.
+Values = Sequence[Raw | None] | str
+INDEXED_BYTES_MAX: Final = 4 << 20
+_DOCUMENT_BYTES: Final = 150
+_EXPIRY_BLOCK: Final = 1024
+_SUBSETS_MAX: Final = 8
+_encode: Final = msgspec.json.Encoder().encode
+
+
+def _digest(values: Values) -> tuple[int, int]:
+    """A keyed hash of the values, and their size."""
+    texts = [each if type(each) is bytes else b"" if each is None else _encode(each) for each in values]
+    return hash((*texts, *[each is None for each in values])), sum(map(len, texts))
+
+
+class Index:
+    """The documents of one definition.
+
+    Attributes:
+        keys: By document id.
+        live: The documents that a new query sees.
+        failed: Those with a value that does not suit its field. They match no query.
+        last_failure: The key of the latest of those, and the reason.
+        lengths: The words of each document, weighted by field. `total_length` is their sum over `live`.
+    """
+
+    def __init__(self, definition: Definition) -> None:
+        self.definition = definition
+        self.fields = {name: field_index(field, definition) for name, field in definition.fields.items()}
+        self.terms = {name: each for name, each in self.fields.items() if isinstance(each, TermField)}
+        self.numbers = {name: each for name, each in self.fields.items() if isinstance(each, NumberField)}
+        self.vectors = {name: each for name, each in self.fields.items() if isinstance(each, VectorField)}
+        self.mirrors = {name: x for name, x in (self.terms | self.numbers).items() if x.field.type in MIRRORED_TYPES}
+        self.keys: list[bytes] = untracked_list()
+        self.ids = SplitDict()
+        self.live, self.failed, self._free = BitMap(), BitMap(), BitMap()
+        self.last_failure: tuple[bytes, str] | None = None
+        self.lengths, self.total_length = Column(np.float64), 0.0
+        self._digests, self._key_bytes = Column(np.int64), 0
+        # The other two are lower bounds: for each block of documents, and for all.
+        self._expiries, self._block_expiries = Column(np.float64, math.inf), Column(np.float64, math.inf)
+        self.next_expiry_ms = math.inf
+        self._snapshots: dict[int, None] = {}
+        self._last_snapshot = 0
+        self._retired: deque[tuple[int, int]] = deque()
+        self._subsets: dict[Hashable, tuple[BitMap, BitMap]] = {}
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the memory in use."""
+        fields = sum(each.size_bytes for each in self.fields.values())
+        return fields + self._key_bytes + 32 * len(self.keys)
+
+    # -- updates
+
+    def holds(self, doc: int, values: Values) -> bool:
+        """Whether a document was indexed with these values."""
+        return bool(self._digests.values[doc] == _digest(values)[0])
+
+    def put(self, key: bytes, values: Values, expiry_ms: int = 0) -> None:
+        """Add or update a document. At `expiry_ms` (0: never), `take_expired` returns its key."""
+        doc, (digest, size) = self.ids.get(key), _digest(values)
+        if doc is None or self._digests.values[doc] != digest:
+            if doc is not None and not self._snapshots:
+                self._hide(doc)
+            else:
+                self.remove(key)
+                doc = self._allocate(key)
+            self._digests[doc] = digest
+            too_large = size > INDEXED_BYTES_MAX
+            self._fill(doc, f"the indexed values exceed {INDEXED_BYTES_MAX >> 20} MiB" if too_large else values)
+        self._expiries[doc] = expiry_ms or math.inf
+        if expiry_ms:
+            block, bounds = doc // _EXPIRY_BLOCK, self._block_expiries
+            bounds[block] = min(expiry_ms, bounds.values[block]) if block < len(bounds.values) else expiry_ms
+            self.next_expiry_ms = min(self.next_expiry_ms, expiry_ms)
+
+    def remove(self, key: bytes) -> None:
+        """Remove a document, if it is there."""
+        if (doc := self.ids.pop(key)) is not None:
+            self._hide(doc)
+            self._expiries[doc] = math.inf
+            self._retired.append((self._last_snapshot, doc))
+            # Two, so that updates free ids faster than they retire them.
+            if self._release():
+                self._release()
+
+    def optimize(self) -> bool:
+        """Do one step of work that no query waits for. Returns False if there is none."""
+        return self._release() or any(each.vectors.optimize() for each in self.vectors.values())
+
+    def dismantle(self) -> Steps[None]:
+        """Free its memory in steps, once its snapshots are closed. It cannot be used afterwards."""
+        while self._snapshots:
+            yield WAIT
+        for items in (self.keys, *self.ids.parts, *[x for each in self.fields.values() for x in each.containers()]):
+            while items:
+                # The items of a short list may be large.
+                for _ in range(min(len(items) // 64 + 1, 1024)):
+                    (items.popitem if isinstance(items, dict) else items.pop)()
+                yield None
+
+    def take_expired(self, now_ms: int) -> list[bytes]:
+        """Some of the keys whose expiry time has come. More may follow while `next_expiry_ms` has passed."""
+        bounds = self._block_expiries.values
+        start = (block := int(bounds.argmin())) * _EXPIRY_BLOCK
+        expiries = self._expiries.values[start : start + _EXPIRY_BLOCK]
+        due = np.flatnonzero(expiries <= now_ms)
+        expiries[due] = math.inf
+        bounds[block] = expiries.min()
+        self.next_expiry_ms = float(bounds.min())
+        return [self.keys[start + at] for at in due.tolist()]
+
+    def _allocate(self, key: bytes) -> int:
+        if self._free:
+            self.keys[doc := self._free.pop()] = key
+        else:
+            doc = len(self.keys)
+            self.keys.append(key)
+        self.ids[key] = doc
+        self._key_bytes += _DOCUMENT_BYTES + len(key)
+        return doc
+
+    def _fill(self, doc: int, values: Values) -> None:
+        length, failure = 0.0, values if isinstance(values, str) else ""
+        for each, raw in () if isinstance(values, str) else zip(self.fields.values(), values, strict=True):
+            try:
+                parsed: Any = None if raw is None else each.parse(raw)
+            except (ValueError, OverflowError) as error:
+                failure = f"field '{shown(each.field.name)}': {error}"
+                break
+            each.put(doc, parsed)
+            if (mirror := self.mirrors.get(each.field.name)) is not None:
+                is_mirrored = raw is None or mirror.mirrors(raw, parsed)
+                (mirror.unmirrored.discard if is_mirrored else mirror.unmirrored.add)(doc)
+            if each.field.type == "TEXT" and parsed is not None:
+                length += each.field.weight * len(parsed[0])
+        if failure:
+            length, self.last_failure = 0.0, (self.keys[doc], failure)
+            self._clear(doc)
+        (self.failed if failure else self.live).add(doc)
+        self.lengths[doc] = length
+        self.total_length += length
+
+    def _hide(self, doc: int) -> None:
+        self.live.discard(doc)
+        self.failed.discard(doc)
+        self.total_length -= float(self.lengths.values[doc])
+        if self.last_failure is not None and self.last_failure[0] == self.keys[doc]:
+            self.last_failure = None  # the key may have been erased
+
+    def _clear(self, doc: int) -> None:
+        for each in self.fields.values():
+            each.put(doc, None)
+
+    def _release(self) -> bool:
+        if not self._retired or next(iter(self._snapshots), math.inf) <= self._retired[0][0]:
+            return False
+        doc = self._retired.popleft()[1]
+        self._clear(doc)
+        for tested, passed in self._subsets.values():
+            tested.discard(doc)
+            passed.discard(doc)
+        self._key_bytes -= _DOCUMENT_BYTES + len(self.keys[doc])
+        self.keys[doc] = b""
+        self._free.add(doc)
+        return True
+
+    # -- reads
+
+    def open_snapshot(self) -> tuple[int, BitMap]:
+        """A handle for `close_snapshot`, and the live documents."""
+        self._last_snapshot += 1
+        self._snapshots[self._last_snapshot] = None
+        return self._last_snapshot, self.live.copy()
+
+    def close_snapshot(self, handle: int) -> None:
+        """Allow the snapshot's documents to change."""
+        del self._snapshots[handle]
+
+    def subset(self, docs: BitMap, name: Hashable, test: Callable[[bytes], bool]) -> Steps[BitMap]:
+        """Those of a snapshot's `docs` whose keys pass a test. Its results are cached under `name`."""
+        self._subsets[name] = tested, passed = self._subsets.pop(name, (BitMap(), BitMap()))
+        if len(self._subsets) > _SUBSETS_MAX:
+            del self._subsets[next(iter(self._subsets))]
+        for some in slices_of(docs - tested, 512):
+            passed.update([doc for doc in some - tested if test(self.keys[doc])])
+            tested |= some
+            yield None
+        return docs & passed

@@ -1,0 +1,153 @@
+"""The documents of one index in the store, under the keys that the clients of one database use."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from everwrite.bindings.json_access import Documents
+from everwrite.crdt.database_keys import client_key, database_of, database_prefix, reserved_range_end
+from everwrite.errors import JsonError, TooLargeError
+from everwrite.server.commands.resp.arguments import CommandError
+from everwrite.server.commands.resp.resp import format_float
+from everwrite.server.search.indexing.documents import json_expiry, json_text, key_page, load_hashes, read_hash
+from everwrite.server.search.schema.definitions import DEFINITION_BYTES_MAX, Definition, json_path
+from everwrite.server.search.values import size_of
+from everwrite.types.json.json_text import dump_json
+
+if TYPE_CHECKING:
+    from everwrite.crdt.key_map import KeyMap
+    from everwrite.documents.paths import Path
+    from everwrite.replica.store import Store
+    from everwrite.server.search.indexing.index import Values
+
+__all__ = ["Projection", "Source"]
+
+_JSON_BYTES_PER_STEP: Final = 32 << 10
+_JSON_BYTES_MAX: Final = 64 << 20
+# The cost of evaluating a path.
+_PATH_BYTES: Final = 256
+
+
+class Projection:
+    """The fields to load, from pairs of a source and the name in the result. Raises `CommandError` for a bad path.
+
+    A source is a field of the schema, any field of a hash, or a JSON path. `whole`: also load the whole document.
+    With `as_arrays` (dialect 3), a path gives the JSON array of all its matches. One that is named among the
+    `operands` of a pipeline always gives its first match, and a number as a float.
+    """
+
+    def __init__(
+        self,
+        definition: Definition,
+        pairs: Iterable[tuple[bytes, bytes]],
+        *,
+        whole: bool,
+        as_arrays: bool = False,
+        operands: Collection[bytes] = (),
+    ) -> None:
+        self.whole, self.as_arrays, self.operands, fields = whole, as_arrays, operands, definition.fields
+        sources = {
+            name: fields[source].identifier if source in fields else source
+            for source, name in pairs
+            if not definition.json or source in fields or source.startswith(b"$")
+        }
+        self.names, self.identifiers = list(sources), list(sources.values())
+        self.paths: list[Path] = []
+        if definition.json:
+            if sum(map(len, self.identifiers)) > DEFINITION_BYTES_MAX:
+                raise CommandError(f"ERR the JSON paths of a query may have {DEFINITION_BYTES_MAX} bytes")
+            self.paths = [json_path(each) for each in self.identifiers]
+
+
+def _json_scalar(value: object) -> bytes | None:
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, int | float):
+        return format_float(value) if isinstance(value, float) else b"%d" % value
+    return None if value is None else dump_json(value)
+
+
+class Source:
+    """Reads the database with the id `database`. `prefixes` are those of its stored keys, and none begins with another.
+
+    Its methods raise what reading the store raises.
+    """
+
+    def __init__(self, store: Store, key_map: KeyMap, database: int, definition: Definition) -> None:
+        self.store, self.key_map, self.database, self.definition = store, key_map, database, definition
+        own = definition.prefixes
+        self.prefixes = tuple(
+            database_prefix(each) + prefix
+            for prefix in sorted(set(own))
+            if not any(prefix != other and prefix.startswith(other) for other in own)
+            for each in key_map.listed_ids(database, prefix)
+        )
+        self._schema = Projection(definition, [(name, name) for name in definition.fields], whole=False)
+
+    def keys_among(self, stored: Iterable[bytes]) -> list[bytes]:
+        """The client's keys for those stored keys under `prefixes` that the database shows."""
+        lists, database = self.key_map.lists, self.database
+        return [client_key(each) for each in stored if lists(database, each)]
+
+    def page(self, prefix: bytes, start: bytes) -> tuple[list[bytes], bytes | None]:
+        """Some keys under one of `prefixes`, and the next `start`; None at the end."""
+        if not database_of(prefix):
+            start = reserved_range_end(start) or start
+        stored, following = key_page(self.store, prefix, start, self.definition.json)
+        return self.keys_among(stored), following
+
+    def read(self, key: bytes) -> tuple[Values, int] | None:
+        """The arguments of `Index.put`; None if the key is absent, or has another type."""
+        stored = self.key_map.stored(self.database, key)
+        try:
+            if not self.definition.json:
+                return read_hash(self.store, stored, self._schema.identifiers)
+            if (expiry_ms := json_expiry(self.store, stored)) is None:
+                return None
+            return [each or None for each in self._matches(stored, self._schema.paths)], expiry_ms
+        except (JsonError, TooLargeError) as error:
+            return str(error), 0
+
+    def load(self, keys: list[bytes], projection: Projection) -> list[dict[bytes, Any] | None]:
+        """The fields of the first results, as many as suit one step. None stands for a document that is gone."""
+        if not (projection.names or projection.whole):
+            return [{} for _ in keys]
+        stored_key, database = self.key_map.stored, self.database
+        if not self.definition.json:
+            stored = [stored_key(database, key) for key in keys]
+            return load_hashes(self.store, stored, projection.identifiers, projection.names, projection.whole)
+        rows, size = [], 0
+        # Other paths may visit a whole document, however little they select.
+        for key in keys if all(each.is_static for each in projection.paths) else keys[:1]:
+            exists = json_expiry(self.store, name := stored_key(database, key)) is not None
+            rows.append(self._load_json(name, projection) if exists else None)
+            if (size := size + size_of(rows[-1]) + _PATH_BYTES * len(projection.paths)) >= _JSON_BYTES_PER_STEP:
+                break
+        return rows
+
+    def _load_json(self, stored: bytes, projection: Projection) -> dict[bytes, Any] | None:
+        fields: dict[bytes, Any] = {}
+        if projection.names:
+            for name, matches in zip(projection.names, self._matches(stored, projection.paths), strict=True):
+                if not matches:
+                    continue
+                if name in projection.operands:
+                    fields[name] = float(first) if isinstance(first := matches[0], int | float) else _json_scalar(first)
+                else:
+                    fields[name] = dump_json(matches) if projection.as_arrays else _json_scalar(matches[0])
+        if projection.whole:
+            if (text := json_text(self.store, stored)) is None:
+                return None
+            fields[b"$"] = b"[%s]" % text if projection.as_arrays else text
+        return fields
+
+    def _matches(self, stored: bytes, paths: Sequence[Path]) -> list[list[Any]]:
+        with Documents(self.store) as documents:
+            document = documents.open(stored)
+            found, size = [], 0
+            for path in paths:
+                found.append([document.value(node) for node in path.query.find(document)])
+                if (size := size + size_of(found[-1])) > _JSON_BYTES_MAX:
+                    raise TooLargeError("the values at the paths of a document are too large to load")
+            return found

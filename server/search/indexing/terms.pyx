@@ -1,0 +1,313 @@
+"""The inverted and the forward index of one TEXT or TAG field.
+
+The forward index has each document's term ids in order. It gives phrases and term frequencies, and tells which
+postings to remove, so a term is gone with its last document.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_FromStringAndSize
+from cpython.list cimport PyList_GET_ITEM
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.string cimport memcmp
+
+from everwrite.server.search.indexing.containers cimport SplitDict, untracked_list
+from everwrite.util.prefetch cimport prefetch_line
+
+from array import array
+
+from everwrite.errors import TooLargeError
+from everwrite.server.common.util.lazy_module import LazyModule
+
+__all__ = ["FUZZY_LENGTH_MAX", "Terms"]
+
+cdef object _roaring = LazyModule("pyroaring")
+
+cdef enum:
+    GAP = 0                     # the id between the values of an array, so that no phrase spans two
+    FUZZY_CHARACTERS = 64
+    PREFETCHED = 8              # documents
+    WORK_PER_STEP = 200_000     # comparisons
+    WORK_PER_TERM_MAX = 1 << 24
+    # Estimates of what the objects take beside their content.
+    TERM_BYTES = 150
+    BITMAP_BYTES = 220
+    SEQUENCE_BYTES = 48
+    OCCURRENCE_BYTES = 7
+
+FUZZY_LENGTH_MAX = FUZZY_CHARACTERS
+
+
+cdef bint _within_distance(str word, str term, int most) except -1:
+    """Whether the Levenshtein distance is at most `most`."""
+    cdef int row[FUZZY_CHARACTERS + 1]
+    cdef int j, diagonal, least, size = len(word)
+    cdef Py_UCS4 character
+    if size > FUZZY_CHARACTERS or not -most <= len(term) - size <= most:
+        return False
+    for j in range(size + 1):
+        row[j] = j
+    for character in term:
+        diagonal = row[0]
+        row[0] = least = diagonal + 1
+        for j in range(size):
+            diagonal, row[j + 1] = row[j + 1], min(row[j] + 1, row[j + 1] + 1, diagonal + (word[j] != character))
+            least = min(least, row[j + 1])
+        if least > most:
+            return False
+    return row[size] <= most
+
+
+cdef Py_ssize_t _match_wildcards(
+    const uint8_t* pattern, Py_ssize_t pattern_size, const uint8_t* term, Py_ssize_t size, bint* matches
+) noexcept nogil:
+    """Returns the work done, and gives up beyond `WORK_PER_TERM_MAX`. Unlike in a key pattern, `?` is a character."""
+    cdef Py_ssize_t p = 0, t = 0, star = 0, resume = 0, work = 0, escaped
+    while t < size and not (star and star == pattern_size) and work <= WORK_PER_TERM_MAX:
+        work += 1
+        escaped = p + 1 < pattern_size and pattern[p] == c'\\'
+        if p < pattern_size and pattern[p] == c'*':
+            p += 1
+            star, resume = p, t
+        elif p < pattern_size and pattern[p] == c'?':
+            p, t = p + 1, t + 1
+            while t < size and term[t] & 0xC0 == 0x80:
+                t, work = t + 1, work + 1
+        elif p < pattern_size and pattern[p + escaped] == term[t]:
+            p, t = p + 1 + escaped, t + 1
+        elif star:
+            resume += 1
+            p, t = star, resume
+        else:
+            break
+    while t == size and p < pattern_size and pattern[p] == c'*':
+        p += 1
+    matches[0] = p == pattern_size and (t == size or (star and star == pattern_size))
+    return work
+
+
+cdef inline const uint32_t* _ids_in(bytes packed) noexcept:
+    return <const uint32_t*><const char*>packed
+
+
+cdef inline bint _is_among(uint32_t term, const uint32_t* ascending, Py_ssize_t count) noexcept nogil:
+    while count > 1:
+        ascending += count // 2 if ascending[count // 2] <= term else 0
+        count -= count // 2
+    return ascending[0] == term
+
+
+cdef inline void _prefetch_sequence(list sequences, uint32_t doc) noexcept:
+    cdef int line
+    for line in range(4):
+        prefetch_line(<const char*>PyList_GET_ITEM(sequences, doc) + 64 * line)
+
+
+cdef Py_ssize_t _count(
+    list sequences, const uint32_t* docs, Py_ssize_t doc_count, const uint32_t* terms, Py_ssize_t term_count,
+    double weight, const uint32_t* among, Py_ssize_t among_count, double* sums,
+) except -1:
+    cdef Py_ssize_t i, size, done = 0, work = 0, at = 0
+    cdef const uint32_t* sequence
+    cdef uint32_t count, first = terms[0]
+    cdef bytes packed
+    while done < doc_count and work < WORK_PER_STEP:
+        if done + PREFETCHED < doc_count:
+            _prefetch_sequence(sequences, docs[done + PREFETCHED])
+        packed, count = sequences[docs[done]], 0
+        sequence, size = _ids_in(packed), len(packed) // 4
+        if term_count == 1:
+            for i in range(size):
+                count += sequence[i] == first
+        else:
+            for i in range(size):
+                count += _is_among(sequence[i], terms, term_count)
+        while at + 1 < among_count and among[at] < docs[done]:
+            at += 1
+        sums[at] += weight * count
+        work += 16 + size
+        done += 1
+    return done
+
+
+@cython.final
+cdef class Terms:
+    """`stem(word)` groups the forms of a word; None: there is no stemming. `size_bytes` is an estimate.
+
+    Methods that take `docs` expect the ids of documents that have terms, as packed uint32. They stop after a bounded
+    amount of work, and return how many documents they have handled.
+    """
+
+    cdef SplitDict ids      # by term
+    cdef list names         # by id; None: the id is free
+    cdef list postings      # by id: a document, or a bitmap of them
+    cdef list free_ids
+    cdef list sequences     # by document: packed ids, or None
+    cdef SplitDict forms    # by stem: the packed ids of the terms that differ from it
+    cdef object stem, bitmap
+    cdef readonly Py_ssize_t size_bytes, occurrences
+
+    def __cinit__(self, stem=None):
+        self.ids, self.forms, self.stem, self.bitmap = SplitDict(), SplitDict(), stem, _roaring.BitMap
+        self.names, self.postings, self.free_ids, self.sequences = [untracked_list() for _ in range(4)]
+        self.names.append(None)
+        self.postings.append(None)
+
+    def __len__(self):
+        return len(self.ids)
+
+    def containers(self):
+        """The lists and dicts that grow with it. Once they are changed, it must not be used."""
+        return [self.names, self.postings, self.free_ids, self.sequences, *self.ids.parts, *self.forms.parts]
+
+    def add(self, doc, list terms not None):
+        """Index the terms of a document that has none. None among them separates two values."""
+        cdef bytes packed = PyBytes_FromStringAndSize(NULL, 4 * len(terms))
+        cdef uint32_t* sequence = <uint32_t*>_ids_in(packed)
+        cdef Py_ssize_t i
+        for i, term in enumerate(terms):
+            if term is None:
+                sequence[i] = GAP
+            elif (known := self.ids.get(term)) is None:
+                sequence[i] = self._define(term, doc)
+            else:
+                sequence[i] = known
+                posting = self.postings[sequence[i]]
+                if type(posting) is not int:
+                    posting.add(doc)
+                elif posting != doc:
+                    self.postings[sequence[i]] = self.bitmap((posting, doc))
+                    self.size_bytes += BITMAP_BYTES
+        while len(self.sequences) <= doc:
+            self.sequences.append(None)
+        self.sequences[doc] = packed
+        self.occurrences += len(terms)
+        self.size_bytes += SEQUENCE_BYTES + OCCURRENCE_BYTES * len(terms)
+
+    def remove(self, doc):
+        """Remove the terms of a document, if it has any."""
+        cdef bytes packed = self.sequences[doc] if doc < len(self.sequences) else None
+        cdef uint32_t term
+        if packed is None:
+            return
+        self.sequences[doc] = None
+        self.occurrences -= len(packed) // 4
+        self.size_bytes -= SEQUENCE_BYTES + OCCURRENCE_BYTES * (len(packed) // 4)
+        for term in _ids_in(packed)[: len(packed) // 4]:
+            posting = self.postings[term]
+            if posting is None:
+                continue
+            if type(posting) is not int:
+                posting.discard(doc)
+                if posting:
+                    continue
+                self.size_bytes -= BITMAP_BYTES
+            self._forget(term)
+
+    cdef uint32_t _define(self, bytes name, doc) except 0:
+        term = self.free_ids.pop() if self.free_ids else len(self.names)
+        if term == len(self.names):
+            self.names.append(None)
+            self.postings.append(None)
+        self.ids[name], self.names[term], self.postings[term] = term, name, doc
+        self.size_bytes += TERM_BYTES + len(name)
+        if self.stem is not None and (stem := self.stem(name)) != name:
+            self.forms[stem] = (self.forms.get(stem) or b"") + array("I", [term]).tobytes()
+            self.size_bytes += TERM_BYTES
+        return term
+
+    cdef _forget(self, uint32_t term):
+        name = self.names[term]
+        self.free_ids.append(self.ids.pop(name))
+        self.names[term] = self.postings[term] = None
+        self.size_bytes -= TERM_BYTES + len(name)
+        if self.stem is not None and (stem := self.stem(name)) != name:
+            self.size_bytes -= TERM_BYTES
+            if others := [each for each in array("I", self.forms.pop(stem)) if each != term]:
+                self.forms[stem] = array("I", others).tobytes()
+
+    def find(self, bytes word not None, bint stemmed):
+        """The ids of a word and, if `stemmed`, of the words with the same stem."""
+        found = set()
+        if stemmed and self.stem is not None:
+            word = self.stem(word)
+            found.update(array("I", self.forms.get(word) or b""))
+        if (term := self.ids.get(word)) is not None:
+            found.add(term)
+        return sorted(found)
+
+    def first_terms(self, list docs not None):
+        """The first term of each of these documents, or None."""
+        cdef list found = []
+        cdef bytes packed
+        cdef Py_ssize_t doc
+        for doc in docs:
+            packed = self.sequences[doc] if doc < len(self.sequences) else None
+            found.append(self.names[_ids_in(packed)[0]] if packed else None)
+        return found
+
+    def expand(self, bytes text not None, int distance, Py_ssize_t start):
+        """The ids from `start` on of terms within a Levenshtein `distance` of a word or, with 0, that match a glob.
+
+        Also returns the next start, or 0 at the end. Raises `TooLargeError`.
+        """
+        cdef str word = text.decode("utf-8", "replace")
+        cdef uint64_t work = 0
+        cdef list found = []
+        cdef bytes name
+        cdef bint matches = False
+        cdef Py_ssize_t spent
+        while start < len(self.names) and work < WORK_PER_STEP:
+            name = self.names[start]
+            work += 64 if distance else 8
+            if name is None or (distance and len(name) > 8 * FUZZY_CHARACTERS):
+                matches = False
+            elif distance:
+                matches = _within_distance(word, name.decode("utf-8", "replace"), distance)
+            elif (spent := _match_wildcards(text, len(text), name, len(name), &matches)) > WORK_PER_TERM_MAX:
+                raise TooLargeError(f"a wildcard pattern takes too long on a term of {len(name)} bytes: shorten it")
+            else:
+                work += spent
+            if matches:
+                found.append(start)
+            start += 1
+        return found, start if start < len(self.names) else 0
+
+    def unite(self, list terms not None, into):
+        """Add the documents that have any of these term ids to a bitmap."""
+        for term in terms:
+            posting = self.postings[term]
+            if type(posting) is int:
+                into.add(posting)
+            elif posting is not None:
+                into |= posting
+
+    def with_phrase(self, bytes docs not None, list terms not None, into):
+        """Add those of `docs` to a bitmap that have these term ids in a row."""
+        cdef bytes packed, phrase = array("I", terms).tobytes()
+        cdef Py_ssize_t at, done = 0, work = 0
+        cdef const uint32_t* sequence
+        cdef uint32_t first = terms[0]
+        while done < len(docs) // 4 and work < WORK_PER_STEP:
+            if done + PREFETCHED < len(docs) // 4:
+                _prefetch_sequence(self.sequences, _ids_in(docs)[done + PREFETCHED])
+            packed = self.sequences[_ids_in(docs)[done]]
+            sequence = _ids_in(packed)
+            work += 32 + len(packed) // 4
+            for at in range(len(packed) // 4 - len(terms) + 1):
+                if sequence[at] == first and memcmp(sequence + at, _ids_in(phrase), len(phrase)) == 0:
+                    into.add(_ids_in(docs)[done])
+                    break
+            done += 1
+        return done
+
+    def count(self, bytes docs not None, bytes terms not None, double weight, bytes among not None, bytearray sums):
+        """Add `weight` to a document's sum for each time that it has one of the packed, ascending term ids.
+
+        `sums` has a double for each of the documents `among`, which include `docs`; both are ascending.
+        """
+        if not terms or len(sums) != 2 * len(among):
+            raise ValueError("there must be a term, and one sum for each document")
+        return _count(
+            self.sequences, _ids_in(docs), len(docs) // 4, _ids_in(terms), len(terms) // 4, weight,
+            _ids_in(among), len(among) // 4, <double*><char*>sums,
+        )

@@ -1,0 +1,238 @@
+"""The vectors of one field, as float32 in segments of bounded size.
+
+A new vector enters a flat segment, where it is searched exactly. For HNSW, background steps move vectors into graphs,
+so no write or query waits for one. Faiss cannot delete from a graph: one with many deleted vectors is moved too.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+import numpy as np
+from pyroaring import BitMap
+
+from everwrite.server.search.indexing.columns import DOCS_PER_STEP, Array, Column, ids_in, slices_of
+from everwrite.server.search.schema.definitions import EF_MAX, Field
+from everwrite.server.search.steps import Steps
+
+__all__ = ["Vectors", "parse_vector"]
+
+faiss: Any = importlib.import_module("faiss")  # its stubs lack the distance kernels
+
+FLAT_BYTES: Final = 16 << 20
+# Faiss copies a graph's vectors when it grows, in one step.
+GRAPH_BYTES: Final = 96 << 20
+# Fewer vectors are scanned faster than a graph is searched.
+GRAPH_VECTORS_MIN: Final = 1024
+DELETED_PART_MAX: Final = 1 / 3
+# About how many distances a graph search computes for each unit of `ef`.
+VISITS_PER_EF: Final = 16
+_DTYPES: Final = {"FLOAT32": "<f4", "FLOAT64": "<f8", "FLOAT16": "<f2", "BFLOAT16": "<u2", "INT8": "i1", "UINT8": "u1"}
+_SQUARED_NORM_MAX: Final = 1e37
+
+
+def parse_vector(field: Field, value: bytes | list[Any]) -> Array:
+    """A packed vector or a JSON array, as float32; for COSINE of unit length. Raises ValueError."""
+    vector: Array
+    if isinstance(value, bytes):
+        dtype = np.dtype(_DTYPES[field.data_type])
+        if len(value) != (size := field.dimensions * dtype.itemsize):
+            raise ValueError(f"the vector has {len(value)} bytes, and the index expects {size}")
+        vector = np.frombuffer(value, dtype)
+        if field.data_type == "BFLOAT16":
+            vector = (vector.astype(np.uint32) << 16).view(np.float32)
+    elif len(value) == field.dimensions and set(map(type, value)) <= {int, float}:
+        vector = np.array(value, np.float64)
+    else:
+        raise ValueError(f"the vector is not an array of {field.dimensions} numbers")
+    if vector.dtype != np.float32:
+        with np.errstate(all="ignore"):
+            vector = vector.astype(np.float32)
+    squared = faiss.fvec_norm_L2sqr(faiss.swig_ptr(vector), len(vector))
+    if not squared < _SQUARED_NORM_MAX:
+        raise ValueError("the vector has a component that is NaN, infinite or too large")
+    return vector * (1 / math.sqrt(squared)) if squared and field.metric == "COSINE" else vector
+
+
+class _Flat:
+    """Vectors in the first rows of a matrix. `owners` has the document of each row."""
+
+    def __init__(self, field: Field, capacity: int) -> None:
+        self.docs, self.owners, self.count, self.capacity = BitMap(), Column(np.uint32), 0, capacity
+        self._matrix = np.empty((1, field.dimensions), np.float32)
+
+    @property
+    def rows(self) -> Array:
+        return self._matrix[: self.count]
+
+    @property
+    def size_bytes(self) -> int:
+        return self._matrix.nbytes + self.owners.values.nbytes
+
+    def append(self, vector: Array) -> None:
+        if self.count == len(self._matrix):
+            self._resize()
+        self._matrix[self.count] = vector
+
+    def vacate(self, row: int, rows_of_docs: Column) -> None:
+        self.count -= 1
+        self._matrix[row] = self._matrix[self.count]
+        self._matrix[self.count] = 0
+        self.owners[row] = moved = int(self.owners.values[self.count])
+        rows_of_docs[moved] = row
+        if 0 < 4 * self.count < len(self._matrix):
+            self._resize()
+
+    def _resize(self) -> None:
+        rows = self.rows
+        self._matrix = np.empty((min(2 * self.count, self.capacity), rows.shape[1]), np.float32)
+        self._matrix[: self.count] = rows
+
+
+class _Graph:
+    """Vectors in an HNSW graph. `count` includes the deleted ones."""
+
+    def __init__(self, field: Field) -> None:
+        self.docs, self.owners, self.count = BitMap(), Column(np.int64), 0
+        self._field, self._row_bytes = field, 4 * field.dimensions + 9 * field.links + 24
+        self.capacity = GRAPH_BYTES // max(4 * field.dimensions, 8 * field.links, 256)
+        metric = faiss.METRIC_L2 if field.metric == "L2" else faiss.METRIC_INNER_PRODUCT
+        self._index = faiss.IndexHNSWFlat(field.dimensions, field.links, metric)
+        self._hnsw, self._storage = self._index.hnsw, faiss.downcast_index(self._index.storage)
+        self._hnsw.efConstruction = field.ef_construction
+
+    @property
+    def rows(self) -> Array:
+        """A view that is valid until the next `append`."""
+        flat: Array = faiss.rev_swig_ptr(self._storage.get_xb(), self.count * self._field.dimensions)
+        return flat.reshape(self.count, -1)
+
+    @property
+    def size_bytes(self) -> int:
+        return self.count * self._row_bytes
+
+    def append(self, vector: Array) -> None:
+        self._index.add(vector[None])
+
+    def vacate(self, row: int, _rows_of_docs: Column) -> None:
+        self.owners[row] = -1
+        if len(self.docs) < (1 - DELETED_PART_MAX) * self.count:
+            self.capacity = 0
+
+    def search(self, vector: Array, wanted: BitMap, k: int, ef: int) -> tuple[Array, Array] | None:
+        """About the `k` nearest of `wanted`, with distances. None if a scan is cheaper, or too few were found."""
+        sparsity = self.count / len(wanted)
+        ef = math.ceil(max(ef, k if sparsity == 1 else 2 * k) * sparsity)
+        if ef > EF_MAX or ef * VISITS_PER_EF > len(wanted):
+            return None
+        self._hnsw.efSearch = ef
+        values, rows = self._index.search(vector[None], k if sparsity == 1 else ef)
+        if rows[0, -1] < 0:
+            return None
+        docs, values = self.owners.values.take(rows[0]), values[0]
+        if sparsity > 1:
+            kept = [at for at, doc in enumerate(docs.tolist()) if doc >= 0 and doc in wanted][:k]
+            if len(kept) < k:
+                return None
+            docs, values = docs[kept], values[kept]
+        return docs.astype(np.uint32), values if self._field.metric == "L2" else 1 - values
+
+
+class Vectors:
+    """The vectors of `field`, by document."""
+
+    def __init__(self, field: Field) -> None:
+        faiss.omp_set_num_threads(1)  # for the calling thread
+        self._field = field
+        self._step = min(FLAT_BYTES // (4 * field.dimensions), DOCS_PER_STEP)
+        self.segments: list[_Flat | _Graph] = []
+        self._rows = Column(np.int64)
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory in use."""
+        return self._rows.values.nbytes + sum(each.size_bytes for each in self.segments)
+
+    @property
+    def backlog(self) -> int:
+        """How many vectors have yet to move into a graph."""
+        return sum(len(each.docs) for each in self._sources())
+
+    def put(self, doc: int, vector: Array | None) -> None:
+        """Set or remove a document's vector. An unchanged one keeps its place in a graph."""
+        for segment in self.segments:
+            if doc in segment.docs:
+                if vector is not None and np.array_equal(segment.rows[self._rows.values[doc]], vector):
+                    return
+                self._remove(segment, doc)
+                break
+        if vector is not None:
+            self._add(_Flat, doc, vector)
+
+    def optimize(self) -> bool:
+        """Move one vector into a graph. Returns False if none has to move."""
+        if not (sources := self._sources()):
+            return False
+        source = sources[0]
+        doc = source.docs.min()
+        vector = source.rows[self._rows.values[doc]].copy()
+        self._remove(source, doc)
+        self._add(_Graph, doc, vector)
+        return True
+
+    def _sources(self) -> list[_Flat | _Graph]:
+        if self._field.algorithm != "HNSW":
+            return []
+        large = sum(each.count for each in self.segments) >= GRAPH_VECTORS_MIN
+        return [each for each in self.segments if (large and isinstance(each, _Flat)) or not each.capacity]
+
+    def _add(self, kind: type[_Flat | _Graph], doc: int, vector: Array) -> None:
+        for segment in reversed(self.segments):
+            if type(segment) is kind and segment.count < segment.capacity:
+                break
+        else:
+            self.segments.append(segment := _Flat(self._field, self._step) if kind is _Flat else _Graph(self._field))
+        segment.append(vector)
+        self._rows[doc], segment.owners[segment.count] = segment.count, doc
+        segment.docs.add(doc)
+        segment.count += 1
+
+    def _remove(self, segment: _Flat | _Graph, doc: int) -> None:
+        segment.docs.remove(doc)
+        segment.vacate(int(self._rows.values[doc]), self._rows)
+        if not segment.docs:
+            self.segments.remove(segment)
+
+    def distances(
+        self, vector: Array, docs: BitMap, take: Callable[[Array, Array], object], k: int = 0, ef: int = 0
+    ) -> Steps[None]:
+        """Call `take(ids, distances)` for all `docs`, which have vectors. With `ef`, graphs give only `k` each."""
+        # Vectors can move to another segment between two steps.
+        while segment := next((each for each in self.segments if each.docs.intersect(docs)), None):
+            some = docs & segment.docs
+            found = segment.search(vector, some, k, ef) if ef and isinstance(segment, _Graph) else None
+            docs = docs - some
+            if found is None:
+                if len(some) > self._step:
+                    yield from self._scan_in_parts(vector, some, take)
+                    continue
+                found = self._scan(segment, vector, some)
+            take(*found)
+            yield None
+
+    def _scan_in_parts(self, vector: Array, docs: BitMap, take: Callable[[Array, Array], object]) -> Steps[None]:
+        for some in slices_of(docs, self._step):
+            yield from self.distances(vector, some, take)
+
+    def _scan(self, segment: _Flat | _Graph, vector: Array, docs: BitMap) -> tuple[Array, Array]:
+        matrix, is_l2 = segment.rows, self._field.metric == "L2"
+        if len(docs) == segment.count and not is_l2:
+            return segment.owners.values[: segment.count].astype(np.uint32), 1 - matrix @ vector
+        ids = ids_in(docs)
+        rows, values = self._rows.values.take(ids), np.empty(len(ids), np.float32)
+        kernel = faiss.fvec_L2sqr_by_idx if is_l2 else faiss.fvec_inner_products_by_idx
+        kernel(*map(faiss.swig_ptr, (values, vector, matrix, rows)), len(vector), 1, len(ids))
+        return ids, values if is_l2 else 1 - values

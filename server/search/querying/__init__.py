@@ -1,0 +1,1 @@
+"""Parsing, matching and ranking queries."""

@@ -1,0 +1,1 @@
+"""Index definitions, command arguments and tokenization."""

@@ -1,0 +1,1 @@
+"""The search commands of a node: routing, scheduling and merging replies."""

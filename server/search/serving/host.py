@@ -1,0 +1,47 @@
+"""The parts of a node that search uses."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from everwrite.api.database import Database
+    from everwrite.server.commands.auth.directory import Directory
+    from everwrite.server.replication.replicator.background_pace import BackgroundPace
+    from everwrite.server.requests.connections.client import Client
+    from everwrite.server.requests.homes.residency_gate import ResidencyGate
+    from everwrite.server.requests.quorum.coordinator import Coordination
+    from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.rpc.remote import Remote
+    from everwrite.server.requests.scatter.fresh_listings import FreshListings
+    from everwrite.server.requests.scatter.sweeps import Sweeps
+    from everwrite.server.requests.sessions.causal_sessions import Sessions
+
+__all__ = ["SearchHost"]
+
+
+@dataclass(frozen=True, slots=True)
+class SearchHost:
+    """`is_upgraded()` tells whether every node can search. `index_bytes` is the memory budget of all indexes."""
+
+    store: Database
+    frontend: Frontend
+    directory: Directory
+    coordination: Coordination
+    remote: Remote
+    listings: FreshListings
+    sweeps: Sweeps
+    sessions: Sessions
+    residency: ResidencyGate
+    pace: BackgroundPace
+    is_upgraded: Callable[[], bool]
+    index_bytes: int
+    timeout_seconds: float
+
+    async def put_index(self, client: Client, number: int, name: bytes, expected: bytes, record: bytes) -> bytes | None:
+        """Run EW.PUTINDEX. Returns None, or the record that is there instead of `expected`. Raises `CommandError`."""
+        reply = await self.sweeps.write(client, [b"EW.PUTINDEX", b"%d" % number, name, expected, record])
+        return reply[reply.index(b"\n") + 1 : -2] if reply.startswith(b"$") else None

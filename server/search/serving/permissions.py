@@ -1,0 +1,42 @@
+"""Key ACLs. As in Redis, a user needs all keys that an index can cover: counts and scores would reveal the others."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from everwrite.crdt.database_keys import database_number
+from everwrite.server.commands.auth.rules import DEFAULT, Selector, User
+from everwrite.server.commands.resp import glob
+from everwrite.server.commands.resp.arguments import CommandError, shown
+from everwrite.server.search.schema.definitions import Definition
+
+__all__ = ["check_keys"]
+
+# It ends with a `*` that is neither escaped nor in a class, and so matches every extension of what it matches.
+_OPEN_ENDED: Final = re.compile(rb"(?:\\.|\[(?:\\.|[^\\\]]-.|[^\\\]])*+\]|[^\\\[])*\*", re.DOTALL)
+
+
+def _covers(selector: Selector, prefix: bytes, access: int) -> bool:
+    return any(
+        granted & access == access and _OPEN_ENDED.fullmatch(pattern) and glob.matches(pattern, prefix)
+        for pattern, granted in selector.keys
+    )
+
+
+def check_keys(
+    users: Mapping[bytes, User], name: bytes, command: list[bytes], database: int, definition: Definition, access: int
+) -> None:
+    """Raise `CommandError` unless one selector allows the command, its database, and `access` to all prefixes."""
+    user, verb = users.get(name or DEFAULT), command[0].lower()
+    for selector in user.selectors if user is not None else ():
+        if selector.unrestricted or (
+            selector.databases >> database_number(database) & 1
+            and selector.allowed() & {verb, b"%s|%s" % (verb, command[1].lower())}
+            and all(_covers(selector, prefix, access) for prefix in definition.prefixes)
+        ):
+            return
+    raise CommandError(
+        f"NOPERM User {shown(name or DEFAULT)} has no permissions to access all keys of the index '{shown(command[1])}'"
+    )

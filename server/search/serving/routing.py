@@ -1,0 +1,155 @@
+"""Decides where a search command reads. Like a listing, it runs at the leader of each partition, under its lease, and
+its reply waits until the writes that it may show are committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from everwrite.server.commands.handlers.command_table import row_of
+from everwrite.server.commands.resp.arguments import CommandError
+from everwrite.server.commands.resp.resp import encode
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.search.messages import Answer, Context
+from everwrite.server.search.querying.options import Options, parse_options
+from everwrite.server.search.serving.scheduler import UNCOMMITTED, Scheduler, Work
+from everwrite.server.search.serving.shard import Shard, merged_reply
+from everwrite.server.search.steps import WAIT, Allowance, Steps
+
+if TYPE_CHECKING:
+    from everwrite.server.requests.connections.client import Client
+    from everwrite.server.search.serving.host import SearchHost
+
+__all__ = ["Outcome", "Router"]
+
+# An encoded reply; None if it will be sent later; or a task that returns it.
+Outcome = bytes | Callable[[], Awaitable[bytes]] | None
+# A call lasts longer than its query, so that the client gets the query's own error.
+CALL_FACTOR: Final = 1.25
+_READS: Final = ("ft.search", "ft.aggregate", "ft.info")
+_UNSERVED: Final = b"-UNSERVED this node does not have all keys of these partitions\r\n"
+_CONTEXT: Final = msgspec.msgpack.Decoder(Context)
+_ANSWER: Final = msgspec.msgpack.Decoder(Answer)
+
+
+def _options_of(command: list[bytes]) -> Options | None:
+    return parse_options(command) if len(command) > 2 else None
+
+
+class Router:
+    """Its methods raise `CommandError` and `EverwriteError`."""
+
+    def __init__(self, host: SearchHost, shard: Shard, scheduler: Scheduler) -> None:
+        self._host, self._shard, self._scheduler = host, shard, scheduler
+
+    def read(self, client: Client, command: list[bytes]) -> Outcome:
+        """Begin FT.SEARCH, FT.AGGREGATE or FT.INFO."""
+        host, options = self._host, _options_of(command)
+        seconds = min(client.take_patience(host.timeout_seconds), 3600.0)
+        if options is not None:
+            seconds = options.timeout_ms / 1000 or seconds
+            if client.across:
+                raise CommandError(f"ERR a query reads one region, so it cannot run at {Level(client.across).name}")
+        context = Context(client.user, client.protocol, seconds, b"", client.positions)
+        at_leaders = host.frontend.level_of_client(client) > Level.ONE
+        is_here = host.coordination.holds_all_keys and (not at_leaders or host.listings.leads_all)
+        if not is_here or context.positions is not None:
+            return partial(self.gather, client, command, context, at_leaders=at_leaders)
+        return self._submit(
+            client, partial(self._reply, client.database, command, options, context, at_leaders), seconds
+        )
+
+    def _submit(self, client: Client, work: Work, seconds: float) -> bytes | None:
+        done = partial(self._host.frontend.reply, client.id)
+        return self._scheduler.submit(work, seconds, done, lambda: client.closed)
+
+    def _reply(
+        self,
+        database: int,
+        command: list[bytes],
+        options: Options | None,
+        context: Context,
+        at_leader: bool,
+        memory: Allowance,
+    ) -> Steps[bytes]:
+        commits = self._host.remote.commits
+        before = commits.upto({}, 0) if at_leader else None
+        reply, _ = yield from self._shard.answer(database, command, options, context, memory)
+        assert isinstance(reply, bytes)
+        if not self._host.coordination.holds_all_keys:
+            raise CommandError("UNAVAILABLE the ring has changed during the query; try again (required 1, alive 0)")
+        awaited = before and self._host.listings.shown_writes(before)
+        while (committed := commits.poll(awaited)) is None:
+            yield WAIT
+        return reply if committed else UNCOMMITTED
+
+    async def gather(self, client: Client, command: list[bytes], context: Context, *, at_leaders: bool) -> bytes:
+        """Run a command at one node for each partition, and merge their answers."""
+        host = self._host
+
+        def request(partitions: bytes) -> list[bytes]:
+            return [
+                b"EW.QUERY",
+                msgspec.msgpack.encode(msgspec.structs.replace(context, partitions=partitions)),
+                *command,
+            ]
+
+        seconds = max(context.seconds * CALL_FACTOR, host.timeout_seconds)
+        replies = await host.listings.gather(request, seconds, at_leaders=at_leaders, database=client.database)
+        return await self._scheduler.result(partial(self._merge, client, command, context, replies), seconds)
+
+    def _merge(
+        self, client: Client, command: list[bytes], context: Context, replies: list[bytes], memory: Allowance
+    ) -> Steps[bytes]:
+        host, partials = self._host, []
+        for reply in replies:
+            memory.add(len(reply))
+            if reply.startswith(b"-"):
+                return reply
+            answer = _ANSWER.decode(memoryview(reply)[reply.index(b"\n") + 1 : -2])
+            if answer.positions and not client.closed and client.positions is not None:
+                client.positions = host.sessions.merged(client.positions, answer.positions)
+            if isinstance(answer.result, bytes):
+                return answer.result
+            partials.append(answer.result)
+            yield None
+        return (yield from merged_reply(command, _options_of(command), partials, context.protocol, memory))
+
+    def serve(self, client: Client, words: list[bytes]) -> Outcome:
+        """Begin EW.QUERY context command [argument ...]. `FreshListings` has checked the lease, and awaits commits."""
+        command, row = words[2:], row_of(words[2:])
+        try:
+            context = _CONTEXT.decode(words[1])
+        except msgspec.DecodeError as error:
+            raise CommandError(f"ERR EW.QUERY: malformed context: {error}") from None
+        if row is None or row.name not in _READS or not row.accepts(len(command)):
+            raise CommandError("ERR EW.QUERY runs only the search commands that read")
+        work = partial(self._answer, client.database, command, context)
+        if context.positions:
+            return partial(self._in_session, work, context.positions, context.seconds)
+        return self._submit(client, work, context.seconds)
+
+    async def _in_session(self, work: Work, positions: dict[int, int], seconds: float) -> bytes:
+        deadline = trio.current_time() + seconds
+        await self._host.sessions.reach(positions, (), deadline)
+        return await self._scheduler.result(work, deadline - trio.current_time())
+
+    def _answer(self, database: int, command: list[bytes], context: Context, memory: Allowance) -> Steps[bytes]:
+        serves = partial(self._host.coordination.serves_partitions, context.partitions)
+        if not serves():
+            return _UNSERVED
+        result, hits = yield from self._shard.answer(database, command, _options_of(command), context, memory)
+        # A rebalance may have purged keys meanwhile.
+        if not serves():
+            return _UNSERVED
+        if (positions := context.positions) is not None:
+            for start in range(0, len(hits), 128):
+                keys = [self._host.frontend.key_map.stored(database, hit.key) for hit in hits[start : start + 128]]
+                positions = self._host.sessions.seen(positions, keys)
+                yield None
+        return encode(msgspec.msgpack.encode(Answer(result, positions)))

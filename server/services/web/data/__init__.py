@@ -1,0 +1,1 @@
+"""The data routes, and their translation to commands."""

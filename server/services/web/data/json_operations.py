@@ -1,0 +1,148 @@
+"""The routes of JSON documents. Values pass through as text, so that only the key's leader parses them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from everwrite.client.json_commands import SET_OPTIONS, json_path
+from everwrite.server.services.web.data.operations import Call, Steps, json_reply, no_content, operation
+from everwrite.server.services.web.error_responses import ApiError
+from everwrite.server.services.web.specs import LIMIT_MAX, Parameter, choice
+from everwrite.server.services.web.transport.text import JSON_TYPE, Reply
+
+__all__ = ["OPERATIONS"]
+
+_Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+
+
+class NumberIncrement(msgspec.Struct, forbid_unknown_fields=True):
+    """How much to add to each number that the path matches; negative to subtract."""
+
+    by: _Int64 | float = 1
+
+
+class Numbers(msgspec.Struct):
+    """For each match, the number after the increment; null if it is no number."""
+
+    values: list[int | float | None]
+
+
+class ArrayInsert(msgspec.Struct, forbid_unknown_fields=True):
+    """Values to insert before `index`, which counts from the end if it is negative. Without it they are appended."""
+
+    values: Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1, max_length=LIMIT_MAX)]
+    index: _Int64 | None = None
+
+
+class Lengths(msgspec.Struct):
+    """For each match, the length of the array; null if it is no array."""
+
+    lengths: list[int | None]
+
+
+class ArrayPop(msgspec.Struct, forbid_unknown_fields=True):
+    """The index of the item to remove, or the nearest one."""
+
+    index: _Int64 = -1
+
+
+class Items(msgspec.Struct):
+    """The items that were removed."""
+
+    values: list[Any]
+
+
+def _parse_path(text: str) -> bytes:
+    try:
+        return json_path(text.encode("latin-1").decode())
+    except UnicodeDecodeError:
+        raise ValueError("must be UTF-8") from None
+
+
+_PATH: Final = Parameter(
+    "path",
+    "A JSONPath, whose `$.` may be left out. Default: the whole document.",
+    {"type": "string", "examples": ["$.name"]},
+    _parse_path,
+)
+_CONDITION: Final = choice("condition", "Write only if the path is absent, or present.", ("absent", "present"))
+
+
+def _path(call: Call) -> bytes:
+    path: bytes = call.query.get("path", b"$")
+    return path
+
+
+def _no_parent() -> ApiError:
+    return ApiError(404, "not_found", "the path's parent does not exist, or is no object; nothing was done")
+
+
+@operation("GET /v1/keys/{key}/json", "JSON.GET {}", query=[_PATH], response=object)
+def get_document(call: Call) -> Steps:
+    """Read a JSON document, or with `path` an array of the matches."""
+    text = yield b"JSON.GET", call.key, call.query.get("path", b".")
+    if text is None:
+        raise ApiError(404, "not_found", "there is no such key")
+    return Reply(200, [JSON_TYPE], text + b"\n")
+
+
+@operation("PUT /v1/keys/{key}/json", "JSON.SET {} $ 0", query=[_PATH, _CONDITION], body=object)
+def put_document(call: Call) -> Steps:
+    """Write a JSON document, or the value at a path."""
+    condition = call.query.get("condition")
+    if (yield b"JSON.SET", call.key, _path(call), call.body, *SET_OPTIONS[condition]) is not None:
+        return no_content()
+    if condition is None:
+        raise _no_parent()
+    cause = "does not exist" if condition == "present" else "exists, or its parent does not"
+    raise ApiError(412, "precondition_failed", f"the path {cause}; nothing was done")
+
+
+@operation("PATCH /v1/keys/{key}/json", "JSON.MERGE {} $ 0", query=[_PATH], body=object)
+def patch_document(call: Call) -> Steps:
+    """Apply a JSON merge patch (RFC 7396) to a document, or at a path."""
+    if (yield b"JSON.MERGE", call.key, _path(call), call.body) is None:
+        raise _no_parent()
+    return no_content()
+
+
+@operation("DELETE /v1/keys/{key}/json", "JSON.DEL {}", query=[_PATH])
+def delete_document(call: Call) -> Steps:
+    """Delete a JSON document, or the matches of a path."""
+    yield b"JSON.DEL", call.key, _path(call)
+    return no_content()
+
+
+@operation(
+    "POST /v1/keys/{key}/json/increment", "JSON.NUMINCRBY {} $ 1", query=[_PATH], body=NumberIncrement, response=Numbers
+)
+def increment_numbers(call: Call) -> Steps:
+    """Increment numbers in a JSON document."""
+    return json_reply(Numbers((yield b"JSON.NUMINCRBY", call.key, _path(call), msgspec.json.encode(call.body.by))))
+
+
+@operation(
+    "POST /v1/keys/{key}/json/insert", "JSON.ARRAPPEND {} $ 0", query=[_PATH], body=ArrayInsert, response=Lengths
+)
+def insert_items(call: Call) -> Steps:
+    """Append or insert values into arrays of a JSON document."""
+    name, index = (
+        (b"JSON.ARRAPPEND", ()) if call.body.index is None else (b"JSON.ARRINSERT", (b"%d" % call.body.index,))
+    )
+    command = name, call.key, _path(call), *index, *map(bytes, call.body.values)
+    call.authorize(command)
+    return json_reply(Lengths((yield command)))
+
+
+@operation("POST /v1/keys/{key}/json/pop", "JSON.ARRPOP {}", query=[_PATH], body=ArrayPop, response=Items)
+def pop_items(call: Call) -> Steps:
+    """Remove and return an item of arrays in a JSON document."""
+    texts = yield b"JSON.ARRPOP", call.key, _path(call), b"%d" % call.body.index
+    return json_reply(Items([msgspec.Raw(text) for text in texts if text is not None]))
+
+
+OPERATIONS: Final = (
+    get_document, put_document, patch_document, delete_document, increment_numbers, insert_items, pop_items,
+)  # fmt: skip

@@ -1,0 +1,1 @@
+"""The operator routes, the change feed and the dashboard."""

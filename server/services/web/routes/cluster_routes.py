@@ -1,0 +1,134 @@
+"""The whole cluster from one node: its status, its workload, and one key in every region."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, Protocol
+from urllib.parse import quote, urlencode
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.crdt.database_keys import database_prefix
+from everwrite.server.control.planning.planner import Planner
+from everwrite.server.services.inspection.key_report import PREVIEWS, preview_command
+from everwrite.server.services.inspection.key_rules import key_rules
+from everwrite.server.services.web.bodies import json_response
+from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
+from everwrite.server.services.web.specs import DATABASE, Parameter, describe, parse_key, parse_query
+from everwrite.util.json_bytes import shown_bytes
+
+if TYPE_CHECKING:
+    from everwrite.server.services.admin.access import Access
+    from everwrite.server.services.inspection.inspector import Inspector
+    from everwrite.server.services.inspection.workload import Workload
+    from everwrite.server.services.web.routes.lab_routes import LabHost
+
+__all__ = ["ClusterNode", "cluster_routes"]
+
+# The key is not a path segment, because browsers remove the segments . and ..
+_KEY_QUERY: Final = (
+    Parameter("key", "The key.", parse=lambda text: parse_key(quote(text, encoding="latin-1").encode()), required=True),
+    Parameter("region", "Ask only this region."),
+    DATABASE,
+)
+
+
+class ClusterNode(Protocol):
+    """The parts of a node that these routes use. `lab` is None outside `everwrite lab`."""
+
+    @property
+    def access(self) -> Access: ...
+    @property
+    def inspector(self) -> Inspector: ...
+    @property
+    def planner(self) -> Planner: ...
+    @property
+    def workload(self) -> Workload: ...
+    @property
+    def lab(self) -> LabHost | None: ...
+
+
+def cluster_routes(node: ClusterNode) -> list[Route]:
+    """The routes of /v1/cluster."""
+
+    def sees_clients(request: Request) -> bool:
+        return node.access.policy.check(request.scope[USER_KEY], [b"SLOWLOG", b"GET"], None) is None
+
+    async def status(request: Request) -> Response:
+        """Get the status of all regions, nodes and links."""
+        return json_response(await node.inspector.status(with_clients=sees_clients(request)))
+
+    @describe(query=_KEY_QUERY)
+    async def key_by_region(request: Request) -> Response:
+        """Get a key's value in each region, and why it won."""
+        query = parse_query(request.scope["query_string"], _KEY_QUERY)
+        key, only, number = query["key"], query.get("region"), int(query.get("database", 0))
+        policy, user, rules = node.access.policy, request.scope[USER_KEY], node.planner.rules()
+        request.scope[AUTHORIZE_KEY](user, (b"EW.WHY", key), database=number)
+        previews = [kind for kind in PREVIEWS if policy.check(user, preview_command(kind, key), number) is None]
+        own = rules.of_key(number, key, node.planner.region)
+        # A takeover gives a number another meaning in one region, and the user's rights are for its meaning here.
+        alike = [] if own.database != number else rules.instances(number, own.prefix)
+        ranges = {each.instance: each for each in alike}
+        regions = await node.inspector.key(
+            lambda at: database_prefix(ranges.get(at, own).stored_id) + key, previews, only
+        )
+        if not regions:
+            raise HTTPException(404, f"there is no region {str(only)[:100]!r}")
+        if node.lab is not None and only is None:
+            regions = [
+                await _across_cut(node.lab, request, key, number, each) if each["error"] else each for each in regions
+            ]
+        for each in regions:
+            keys = ranges.get(each["region"], own)
+            each.update(instance=keys.instance if keys.is_regional else None, stores=each["region"] in keys.stored_in)
+        lines = key_rules(rules, number, key, node.planner.region)
+        return json_response(
+            {"key": shown_bytes(key, whole=True), "database": number, "rules": lines, "regions": regions}
+        )
+
+    def visible(request: Request) -> Callable[[bytes, int], bool]:
+        user = request.scope[USER_KEY]
+        return lambda key, database: node.access.policy.check(user, [b"TYPE", key], database) is None
+
+    async def slow_log(_request: Request) -> Response:
+        """List the newest slow commands of all nodes."""
+        return json_response(await node.workload.slow_log())
+
+    async def stalls(_request: Request) -> Response:
+        """List the newest stalls of all nodes, with their causes."""
+        return json_response(await node.workload.stalls())
+
+    async def hot_keys(request: Request) -> Response:
+        """List the most used keys of the last minute."""
+        return json_response(await node.workload.hot_keys(visible(request), with_clients=sees_clients(request)))
+
+    async def big_keys(request: Request) -> Response:
+        """List the largest keys that the last scan of this region has found."""
+        return json_response(await node.workload.big_keys(visible(request), start=False))
+
+    async def scan_big_keys(_request: Request) -> Response:
+        """Start a scan of this region for its largest keys."""
+        return json_response(await node.workload.big_keys(lambda *_: False, start=True))
+
+    return [
+        Route("/v1/cluster", status),
+        Route("/v1/cluster/key", key_by_region),
+        Route("/v1/cluster/slow-log", slow_log),
+        Route("/v1/cluster/stalls", stalls),
+        Route("/v1/cluster/hot-keys", hot_keys),
+        Route("/v1/cluster/big-keys", big_keys),
+        Route("/v1/cluster/big-keys", scan_big_keys, methods=["POST"]),
+    ]
+
+
+async def _across_cut(
+    lab: LabHost, request: Request, key: bytes, number: int, failed: dict[str, Any]
+) -> dict[str, Any]:
+    """Ask an isolated region of a lab on its HTTP port, as the same user, so that divergence stays visible."""
+    target = "/v1/cluster/key?" + urlencode({"key": key, "database": number, "region": failed["region"]})
+    answer = await lab.get(failed["region"], target, request.headers.get("authorization"))
+    return failed if answer is None else dict(answer["regions"][0])

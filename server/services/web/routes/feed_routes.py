@@ -1,0 +1,148 @@
+"""GET /v1/changes: the change feed as server-sent events or NDJSON."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, get_args
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
+
+from everwrite.crdt.database_keys import DATABASES
+from everwrite.errors import AuthenticationError, CursorError, CursorExpiredError, Unavailable
+from everwrite.feed.consumer import Fetched
+from everwrite.feed.cursor import Selection, SnapshotMode, snapshot_mode
+from everwrite.feed.events import as_document
+from everwrite.server.services.feed.subscriptions import Subscription
+from everwrite.server.services.web.bodies import error_response
+from everwrite.server.services.web.guard import CREDENTIAL_KEY, USER_KEY
+from everwrite.server.services.web.specs import Parameter, choice, describe, parse_query, switch
+from everwrite.server.services.web.transport.exchange import GONE_KEY
+from everwrite.util.choices import parse_choice, parse_switch
+
+if TYPE_CHECKING:
+    from everwrite.server.services.feed.subscriptions import Subscriptions
+
+__all__ = ["feed_routes"]
+
+# An idle stream looks at this interval whether it should end, and sends a checkpoint after so many looks.
+WAIT_SECONDS: Final = 1.0
+IDLE_WAITS: Final = 5
+_MEDIA_TYPES: Final = {"sse": "text/event-stream", "ndjson": "application/x-ndjson"}
+_ERRORS: Final[dict[type[Exception], tuple[int, str]]] = {
+    AuthenticationError: (403, "forbidden"),
+    CursorError: (400, "invalid_cursor"),
+    CursorExpiredError: (410, "cursor_expired"),
+    Unavailable: (503, "unavailable"),
+}
+
+
+def _snapshot(text: str) -> SnapshotMode:
+    with suppress(ValueError):
+        return snapshot_mode(parse_switch(text))
+    return snapshot_mode(parse_choice(text, get_args(SnapshotMode)))
+
+
+_QUERY: Final = (
+    Parameter("prefix", "Only keys that begin with this.", parse=lambda text: text.encode("latin-1")),
+    Parameter("cursor", "Resume after this cursor. Default: start now."),
+    Parameter(
+        "snapshot",
+        "List all keys first: `initial` without a cursor, `when_needed` also if the cursor cannot be resumed exactly.",
+        {"type": "string", "enum": list(get_args(SnapshotMode))},
+        _snapshot,
+    ),
+    choice("database", "The Redis database. Default: 0.", [str(number) for number in range(DATABASES)]),
+    choice("format", "Default: `sse` if the Accept header asks for it, else `ndjson`.", list(_MEDIA_TYPES)),
+    switch("follow", "With `false`, the response ends when it has caught up."),
+)
+_LAST_EVENT_ID: Final = Parameter("Last-Event-ID", "Replaces `cursor`; a reconnecting EventSource sends it.")
+
+
+def feed_routes(
+    subscriptions: Callable[[], Subscriptions], draining: Callable[[], bool], databases: Callable[[], list[int]]
+) -> list[Route]:
+    """The route of the change feed. `databases()` gives the ids by number.
+
+    A stream ends once `draining()` is true, or its database number selects other keys.
+    """
+
+    @describe(query=_QUERY, headers=[_LAST_EVENT_ID], response=str, media_type=_MEDIA_TYPES["sse"])
+    async def changes(request: Request) -> Response:
+        """Stream the change feed, as server-sent events or NDJSON."""
+        scope, query = request.scope, parse_query(request.scope["query_string"], _QUERY)
+        selection = Selection(query.get("prefix", b""), databases()[int(query.get("database", 0))])
+        snapshot, host = query.get("snapshot", "never"), request.client.host if request.client else "unknown"
+        subscription = Subscription(scope[USER_KEY], scope[CREDENTIAL_KEY], selection, snapshot, host)
+        form = query.get("format", "sse" if _MEDIA_TYPES["sse"] in request.headers.get("accept", "") else "ndjson")
+        cursor = request.headers.get(_LAST_EVENT_ID.name) or query.get("cursor", "")
+        try:
+            first = await subscriptions().fetch(subscription, cursor, 0.0)
+        except tuple(_ERRORS) as error:
+            return error_response(*_ERRORS[type(error)], str(error))
+
+        def has_ended() -> bool:
+            return draining() or selection.database not in databases()
+
+        return _Stream(subscriptions(), subscription, first, form, query.get("follow", True), has_ended)
+
+    return [Route("/v1/changes", changes)]
+
+
+class _Stream(Response):
+    """Reads a page only after the one before was sent, so a slow consumer holds one page."""
+
+    def __init__(
+        self,
+        subscriptions: Subscriptions,
+        subscription: Subscription,
+        first: Fetched,
+        form: str,
+        follow: bool,
+        draining: Callable[[], bool],
+    ) -> None:
+        self._subscriptions, self._subscription, self._page = subscriptions, subscription, first
+        self._sse, self._follow, self._draining = form == "sse", follow, draining
+        self.status_code, self.media_type = 200, _MEDIA_TYPES[form]
+        # The second header keeps nginx from buffering the stream.
+        self.init_headers({"cache-control": "no-store", "x-accel-buffering": "no"})
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def write(data: bytes, more: bool = True) -> None:
+            await send({"type": "http.response.body", "body": data, "more_body": more})
+
+        await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+        last, gone = b"", scope[GONE_KEY]
+        try:
+            await write(self._render())
+            idle = 0
+            while scope["method"] == "GET" and (self._follow or not self._page.caught_up):
+                if self._draining() or gone():
+                    raise Unavailable("the node is stopping: resume at another one")
+                wait = WAIT_SECONDS if self._page.caught_up else 0.0
+                was_caught_up = self._page.caught_up
+                self._page = await self._subscriptions.fetch(self._subscription, self._page.cursor, wait)
+                idle += bool(wait)
+                if self._page.events or idle >= IDLE_WAITS or (self._page.caught_up and not was_caught_up):
+                    idle = 0
+                    await write(self._render())
+        except tuple(_ERRORS) as error:
+            last = self._line(
+                {"op": "error", "code": _ERRORS[type(error)][1], "message": str(error)}, b"event: error\n"
+            )
+        await write(last, more=False)
+
+    def _render(self) -> bytes:
+        page = self._page
+        checkpoint = {"op": "checkpoint", "cursor": page.cursor, "caught_up": page.caught_up}
+        lines = [self._line(as_document(event)) for event in page.events]
+        lines.append(self._line(checkpoint, b"event: checkpoint\nid: %b\n" % page.cursor.encode()))
+        return b"".join(lines)
+
+    def _line(self, document: dict[str, Any], fields: bytes = b"") -> bytes:
+        data = msgspec.json.encode(document)
+        return b"%bdata: %b\n\n" % (fields, data) if self._sse else data + b"\n"

@@ -1,0 +1,1 @@
+"""Subcommands that copy, stream, assess or erase data."""

@@ -1,0 +1,1 @@
+"""Options, login, API calls and output that the subcommands share."""

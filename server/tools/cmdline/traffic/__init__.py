@@ -1,0 +1,1 @@
+"""Subcommands that steer clients: DNS, anycast and load balancers."""

@@ -1,0 +1,24 @@
+"""`everwrite share`: how many of its clients a node gets, while its operator wants it to have fewer."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
+
+__all__ = ["share"]
+
+
+@click.command()
+@click.argument("percent", type=click.IntRange(0, 100), required=False)
+@node_option
+def share(percent: int | None, address: str) -> None:
+    """Show or set a node's HAProxy weight, in PERCENT.
+
+    At 0 the node gets no new clients and keeps its connected ones, which drains it before a stop. A restart resets the
+    weight.
+    """
+    method, body = ("GET", None) if percent is None else ("POST", json.dumps({"share": percent / 100}).encode())
+    click.echo(f"{call_node(address, method, '/v1/share', body)['share'] * 100:.0f}%")

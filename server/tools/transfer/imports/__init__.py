@@ -1,0 +1,1 @@
+"""Import from Redis's files or its replication stream."""

@@ -1,0 +1,641 @@
+"""An import from start to end: from a file, or from a server by PSYNC or by scanning."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from everwrite.errors import ConfigError, ConnectionLostError, ProtocolError, ServerError
+from everwrite.server.commands.rdb.files import FileReader, check_file, write_file
+from everwrite.server.commands.rdb.values import Entry, RdbError
+from everwrite.server.control.operations.transfer_records import Activity
+from everwrite.server.services.backup.capacity import Capacity
+from everwrite.server.tools.transfer.activity import activity_of, file_activity, was_written
+from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
+from everwrite.server.tools.transfer.comparison import (
+    ONLY_IN_TARGET,
+    batches,
+    differences,
+    server_differences,
+    verify_libraries,
+)
+from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from everwrite.server.tools.transfer.imports.import_limits import ImportLimits
+from everwrite.server.tools.transfer.imports.inputs import open_input, open_reader, reading
+from everwrite.server.tools.transfer.imports.overwrite_guard import OverwriteGuard
+from everwrite.server.tools.transfer.imports.replica import PsyncRefused, ReplicaLink
+from everwrite.server.tools.transfer.indexes import IndexTransfer, warn_of_saved_indexes
+from everwrite.server.tools.transfer.loader import Loader
+from everwrite.server.tools.transfer.preflight import (
+    check_distinct,
+    check_no_export,
+    check_readable,
+    check_source,
+    check_writable,
+)
+from everwrite.server.tools.transfer.registration import Registration
+from everwrite.server.tools.transfer.report import Lag, Report
+from everwrite.server.tools.transfer.scanner import Scanner
+from everwrite.server.tools.transfer.scope import EVERYTHING, Scope, own_slots
+from everwrite.server.tools.transfer.source_coverage import await_coverage
+from everwrite.util.quantities import plural
+
+__all__ = ["Options", "import_file", "import_server"]
+
+# A cut-over needs the source to be without writes for this long.
+QUIET_SECONDS = 1.0
+_PASS_PAUSE_SECONDS: Final = 1.0
+_EVICTION_CHECK_SECONDS: Final = 1.0
+_SCANNING_INSTEAD: Final = "scanning instead, which gives no snapshot of one moment"
+
+
+@dataclass
+class Options:
+    """The flags of a transfer. With `follow`, `on_following` is called after the first copy; `stop` ends it."""
+
+    follow: bool = False
+    scan: bool = False
+    flush: bool = False
+    verify: bool = False
+    verify_only: bool = False
+    stop: threading.Event = field(default_factory=threading.Event)
+    on_following: Callable[[], None] = lambda: None
+    dry_run: bool = False
+    allow_eviction: bool = False
+    overwrite: bool = False
+
+
+def import_file(path: Path, to: Endpoint, options: Options, report: Report) -> None:
+    """Import an RDB file, or an append-only file or its directory; see `open_input`.
+
+    Raises FormatError, before it writes anything, if a file is truncated or damaged.
+    """
+    report.method = "file"
+    with open_input(path, report, must_be_whole=options.flush) as file, Connection(to, report.notify) as connection:
+        target = _checked_target(connection, options, report)
+        if options.verify_only:
+            _verify_file(file, target, True, report)
+            return
+        content = file_activity(file)
+        with _guarded(target, _name_of(path), content.run_id, options, report) as (registration, guard):
+            warn_of_saved_indexes(_rehearse_file(file, target, options, report), report)
+            _check_repeat(guard, lambda: open_reader(file, "checking", report).entries(), lambda: content, options)
+            if options.dry_run:
+                return
+            guard.begin(flush=options.flush)
+            if options.flush:
+                _flush(target, guard, report)
+            exclusive = options.flush or _is_unused(target, report)
+            warn_of_saved_indexes(_load_file(file, target, guard, exclusive, options, report).indexes, report)
+            if options.verify:
+                _verify_file(file, target, exclusive, report)
+            registration.close([content] * report.ok)
+
+
+def import_server(source: Endpoint, to: Endpoint, options: Options, report: Report) -> None:
+    """Import from a running server, or resume from the checkpoint that an earlier `follow` has left."""
+    with Connection(source, report.notify) as theirs, Connection(to, report.notify) as ours:
+        check_source(theirs, report, follow=options.follow and not options.scan)
+        check_distinct(theirs, ours, writes=not options.verify_only)
+        if options.follow or options.flush:
+            check_no_export(theirs, ours)
+        origin, target = Scanner(theirs, report), _checked_target(ours, options, report)
+        if verifies := options.verify or options.verify_only:
+            check_readable(origin)
+        scope = Scope(own_slots(theirs), await_coverage(theirs, report))
+        if options.verify_only:
+            _verify_server(origin, target, scope, True, report)
+            return
+        identity = theirs.server_info.get("run_id", "")
+        with _guarded(target, str(source), identity, options, report) as (registration, guard):
+            steps = _ServerImport(origin, target, scope, registration, guard, options, report)
+            exclusive = steps.run()
+            if verifies and not options.dry_run:
+                _verify_server(origin, target, scope, exclusive, report)
+            if steps.is_finished:
+                registration.close([steps.copied] if steps.copied and report.ok else [])
+
+
+@contextmanager
+def _guarded(
+    target: Scanner, source: str, identity: str, options: Options, report: Report
+) -> Iterator[tuple[Registration, OverwriteGuard]]:
+    with Registration(target.connection.endpoint, "import", source, identity, report) as registration:
+        capacity = Capacity(target.connection.pipeline, lambda _: None)
+        evicting = capacity.evicting(capacity.limits)
+        with closing(OverwriteGuard(target, registration, report, evicting, overwrite=options.overwrite)) as guard:
+            yield registration, guard
+
+
+def _name_of(path: Path) -> str:
+    return os.fsencode(path.absolute()).decode(errors="backslashreplace")
+
+
+def _check_repeat(
+    guard: OverwriteGuard,
+    entries: Callable[[], Iterable[Entry]],
+    source: Callable[[], Activity | None],
+    options: Options,
+) -> None:
+    if options.flush:
+        guard.check_start_over()
+    else:
+        guard.check_repeat(entries, source)
+
+
+def _verify_file(file: BinaryIO, target: Scanner, exclusive: bool, report: Report) -> None:
+    reader = open_reader(file, "verifying", report)
+    _report_differences(differences(reader.entries(), target, report), exclusive, report)
+    verify_libraries(reader.libraries, target, report)
+    warn_of_saved_indexes(reader.indexes, report)
+
+
+def _verify_server(source: Scanner, target: Scanner, scope: Scope, exclusive: bool, report: Report) -> None:
+    total, report.verified = source.size(), 0
+    report.begin("verifying", lambda: min(report.verified / total, 1) if total else None)
+    _report_differences(server_differences(source, target, report, scope), exclusive, report)
+    verify_libraries(source.libraries().values(), target, report)
+    IndexTransfer(source.connection, [target.connection], report).verify()
+
+
+def _checked_target(connection: Connection, options: Options, report: Report) -> Scanner:
+    connection.needs_all_databases = options.flush or options.verify or options.verify_only
+    target = Scanner(connection, report)
+    if options.flush or options.follow or options.dry_run:
+        check_writable(connection, report, all_keys=options.flush)
+    if options.verify or options.verify_only:
+        check_readable(target)
+    if left_out := connection.residency_warning:
+        report.warn(f"{left_out}; this import cannot list such keys, so it deletes none that the source lacks")
+    return target
+
+
+def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Report) -> int:
+    """Decode a file in advance if that is needed, and count for a dry run. Returns how many indexes it has met.
+
+    Raises ConfigError if it exceeds the target's capacity, or if a flush would only delete keys.
+    """
+    ImportLimits(target.connection, report, options.allow_eviction).check(
+        lambda: open_reader(file, "checking", report).entries(), file.seek(0, os.SEEK_END), flush=options.flush
+    )
+    if not (options.flush or options.dry_run):
+        return 0
+    reader, now_ms = open_reader(file, "checking", report), time.time() * 1000
+    keys = expired = 0
+    for entry in reader.entries():
+        if not target.connection.has_database(entry.database):
+            report.skip(entry, f"the target has no database {entry.database}")
+        elif 0 < entry.expiry_ms <= now_ms:
+            expired += 1
+        else:
+            keys += 1
+    if options.flush and not keys and not _is_empty(target):
+        raise ConfigError(
+            "the source has no keys to import, so --flush would only empty the target; nothing was changed. If that "
+            "is intended, run FLUSHALL on the target first"
+        )
+    if options.dry_run:
+        report.keys, report.expired, report.functions = keys, expired, len(reader.libraries)
+        report.would_delete = sum(len(batch) for _, batch in target.key_batches()) if options.flush else 0
+    return reader.indexes
+
+
+def _is_empty(target: Scanner, scope: Scope = EVERYTHING) -> bool:
+    return not any(scope.has(database, key) for database, keys in target.key_batches() for key in keys)
+
+
+def _flush(target: Scanner, guard: OverwriteGuard, report: Report, own_checkpoint: bytes = b"") -> None:
+    report.begin("flushing")
+    # Their imports would resume as if their keys were still there.
+    for key in target.checkpoints() - {own_checkpoint}:
+        target.connection.call(b"DEL", key, database=0)
+    with guard.copying():
+        target.delete_keys()
+
+
+def _is_unused(target: Scanner, report: Report, own_checkpoint: bytes = b"") -> bool:
+    """Whether the target has no keys, and no other import is writing to it."""
+    others = target.checkpoints() - {own_checkpoint}
+    for key in sorted(others):
+        report.warn(
+            f"the target has {key.decode(errors='replace')}, the checkpoint of an unfinished import, which this one "
+            "does not resume; if both write the same keys, or that one began with an empty target, it can change or "
+            "delete this import's keys"
+        )
+    return not others and _is_empty(target)
+
+
+def _load_file(
+    file: BinaryIO, target: Scanner, guard: OverwriteGuard, empty: bool, options: Options, report: Report
+) -> FileReader:
+    reader = open_reader(file, "loading", report)
+    loader = Loader(target.connection, report, reader)
+    limits = ImportLimits(target.connection, report, options.allow_eviction)
+    with limits.confirming(reader.entries()) as entries, guard.copying():
+        # A region can forward the writes of keys that it does not list.
+        loader.load(entries, guard.check, absent=empty and not target.connection.residency_warning)
+    loader.load_code(reader.libraries, reader.scripts)
+    return reader
+
+
+def _report_differences(found: Iterable[tuple[Entry, str]], exclusive: bool, report: Report) -> None:
+    for entry, reason in found:
+        report.only_in_target += reason == ONLY_IN_TARGET
+        if exclusive or reason != ONLY_IN_TARGET:
+            report.differ(entry, reason)
+
+
+class _ServerImport:
+    """The steps of `import_server` that write.
+
+    Attributes:
+        is_finished: Whether `run` has left nothing to resume.
+        copied: The source's counters at a time since which the target has got all of its changes.
+    """
+
+    def __init__(
+        self,
+        source: Scanner,
+        target: Scanner,
+        scope: Scope,
+        registration: Registration,
+        guard: OverwriteGuard,
+        options: Options,
+        report: Report,
+    ) -> None:
+        self._registration = registration
+        self._guard = guard
+        self.is_finished = False
+        self.copied = activity_of(source.connection)
+        self._source = source
+        self._scope = scope
+        self._limits = ImportLimits(target.connection, report, options.allow_eviction)
+        self._target = target
+        self._options = options
+        self._report = report
+        self._loader = Loader(target.connection, report)
+        self._indexes = IndexTransfer(source.connection, [target.connection], report)
+        self._checkpoint = Checkpoint(target.connection, registration.subject)
+        self._earlier = None if options.flush else self._checkpoint.found
+
+    def run(self) -> bool:
+        """Returns whether the target holds only the source's keys."""
+        source = self._source.connection
+        self._check_region()
+        may_be_valkey = not source.server_info or "valkey_version" in source.server_info
+        with ReplicaLink(source.endpoint, self._report.notify, may_be_valkey=may_be_valkey) as link:
+            position = self._by_psync(link)
+        position = position or self._by_scan()
+        if self._options.dry_run:
+            return False
+        if self._options.follow:
+            self._report.notify(
+                f"stopped; the target keeps the checkpoint {self._checkpoint}. Run the same command"
+                f"{' without --flush' * self._options.flush} to resume; leave out --follow to finish, before the "
+                "application uses the target"
+            )
+        elif self._report.resumed and self._scope.is_behind:
+            self._report.fail(
+                "the cut-over is unfinished: repeat it when the source has the writes of all regions. To do without "
+                f"them, {self._how_to_cancel()}"
+            )
+        elif self._report.resumed and was_written(self.copied, activity_of(source)):
+            self._report.fail(
+                "the source is still being written, so the cut-over is unfinished: stop its writers (CLIENT LIST shows "
+                f"them), and repeat the command. To do without their writes, {self._how_to_cancel()}"
+            )
+        else:
+            if not self._report.resumed and was_written(self.copied, activity_of(source)):
+                self._report.warn(
+                    "the source is still being written, and the target lacks its writes since the copy began: for a "
+                    "cut-over, stop the writers and repeat the command"
+                )
+            self._checkpoint.remove()
+            self.is_finished = True
+        return position.exclusive
+
+    def _how_to_cancel(self) -> str:
+        if name := self._registration.id:
+            return f"run `everwrite operations --cancel {name}`"
+        return f"delete the target's key {self._checkpoint}"
+
+    def _check_region(self) -> None:
+        """Raise ConfigError if an unfinished import would continue in a region that sees other keys."""
+        earlier, survey = self._registration.earlier, self._registration.survey
+        if earlier is None or survey is None or earlier.region == survey.region:
+            return
+        coverage = await_coverage(self._target.connection, Report(lambda _: None))
+        if coverage is not None and not (coverage.scopes or coverage.residency):
+            return
+        text = f"{earlier.title} has written to {earlier.region}, whose regional keys {survey.region} does not have"
+        if earlier.is_unfinished:
+            raise ConfigError(
+                f"{text}, so nothing was changed: name a node of {earlier.region}, or first run `everwrite operations "
+                f"--cancel {earlier.id}`"
+            )
+        self._report.warn(f"{text}: both regions get them, so the jobs of a regional queue run twice")
+
+    def _catch_up(self, step: Callable[[], object]) -> None:
+        """Apply the source's last changes. At a cut-over, also give a writer the time to show itself."""
+        self.copied, started = activity_of(self._source.connection), time.monotonic()
+        step()
+        if self._options.follow:
+            return
+        if self.copied is None:
+            self._report.warn("the source does not count its commands, so check yourself that its writers have stopped")
+        else:
+            time.sleep(max(started + QUIET_SECONDS - time.monotonic(), 0))
+
+    def _plan_copy(self, *, scans: bool) -> Position:
+        """The position that a full copy begins at. Raises ConfigError if the target does not allow one."""
+        options = self._options
+        # Others may have written to the target since, so only the operator may decide to delete its keys.
+        if self._earlier and not _is_empty(self._target, self._scope if self._scope.slots else EVERYTHING):
+            raise ConfigError(
+                "an earlier import cannot be resumed, so the target may have keys that the source has deleted. Add "
+                f"--flush to delete all keys of the target and start over, or delete its key {self._checkpoint}"
+            )
+        shard = self._scope.slots is not None
+        if shard:
+            self._report.warn("the source is one node of Redis Cluster: import each primary")
+        deletes = scans and options.follow
+        if deletes and shard:
+            self._check_slots()
+            position = Position(exclusive=options.flush or _is_empty(self._target, self._scope))
+        else:
+            empty = options.flush or _is_unused(self._target, self._report, self._checkpoint.key)
+            position = Position(exclusive=empty and not shard)
+        if deletes and not position.exclusive:
+            raise ConfigError(
+                "following by scans deletes the keys that the source lacks, so it needs one source and an empty "
+                "target: add --flush to delete all keys of the target"
+            )
+        return position
+
+    def _check_slots(self) -> None:
+        """Follow a resharding. Raises ConfigError unless the source is still a primary of the same shard."""
+        before, slots = self._scope.slots, own_slots(self._source.connection)
+        if slots is not None and not (slots if before is None else slots & before):
+            raise ConfigError(
+                f"{self._source.connection.endpoint} does not serve the slots to be followed: name the address of one "
+                "primary of the Redis Cluster, and a user that has +cluster|nodes"
+            )
+        if slots is not None and (before is None or before - slots):
+            self._report.warn("slots have left the source: import the primary that has them now")
+        self._scope = self._scope._replace(slots=slots)
+
+    def _source_databases(self) -> list[int]:
+        return [int(name[2:]) for name in self._source.connection.info(b"keyspace")] or [0]
+
+    def _report_evictions(self) -> None:
+        # The checkpoint keeps the counts from before the copy, so that the last run warns too.
+        self._limits.report_evictions(self._source_databases)
+
+    def _report_last_evictions(self) -> None:
+        if self._limits.counters():
+            self._limits.await_evictions(self._source_databases())
+            if not self._options.verify:
+                self._report.warn("evictions were counted on one node: in a sharded region, check with --verify-only")
+        self._report_evictions()
+
+    def _begin_copy(self, position: Position) -> None:
+        has_checkpoint = self._options.follow or self._checkpoint.found is not None
+        self._guard.begin(flush=self._options.flush, checkpoint=str(self._checkpoint) * has_checkpoint)
+        position.evicted = self._limits.counters()
+        # Before the flush, so that no earlier position survives a part of it.
+        if has_checkpoint:
+            self._checkpoint.save(position)
+        if self._options.flush:
+            _flush(self._target, self._guard, self._report, self._checkpoint.key)
+
+    def _copy_indexes(self, position: Position) -> None:
+        if self._options.dry_run:
+            self._indexes.rehearse()
+        else:
+            position.indexes = self._indexes.copy(position.indexes, exclusive=position.exclusive)
+
+    def _resume(self, position: Position) -> None:
+        self._report.resumed = True
+        self._report.skipped = position.skipped
+        if position.skipped:
+            skipped = plural(position.skipped, "key or command", "keys or commands")
+            self._report.warn(f"earlier runs of this import have skipped {skipped}")
+        if self._options.dry_run:
+            self._guard.warn_of_changes("the import stops before it changes one of them, unless you add --overwrite")
+        else:
+            self._guard.begin(flush=False, checkpoint=str(self._checkpoint))
+            self._checkpoint.save(position)
+
+    def _begin_following(self, lag: Lag) -> None:
+        self._report.begin("following", lag=lag)
+        self._report.notify("following the source; Ctrl-C catches up and stops, a second one stops at once")
+        self._source.connection.patience_seconds = self._target.connection.patience_seconds = math.inf
+        self._options.on_following()
+
+    def _request(self, link: ReplicaLink, found: Position | None) -> bool | None:
+        """Whether the source continues at the position `found`; None if it does not serve PSYNC."""
+        connection, resumable = self._source.connection, found if found and found.state == "psync" else None
+        for attempt in connection.attempts():
+            try:
+                return link.request(resumable.replication_id, resumable.applied) if resumable else link.request()
+            except PsyncRefused as error:
+                connection.failure = str(error)
+                break
+            except ConnectionLostError as error:
+                connection.failure = str(error)
+                # Some proxies answer PSYNC by closing the connection.
+                if attempt >= 2 and not resumable and not re.search("LOADING|NOMASTERLINK|BUSY", str(error)):
+                    break
+        if resumable:
+            raise ServerError(f"cannot resume: {connection.failure}")
+        self._report.warn(f"{connection.failure}; {_SCANNING_INSTEAD}")
+        return None
+
+    def _by_psync(self, link: ReplicaLink) -> Position | None:
+        found, report = self._earlier, self._report
+        if self._options.scan or (found and found.state == "scan"):
+            return None
+        report.begin("waiting for the source")
+        continues = self._request(link, found)
+        if continues is None:
+            return None
+        report.method = "psync"
+        if self._options.follow or continues:
+            check_readable(self._source, follow=True)
+        if found and continues:
+            self._limits.resume(found.evicted)
+            self._resume(position := found)
+            link.start()
+        elif not self._copy_snapshot(link, position := self._plan_copy(scans=False)):
+            return None
+        self._copy_indexes(position)
+        if self._options.dry_run or not (self._options.follow or continues):
+            return position
+        # The command table is slow to import.
+        from everwrite.server.tools.transfer.imports.follower import Follower
+
+        follower = Follower(link, self._source, self._target, self._checkpoint, position, self._guard, report)
+        if self._options.follow:
+            self._begin_following(follower.lag)
+            while not self._options.stop.is_set():
+                check_at = time.monotonic() + _EVICTION_CHECK_SECONDS
+                while time.monotonic() < check_at and not self._options.stop.is_set():
+                    follower.advance()
+                self._report_evictions()
+        report.begin("catching up", lag=follower.lag)
+        self._catch_up(follower.catch_up)
+        self._report_last_evictions()
+        position.skipped = report.skipped
+        self._checkpoint.save(position)
+        return position
+
+    def _download(self, link: ReplicaLink, file: BinaryIO) -> bool:
+        """Returns False if the source cannot save a snapshot."""
+        self._report.begin("downloading")
+        try:
+            link.download(file)
+        except (ConnectionLostError, ProtocolError):
+            if self._source.connection.info(b"persistence").get("rdb_last_bgsave_status") != "err":
+                raise
+            self._report.warn(f"the source cannot save a snapshot; {_SCANNING_INSTEAD}")
+            return False
+        return True
+
+    def _copy_snapshot(self, link: ReplicaLink, position: Position) -> bool:
+        """Returns False, with the target unchanged, if the source has no snapshot that can be read."""
+        options, name = self._options, f"the snapshot of {self._source.connection.endpoint}"
+        with reading(name), tempfile.TemporaryFile() as file:
+            if not self._download(link, file):
+                return False
+            position.applied = position.sent = link.received
+            if options.follow and not options.dry_run:
+                link.start()
+            else:
+                link.close()
+            try:
+                check_file(file)
+                _rehearse_file(file, self._target, options, self._report)
+                self._check_repeat(lambda: open_reader(file, "checking", self._report).entries())
+            except RdbError as error:
+                self._report.warn(f"{name}: {error}; {_SCANNING_INSTEAD}")
+                return False
+            if options.dry_run:
+                return True
+            self._begin_copy(position)
+            reader = _load_file(file, self._target, self._guard, position.exclusive, options, self._report)
+        position.state, position.replication_id = "psync", link.replication_id
+        position.database = max(int(reader.auxiliary.get(b"repl-stream-db", 0)), 0)
+        if self._options.follow:
+            position.skipped = self._report.skipped
+            self._checkpoint.save(position)
+        return True
+
+    def _check_repeat(self, entries: Callable[[], Iterable[Entry]]) -> None:
+        _check_repeat(self._guard, entries, lambda: activity_of(self._source.connection), self._options)
+
+    def _copy_by_scan(self, position: Position) -> None:
+        source, options, report = self._source, self._options, self._report
+        total = source.size()
+        if not (options.flush or options.dry_run):
+            report.begin("checking")
+            self._limits.check(source.entries, source.size_bytes(), flush=False)
+            self._check_repeat(source.entries)
+            self._begin_copy(position)
+            report.begin("scanning", lambda: min(report.keys / total, 1) if total else None)
+            with self._limits.confirming(source.entries()) as entries, self._guard.copying():
+                self._loader.load(entries, self._guard.check)
+            self._loader.load_code(source.libraries().values())
+            return
+        # All keys are read before the first one is deleted.
+        with reading(f"the copy of {source.connection.endpoint}"), tempfile.TemporaryFile() as file:
+            report.begin("scanning")
+            write_file(file, source.libraries().values(), source.entries())
+            _rehearse_file(file, self._target, options, report)
+            self._check_repeat(lambda: open_reader(file, "checking", report).entries())
+            if not options.dry_run:
+                self._begin_copy(position)
+                _load_file(file, self._target, self._guard, False, options, report)
+
+    def _by_scan(self) -> Position:
+        found, options, report = self._earlier, self._options, self._report
+        check_readable(self._source)
+        report.method = "scan"
+        started = time.time()
+        if found and found.state != "loading" and found.exclusive:
+            found.state, found.skipped = "scan", 0
+            self._resume(position := found)
+        else:
+            self._copy_by_scan(position := self._plan_copy(scans=True))
+            position.state = "scan"
+        self._copy_indexes(position)
+        if options.dry_run or not (options.follow or report.resumed):
+            return position
+
+        def lag() -> tuple[None, float]:
+            # The target has all changes from before the start of the last complete pass.
+            return None, time.time() - started
+
+        if options.follow:
+            self._checkpoint.save(position)
+            self._begin_following(lag)
+            while not options.stop.wait(_PASS_PAUSE_SECONDS):
+                started = self._repair(position)
+        report.begin("catching up", lag=lag)
+        self._catch_up(lambda: self._repair(position))
+        self._report_last_evictions()
+        return position
+
+    def _repair(self, position: Position) -> float:
+        """One pass that makes the target equal to the source. Returns when it began, in Unix seconds."""
+        started = time.time()
+        self._check_slots()
+        if self._scope.coverage:
+            self._scope = self._scope._replace(coverage=await_coverage(self._source.connection, self._report))
+        self._report.verified = 0
+        found = differences(self._source.entries(), self._target, self._report, self._scope)
+        self._take_checkpoint(position)
+        changed = batches(each._replace(value=None) if why == ONLY_IN_TARGET else each for each, why in found)
+        for database, batch in changed:
+            if absent := [key for key, entry in batch.items() if entry.value is None]:
+                batch = {key: entry for key, entry in batch.items() if entry.value is not None}
+                batch |= {entry.key: entry for entry in self._read_again(database, absent)}
+            self._take_checkpoint(position)
+            deleted = {(database, key) for key, entry in batch.items() if entry.value is None}
+            rest = ((number, [*keys]) for number, keys in changed)
+            with self._guard.writing([(database, key) for key in batch], deleted=deleted, later=rest):
+                self._loader.replace(batch.values())
+            self._report.recopied += len(batch)
+        self._report_evictions()
+        wanted, present = self._source.libraries(), self._target.libraries()
+        if wanted != present:
+            self._loader.load_code(wanted.values())
+        self._copy_indexes(position)
+        self._checkpoint.save(position)
+        return started
+
+    def _take_checkpoint(self, position: Position) -> None:
+        position.applied += 1  # so that the save notices another process
+        self._checkpoint.save(position)
+
+    def _read_again(self, database: int, keys: list[bytes]) -> list[Entry]:
+        """The entries of keys that a scan has not listed. Only a direct read is reason enough to delete one."""
+        source, connection = self._source, self._source.connection
+        if connection.info(b"server").get("run_id") != connection.server_info.get("run_id") and _is_empty(source):
+            raise ServerError(
+                f"{connection.endpoint} has restarted or failed over without any keys, so the target was left as it "
+                "is. Running the import again deletes the target's keys too"
+            )
+        self._check_slots()
+        keys = [key for key in keys if self._scope.has(database, key)]
+        if database not in connection.databases:
+            return [Entry(database, key, None) for key in keys]
+        return source.read(database, keys)

@@ -1,0 +1,1 @@
+"""Export to a running Redis, which then follows the change feed."""

@@ -1,0 +1,65 @@
+"""The commands that apply the feed's changes of a list, which name positions, to a list in Redis."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise, takewhile
+from typing import Any, Final
+
+from everwrite.server.commands.rdb.commands import Command, write_list
+from everwrite.server.commands.rdb.values import List
+from everwrite.server.tools.transfer.connection import Words
+from everwrite.server.tools.transfer.live_export.mirror_index import ListIndex
+
+__all__ = ["edit_list"]
+
+# LREM and LINSERT find an item by its value, so it gets this unique one within the transaction.
+_MARKER: Final = b"everwrite:" + secrets.token_hex(16).encode()
+
+
+def edit_list(
+    key: bytes, changes: Mapping[bytes, bytes | None], index: ListIndex, ask: Callable[[Sequence[Words]], list[Any]]
+) -> Iterator[Command]:
+    """Updates `index` too. `ask` reads from the target, which has run none of these commands yet."""
+    present = {at: found for at in changes if (found := index.hash_at(at)) is not None}
+    written = {
+        at: value for at, value in sorted(changes.items()) if value is not None and hash(value) != present.get(at)
+    }
+    removed = {at for at in present if changes[at] is None}
+    head, tail = _trim(removed, index, tail=False), _trim(removed, index, tail=True)
+    if head or tail:
+        yield b"LTRIM", key, head, -1 - tail
+    first, last = index.end(1, tail=False) + index.end(1, tail=True) or (b"", b"")
+    inner = sorted([*removed, *(at for at in written if first <= at <= last)])
+    places = dict(zip(inner, accumulate(index.count(*span) for span in pairwise([b"", *inner])), strict=True))
+    inserted = [at for at in inner if at not in present]
+    pivots = dict(
+        zip(inserted, ask([(b"LINDEX", key, b"%d" % (head + places[at] - 1)) for at in inserted]), strict=True)
+    )
+    # From the tail, so that the earlier indexes stay valid.
+    for at in reversed(inner):
+        if at in removed:
+            yield b"LSET", key, places[at], _MARKER
+            yield b"LREM", key, 1, _MARKER
+        elif at in present:
+            yield b"LSET", key, places[at], written[at]
+        else:
+            yield b"LSET", key, places[at] - 1, _MARKER
+            yield b"LINSERT", key, b"AFTER", _MARKER, written[at]
+            # If the list has expired, these commands fail, and it is copied again.
+            yield b"LSET", key, places[at] - 1, pivots[at] if isinstance(pivots[at], bytes) else b""
+    if before := [value for at, value in written.items() if at < first]:
+        yield from ((b"LPUSH", *words[1:]) for words in write_list(key, List(before[::-1])))
+    if after := [value for at, value in written.items() if at > last]:
+        yield from write_list(key, List(after))
+    index.remove(removed)
+    index.write(written)
+
+
+def _trim(removed: set[bytes], index: ListIndex, *, tail: bool) -> int:
+    """Take the run of removed items at one end out of both arguments, and return its length."""
+    run = [*takewhile(removed.__contains__, index.end(len(removed), tail=tail))] if removed else []
+    removed.difference_update(run)
+    index.remove(run)
+    return len(run)

@@ -1,0 +1,279 @@
+"""The lifetime record of a key: when it is written, that it joins like any state, and that it is collected."""
+
+from itertools import permutations
+from random import Random
+
+import pytest
+
+import everwrite
+from everwrite.bindings import access
+from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old, has_old_writes
+from everwrite.storage import manifest
+from tests.support.compiled import patch_compiled
+from tests.support.stores import collect_garbage, exchange, join_state, open_store, replayed, send_changes
+
+KEY = b"k"
+STATE = b"\x02" + KEY
+NOW_MS = 1_800_000_000_000
+
+
+def at(seconds, *stores):
+    for db in stores:
+        db.set_time(NOW_MS + int(seconds * 1000))
+
+
+def sharing(count, members=(b"old",), keys=(KEY,)):
+    """Stores with sets that expire at second 10."""
+    stores = [open_store(number, now_ms=NOW_MS) for number in range(1, count + 1)]
+    for key in keys:
+        stores[0].set(key).add(*members)
+        stores[0].expire(key, 10)
+    for db in stores:
+        db[b"hello"] = b""
+    exchange(*stores)
+    return stores
+
+
+def resync(sender, receiver):
+    for batch in sender.resync_batches(receiver.applied):
+        receiver.apply(batch)
+
+
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+def test_an_extension_restores_what_the_key_held_at_its_end(deliver):
+    a, b = sharing(2, (b"stays", b"removed"))
+    a.persist(KEY)
+    b.set(KEY).add(b"added")
+    b.set(KEY).remove(b"removed")
+    at(20, a, b)
+    b.set(KEY).add(b"new")
+    deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert set(a.set(KEY)) == {b"stays", b"added", b"new"}
+    assert replayed(a).digest() == a.digest()
+
+
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+def test_an_end_from_before_the_finalization_is_repaired_after_it(tmp_path, deliver):
+    (tmp_path / "features").touch()
+    (a,) = sharing(1)
+    with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as b:
+        b[b"met"] = b""
+        exchange(a, b)
+        a.persist(KEY)
+        at(20, a, b)
+        b.set(KEY).add(b"new")
+        deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert set(a.set(KEY)) == {b"old", b"new"}
+
+
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+@pytest.mark.parametrize("count", [3, pytest.param(10_000, marks=pytest.mark.slow)])
+def test_an_extension_restores_the_other_replicas_writes_to_a_key_of_any_size(deliver, count):
+    a, b = sharing(2, keys=())
+    fields = {b"%d" % number: b"1" for number in range(count)}
+    a.map(KEY).update(fields)
+    a.expire(KEY, 10)
+    collect_garbage(a, b)
+    a.persist(KEY)
+    a.map(KEY).increment(b"2", 100)
+    b.map(KEY).update({b"0": b"changed", b"added": b"1"})
+    b.map(KEY).increment(b"1", 5)
+    b.map(KEY).increment(b"2", 10)
+    at(20, a, b)
+    b.map(KEY)[b"new"] = b"1"
+    deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert dict(a.map(KEY)) == fields | {b"0": b"changed", b"1": b"6", b"2": b"111", b"added": b"1", b"new": b"1"}
+
+
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+@pytest.mark.parametrize("count", [3, 100])
+def test_expired_increments_of_any_number_of_fields_are_removed(deliver, count):
+    a, b = sharing(2, keys=())
+    names = [b"%d" % number for number in range(count)]
+    for name in (*names, b"extended"):
+        a.map(KEY).increment(name, 1)
+        access.field_expire_at(a, KEY, name, NOW_MS + 10_000)
+    exchange(a, b)
+    for name in (*names, b"extended"):
+        a.map(KEY).increment(name, 10)
+    access.field_expire_at(b, KEY, b"extended", NOW_MS + 1_000_000)
+    at(20, a, b)
+    for name in names:
+        b.map(KEY).increment(name, 100)
+    deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert dict(a.map(KEY)) == dict.fromkeys(names, b"100") | {b"extended": b"11"}
+
+
+def test_a_new_lifetime_keeps_its_ttl_through_two_deletes():
+    a, b, c = sharing(3)
+    a.set(KEY).remove(b"old")
+    a.set(KEY).add(b"seen")
+    a.expire(KEY, 100)
+    send_changes(a, b)
+    a.set(KEY).add(b"survives")
+    for second, db in enumerate((b, c), 1):
+        at(second, a, b, c)
+        del db[KEY]
+    exchange(a, b, c)
+    assert (set(a.set(KEY)), a.ttl(KEY)) == ({b"survives"}, 98)
+
+
+def test_a_repair_that_overtakes_a_ttl_is_corrected_from_a_state():
+    a, b = sharing(2)
+    a.set(KEY).add(b"survives")
+    a.expire(KEY, 100)
+    at(1, a, b)
+    del b[KEY]
+    (delete,) = b.changes(a.applied)
+    b.set(KEY).add(b"new")
+    b.expire(KEY, 1000)
+    at(2, a, b)
+    a.apply(delete)
+    assert a.ttl(KEY) == 98
+    send_changes(a, b)
+    resync(b, a)
+    assert a.ttl(KEY) == 999
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_states_with_records_join_in_any_order(seed):
+    draw, stores = Random(seed), sharing(3)
+    operations = [
+        lambda db: db.set(KEY).add(b"%d" % draw.randrange(3)),
+        lambda db: db.expire(KEY, draw.choice((3, 100))),
+        lambda db: db.persist(KEY),
+        lambda db: db.delete(KEY),
+    ]
+    for step in range(15):
+        at(2 * step, *stores)
+        draw.choices(operations, (4, 2, 1, 1))[0](draw.choice(stores))
+    results = set()
+    for order in permutations(stores):
+        by_states, by_log = (open_store(9, now_ms=NOW_MS + 60_000) for _ in range(2))
+        for sender in (*order, order[0]):
+            join_state(sender, by_states, KEY)
+            send_changes(sender, by_log)
+        results |= {by_states.key_state(STATE), by_log.key_state(STATE)}
+    assert len(results) == 1
+
+
+def test_a_stable_record_is_collected_with_the_content_that_it_kept():
+    a, b = sharing(2, (b"expired secret",))
+    at(20, a, b)
+    b.set(KEY).add(b"new")
+    assert b"expired secret" in b.key_state(STATE)
+    collect_garbage(a, b)
+    assert b"expired secret" not in a.key_state(STATE) + b.key_state(STATE)
+    del b[KEY]
+    collect_garbage(a, b)
+    assert a.why(KEY)["context"] == b.why(KEY)["context"] == {}
+
+
+def test_the_feed_and_a_backup_show_no_ended_content(tmp_path):
+    (a,) = sharing(1)
+    with everwrite.open(tmp_path / "store", "os", background=False, now_ms=NOW_MS) as b:
+        exchange(a, b)
+        b.set(KEY).add(b"added")
+        a.persist(KEY)
+        at(20, a, b)
+        feed = b.watch()
+        b.set(KEY).add(b"new")
+        assert [(each.op, each.elements) for each in feed.poll(0)] == [("set", {b"new": True})]
+        b.backup(tmp_path / "backup")
+    everwrite.restore(tmp_path / "backup", tmp_path / "restored")
+    with everwrite.open(tmp_path / "restored", background=False, now_ms=NOW_MS + 20_000) as restored:
+        assert restored.verify().ok
+        assert set(restored.set(KEY)) == {b"new"}
+        resync(restored, a)
+    a.repair_expiry(wait=False)
+    assert set(a.set(KEY)) == {b"old", b"added", b"new"}
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_an_erasure_drops_the_content_of_earlier_lifetimes(is_emptied):
+    _, b = sharing(2, (b"expired secret",))
+    cuts = {OTHER_STORES: b.last_timestamp}
+    at(20, b)
+    b.set(KEY).add(b"new")
+    if is_emptied:
+        b.set(KEY).remove(b"new")
+    assert not has_old_writes(b, KEY, {OTHER_STORES: 0})
+    with b.batch():
+        delete_if_old(b, KEY, cuts)
+    assert b"expired secret" not in b.key_state(STATE)
+    assert not has_old_writes(b, KEY, cuts)
+
+
+def test_a_delete_drops_the_content_of_earlier_lifetimes():
+    _, b = sharing(2, (b"expired secret",))
+    at(20, b)
+    b.set(KEY).add(b"new")
+    del b[KEY]
+    assert b"expired secret" not in b.key_state(STATE)
+
+
+def test_a_record_does_not_grow_with_the_lifetimes_or_the_key():
+    _, b = sharing(2, [b"%0100d" % number for number in range(1000)])
+    sizes = []
+    for window in range(1, 50):
+        at(20 * window, b)
+        b.set(KEY).add(b"x")
+        b.expire(KEY, 10)
+        sizes.append(len(b.key_state(STATE)))
+    assert max(sizes) < 1500
+
+
+@pytest.mark.parametrize("finalized", [False, True])
+def test_a_node_writes_records_only_once_it_is_told_to(tmp_path, finalized):
+    (tmp_path / "features").touch()
+    with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
+        db.enable_splitting()
+        send_changes(sharing(1, keys=[b"other"])[0], db)
+        if finalized:
+            db.enable_lifetime_records()
+        db.set(KEY).add(b"old")
+        db.expire(KEY, 10)
+        at(20, db)
+        db.set(KEY).add(b"new")
+        db.expire(KEY, 10)
+        del db[KEY]
+        db.compact_all(keep_log=True)
+        # A batch begins with the header of an array, and its version.
+        assert {batch[1] for batch in (*db.changes({}), next(iter(db.resync_batches({}))))} == {3 if finalized else 1}
+    path = tmp_path / "tables" / "manifest"
+    assert manifest.decode(path.read_bytes(), str(path)).version == (4 if finalized else 3)
+
+
+def test_a_store_that_has_only_received_a_record_is_closed_as_newer(tmp_path):
+    _, sender = sharing(2)
+    del sender[KEY]
+    with everwrite.open(tmp_path, "os", background=False, now_ms=NOW_MS) as db:
+        resync(sender, db)
+    path = tmp_path / "tables" / "manifest"
+    assert manifest.decode(path.read_bytes(), str(path)).version == manifest.VERSION_LIFETIMES
+
+
+@pytest.mark.slow
+def test_pending_repairs_of_many_keys_take_bounded_memory(monkeypatch):
+    limit = 64 << 10
+    patch_compiled(monkeypatch, "everwrite.replica.ttl.repair_table.REPAIR_TABLE_BYTES", limit)
+    keys, members = [b"%d" % number for number in range(600)], {b"%0200d" % number for number in range(5)}
+    a, b, c = sharing(3, members, keys)
+    for key in keys[::2]:
+        a.persist(key)
+    for key in keys[1::2]:
+        a.set(key).add(b"leftover")
+    for db in (b, c):
+        at(20, a, db)
+        for key in keys:
+            db.set(key).add(b"%d" % db.store_id)
+        send_changes(db, a)
+        assert len(a.expiry_conflicts) == len(keys)
+        assert a.expiry_conflicts.memory_bytes <= 3 * limit
+    while a.repair_expiry(50, wait=False):
+        assert a.expiry_conflicts.memory_bytes <= 3 * limit
+    assert [set(a.set(key)) for key in keys] == [members | {b"2", b"3"}, {b"2", b"3"}] * (len(keys) // 2)

@@ -1,1 +1,0 @@
-"""Tests of `everwrite.server.requests.conflicts`."""

@@ -1,0 +1,1 @@
+"""Tests of `everwrite.server.services.conflicts`."""

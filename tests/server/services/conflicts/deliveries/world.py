@@ -1,0 +1,148 @@
+"""Runs histories in in-process regions, and delivers their updates in one of several ways."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache
+from itertools import islice
+from pathlib import Path
+
+from everwrite.api.database import Database
+from everwrite.reconcile import Initiator, Responder
+from tests.server.services.conflicts.deliveries.histories import STEP_MS, STEPS, TTLS_MS, History, Step
+from tests.server.services.conflicts.sequences.wire import NOW_MS, case_names, encoded, run_cases
+from tests.support.regions import Region, regions
+from tests.support.stores import send_changes
+
+# By the step before which they happen, the pairs of regions that exchange what they have.
+Meetings = Mapping[int, Sequence[tuple[int, int]]]
+# Every meeting takes this long in every way, so that the TTLs of later steps are equal.
+MEETING_MS = 100
+
+
+class World:
+    """Regions with one simulated clock."""
+
+    def __init__(self, all_regions: list[Region]) -> None:
+        self.regions, self._now_ms = all_regions, NOW_MS
+        self._set_time(NOW_MS)
+
+    def run(self, histories: Sequence[History], meetings: Meetings, way: Way) -> list[list[bytes]]:
+        """What each history's key shows after the last meeting, and again as its TTLs end."""
+        names = list(islice(case_names(), len(histories)))
+        self._send(names, [Step(0, each.setup) if each.setup else None for each in histories])
+        self._converge()
+        for region in self.regions:
+            region.store.raise_horizon(region.store.applied)
+        for at in range(STEPS + 1):
+            self._set_time(NOW_MS + (at + 1) * STEP_MS)
+            for first, second in meetings.get(at, ()):
+                self._meet(way, self.regions[first].store, self.regions[second].store)
+            if at < STEPS:
+                self._send(names, [each.steps[at] for each in histories])
+        self._converge()
+        reads, shown = [(name, encoded(each.reads)) for name, each in zip(names, histories, strict=True)], []
+        for wait_ms in (0, *TTLS_MS[1:]):
+            self._set_time(self._now_ms + wait_ms)
+            shown.append(run_cases(self.regions[0], reads))
+        return [list(each) for each in zip(*shown, strict=True)]
+
+    def by_log(self, sender: Database, receiver: Database) -> None:
+        """Replay what the receiver lacks."""
+        self._set_time(self._now_ms + 1)
+        send_changes(sender, receiver)
+
+    def by_resync(self, sender: Database, receiver: Database) -> None:
+        """Send the states of the keys that have changed."""
+        self._set_time(self._now_ms + 1)
+        sender.repair_expiry(1 << 30, wait=False)
+        for batch in sender.resync_batches(receiver.applied):
+            receiver.apply(batch)
+
+    def by_anti_entropy(self, first: Database, second: Database) -> None:
+        """Join the states that differ, in both directions."""
+        self._set_time(self._now_ms + 1)
+        asking, answering = Initiator(first), Responder(second)
+        message = asking.start()
+        while message is not None:
+            message = asking.receive(answering.receive(message))
+
+    def _set_time(self, now_ms: int) -> None:
+        self._now_ms = now_ms
+        for region in self.regions:
+            region.store.set_time(now_ms)
+
+    def _send(self, names: list[bytes], steps: list[Step | None]) -> None:
+        for number, region in enumerate(self.regions):
+            mine = [(name, step) for name, step in zip(names, steps, strict=True) if step and step.region == number]
+            run_cases(region, [(name, _encoded_step(step)) for name, step in mine])
+
+    def _meet(self, way: Way, first: Database, second: Database) -> None:
+        end_ms = self._now_ms + MEETING_MS
+        while True:
+            way(self, first, second)
+            if first.applied == second.applied and not (first.expiry_conflicts or second.expiry_conflicts):
+                break
+            assert self._now_ms < end_ms, "the repairs do not end"
+        assert first.digest() == second.digest()
+        self._set_time(end_ms)
+
+    def _converge(self) -> None:
+        first, *others = (region.store for region in self.regions)
+        for other in others * len(others) * 2:
+            self._meet(log, first, other)
+        assert all(other.applied == first.applied for other in others)
+
+
+Way = Callable[[World, Database, Database], None]
+
+
+def log(world: World, first: Database, second: Database) -> None:
+    world.by_log(first, second)
+    world.by_log(second, first)
+
+
+def states_then_log(world: World, first: Database, second: Database) -> None:
+    world.by_resync(first, second)
+    world.by_log(second, first)
+
+
+def log_then_states(world: World, first: Database, second: Database) -> None:
+    world.by_log(first, second)
+    world.by_resync(second, first)
+
+
+def states(world: World, first: Database, second: Database) -> None:
+    world.by_resync(first, second)
+    world.by_resync(second, first)
+
+
+def anti_entropy(world: World, first: Database, second: Database) -> None:
+    world.by_anti_entropy(first, second)
+    log(world, first, second)
+
+
+def log_backwards(world: World, first: Database, second: Database) -> None:
+    log(world, second, first)
+
+
+OTHER_WAYS = (states_then_log, log_then_states, states, anti_entropy, log_backwards)
+
+
+@contextmanager
+def new_world(directory: Path, count: int, policy: str, *, finalized: bool = True) -> Iterator[World]:
+    """`count` empty regions under a merge policy. Unless `finalized`, they write only what release 0.5 reads."""
+    for number in range(0 if finalized else count):
+        (directory / str(number)).mkdir(parents=True)
+        (directory / str(number) / "features").touch()
+    with regions(directory, count, shared=True) as all_regions:
+        for region in all_regions:
+            region.store.set_policies({b"s": policy})
+        yield World(all_regions)
+
+
+@cache
+def _encoded_step(step: Step) -> bytes:
+    commands = step.operation.replace("@", str(step.region + 1)).strip("[]").split(" / ")
+    return encoded(("multi", *commands, "exec") if step.operation.startswith("[") else tuple(commands))

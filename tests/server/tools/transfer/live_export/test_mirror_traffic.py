@@ -1,0 +1,127 @@
+"""A live export sends about what has changed, and replaces a key in one step."""
+
+import random
+
+import pytest
+
+from everwrite.server.tools.transfer.live_export import mirror, mirror_streams
+from everwrite.server.tools.transfer.live_export.mirror_streams import StreamEdit, read_stream_state
+from tests.server.tools.transfer.live_export import test_mirror
+from tests.server.tools.transfer.live_export.test_mirror import damage
+from tests.server.tools.transfer.samples import LATER, run
+from tests.support.compiled import patch_compiled
+from tests.support.differential import decode, random_commands
+from tests.support.sampling import seeds
+
+pytestmark = pytest.mark.slow
+node, redis, pair = test_mirror.node, test_mirror.redis, test_mirror.pair
+
+POOLS = {
+    "KEY": ["a", "b"],
+    "AT": [0, 7, 200, 5000, 9001],
+    "WORD": ["x", "y" * 9, "z" * 2000],
+    "TIME": [LATER, LATER + 9000],
+}
+EDITS = """setrange KEY AT WORD / append KEY WORD / setbit KEY AT 0|1 / bitfield KEY incrby u16 AT 77 / persist KEY
+    pexpireat KEY TIME / setrange KEY AT WORD / append KEY WORD / set KEY WORD / del b / getex KEY pxat TIME"""
+
+
+def received(pair):
+    info = decode(pair.theirs.ask("info", "stats"))
+    return int(info.partition(b"total_net_input_bytes:")[2].split()[0])
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["setbit text 800003 1", "append text x", "setrange text 500 x", f"pexpireat text {LATER}", "pfadd sketch {}"],
+)
+def test_a_small_change_of_a_large_string_is_small(pair, change):
+    run(pair.ours, [["set", "text", "t" * 200_000], ["pfadd", "sketch", *range(3000)]])
+    with pair.stepping() as catch_up:
+        catch_up("pfadd sketch " + " ".join(map(str, range(3000, 3020))))
+        pair.compare("pfcount", "sketch")
+        damage(pair.theirs, [])
+        before = received(pair)
+        catch_up(change.format(" ".join(map(str, range(4000, 4010)))))
+        assert received(pair) - before < 5000
+    pair.finish()
+
+
+@pytest.mark.parametrize("seed", seeds(40, 2))
+def test_random_edits_of_strings_arrive(pair, monkeypatch, seed):
+    draw = random.Random(seed)
+    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", draw.choice([100, 1 << 18]))
+    monkeypatch.setattr(mirror, "BACKLOG_BYTES_MAX", draw.choice([0, 1 << 20]))
+    for _ in range(2):
+        with pair.stepping() as catch_up:
+            for _ in range(15):
+                run(pair.ours, random_commands(draw.random(), EDITS, POOLS, draw.choice([1, 8])))
+                catch_up()
+                pair.run("mget a b / pexpiretime a / pexpiretime b")
+
+
+def test_a_string_that_expired_in_the_target_returns_whole(pair):
+    run(pair.ours, [["set", "text", "t" * 9000, "pxat", LATER]])
+    with pair.stepping() as catch_up:
+        catch_up("append text x")
+        damage(pair.theirs, [["del", "text"]])
+        catch_up(f"append text y / pexpireat text {LATER + 9000}")
+    pair.finish()
+
+
+@pytest.mark.parametrize("seed", seeds(20, 1))
+def test_late_entries_are_inserted_by_writing_the_end_of_the_stream_again(pair, seed, monkeypatch):
+    def ask(commands):
+        return [decode(pair.theirs.ask(*words)) for words in commands]
+
+    def edit_of(number):
+        return StreamEdit(
+            b"log", {b"\1" + number.to_bytes(8) + bytes(16): [b"f", b"%d" % number]}, read_stream_state(b"log", ask)
+        )
+
+    run(pair.theirs, [["xadd", "log", "1-0", "f", 1], ["xgroup", "create", "log", "g", 0]])
+    draw, delivered = random.Random(seed), 0
+    for number in sorted(range(2, 300), key=lambda each: each + draw.randrange(20)):
+        edit = edit_of(number)
+        assert edit.prepare(ask, may_rewind=True)
+        commands = [*edit.commands(None, creates=False)]
+        assert len(commands) < 25
+        run(pair.theirs, commands)
+        if number % 50 == 0:
+            delivered += len(decode(pair.theirs.ask("xreadgroup", "group", "g", "c", "streams", "log", ">"))[0][1])
+    run(
+        pair.theirs,
+        [["config", "set", "sanitize-dump-payload", "yes"], ["restore", "copy", 0, *ask([("dump", "log")])]],
+    )
+    wanted = [[b"%d-0" % each, [b"f", b"%d" % each]] for each in range(1, 300)]
+    assert ask([("xrange", "copy", "-", "+"), ("xrevrange", "log", "+", "-")]) == [wanted, wanted[::-1]]
+    assert ask([("xrange", "log", each, each) for each in range(1, 300)]) == [[each] for each in wanted]
+    assert ask([("xpending", "log", "g")])[0][0] == delivered
+    run(pair.theirs, [["xdel", "log", "5-0"]])
+    monkeypatch.setattr(mirror_streams, "REWOUND_ENTRIES_MAX", 100)
+    assert not edit_of(5).prepare(ask, may_rewind=True)
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize("name", ["key", "a{b}c", "a}b"])
+def test_a_key_that_is_copied_again_replaces_the_old_one_at_once(pair, monkeypatch, crashes, name):
+    def step():
+        is_done = pair.mirror.advance()
+        lengths.append(decode(pair.theirs.ask("llen", name)))
+        return is_done
+
+    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", 500)
+    monkeypatch.setattr(mirror, "BACKLOG_BYTES_MAX", 0)
+    run(pair.ours, [["select", 1], ["rpush", name, *range(500)]])
+    run(pair.theirs, [["select", 1]])
+    lengths = []
+    with pair.stepping():
+        pass
+    with pair.stepping():
+        run(pair.ours, [["rpush", name, "new"]])
+        while not step() and not (crashes and pair.mirror.position.staged):
+            pass
+    with pair.stepping():
+        step()
+    assert ({*lengths}, len(lengths) > 1, pair.theirs.ask("dbsize")) == ({500, 501}, True, b":1\r\n")
+    pair.finish()

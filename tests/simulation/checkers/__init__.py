@@ -1,0 +1,1 @@
+"""The invariants that simulated runs must keep."""

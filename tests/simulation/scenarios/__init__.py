@@ -1,0 +1,1 @@
+"""Workloads and faults for the simulator."""

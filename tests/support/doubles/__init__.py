@@ -1,0 +1,1 @@
+"""Test doubles for a node's peers and subsystems."""

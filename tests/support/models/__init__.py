@@ -1,0 +1,1 @@
+"""A sequential model of Redis, with a serializability checker and its workloads."""
