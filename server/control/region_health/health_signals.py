@@ -10,6 +10,7 @@ import trio
 import everwrite
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.control.region_health.catch_up import Agreement, Arrears, Compare
+from everwrite.server.control.region_health.health import BEHIND_SECONDS
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.replicator.replication import Replicator
@@ -97,7 +98,20 @@ class LocalEvidence:
 
     def comparing(self, *, awaited: bool, level: bool, lagging: Collection[str]) -> bool:
         """See `Agreement.look`."""
+        lagging = {*lagging, *self._regions_with_backlog()} if awaited else lagging
         return self.stores and self._agreement.look(trio.current_time(), awaited=awaited, level=level, lagging=lagging)
+
+    def _regions_with_backlog(self) -> set[str]:
+        """The other regions that lag behind this one's logs. Acknowledgements show that before any report does."""
+        applied, own = self._store.applied, self._replicator.identity.region
+        origins = [self._store.origin, *(peer.origin for peer in self._replicator.membership.members() if peer.origin)]
+        oldest = {origin: applied.get(origin, 0) - (int(BEHIND_SECONDS * 1000) << 16) for origin in origins}
+        return {
+            peer.region
+            for peer in self._replicator.peers
+            if peer.region != own and peer.sender is not None and peer.sender.session.hello is not None
+            if any(peer.sender.acked.get(origin, 0) < timestamp for origin, timestamp in oldest.items())
+        }
 
     def behind(self) -> dict[str, tuple[float, int]]:
         """By how many seconds and changes the node is behind each other region, by the last word from there.
