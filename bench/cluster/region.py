@@ -448,7 +448,9 @@ def print_rows(rows: Sequence[Row], about: dict[str, str], arguments: argparse.N
         print(json.dumps({"environment": about, "rows": shown}, indent=2))
     else:
         print("; ".join(f"{name}: {value}" for name, value in about.items()))
-        print(f"{CLIENTS} clients, {VALUE_BYTES}-byte values; medians of {arguments.rounds} interleaved rounds\n")
+        if "rounds" in arguments:
+            print(f"{CLIENTS} clients, {VALUE_BYTES}-byte values; medians of {arguments.rounds} interleaved rounds")
+        print()
         print("| Figure | Measured | Baseline | Ratio | Required | Met | Notes |\n|---|---|---|---|---|---|---|")
         print("\n".join(map(table_line, rows)))
 

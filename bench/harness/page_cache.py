@@ -56,3 +56,33 @@ def limited_memory(pid: int, directory: Path, memory_bytes: int) -> Iterator[Non
     finally:
         stop.set()
         thread.join()
+
+
+@contextmanager
+def emptied_when_full(pid: int, directory: Path, spare_bytes: int) -> Iterator[None]:
+    """Drop the table files from the page cache, at first and whenever the process has read `spare_bytes` since.
+
+    This suits skewed reads, whose hot pages come back at once. It hits less often than an LRU cache of that size.
+    """
+    stop, process = threading.Event(), psutil.Process(pid)
+
+    def empty() -> int:
+        for path in directory.rglob("*"):
+            with suppress(FileNotFoundError):
+                if path.suffix in TABLE_SUFFIXES:
+                    with path.open("rb") as file:
+                        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        return int(process.io_counters().read_bytes)
+
+    def keep_emptying(read_bytes: int) -> None:
+        while not stop.wait(TRIM_SECONDS):
+            if process.io_counters().read_bytes - read_bytes >= spare_bytes:
+                read_bytes = empty()
+
+    thread = threading.Thread(target=keep_emptying, args=(empty(),))
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()

@@ -28,7 +28,7 @@ cdef int atomic_begin(Keyspace keys) noexcept nogil:
 
 
 cdef int atomic_end(Keyspace keys) noexcept nogil:
-    cdef int status = keys.log.batch_end()
+    cdef int status = Status.ERR_MISSED if keys.lsm.cache.attempt.missed else keys.log.batch_end()
     if status < 0:
         atomic_rollback(keys)
         return status
@@ -117,6 +117,7 @@ cdef int _restore(Keyspace keys, size_t kept) noexcept nogil:
     cdef size_t i = keys.undo.count
     cdef int present
     cdef int status = Status.OK
+    cdef bint may_miss = keys.lsm.cache.allow_misses(False)
     pin_init(&pin)
     while i > kept and status >= 0:
         i -= 1
@@ -130,6 +131,7 @@ cdef int _restore(Keyspace keys, size_t kept) noexcept nogil:
             present = keys.lsm.get_below(key, &pin, &old)
         status = present if present < 0 else _restore_entry(keys, note, present == 0, old)
     pin_release(&pin)
+    keys.lsm.cache.allow_misses(may_miss)
     return status
 
 

@@ -26,6 +26,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ttl.lifetime_writes cimport record_delete, record_restart
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.races.order_checks cimport EMPTIED_AT, EXPIRED_AT
+from everwrite.keys.preloading cimport preload_merge
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, put_varint, slice_of, store_varint,
@@ -88,6 +89,8 @@ cdef int delta_end(Keyspace keys) noexcept nogil:
     status = change_parse(buffer_slice(&keys.delta), &change)
     if status < 0:
         return keys.errors.fail(Status.ERR_MEMORY)
+    if keys.lsm.cache.attempt.log_end != NULL and (status := preload_merge(keys, &change)):
+        return status
     if keys.coalesces_from and (status := coalesce_delta(keys, &change)):
         return min(status, 0)
     status = merge_change(keys, &change)

@@ -129,8 +129,10 @@ cdef int _find_plain(
     plain.total = 0
     plain.anew = 0
     plain.basis = 0
-    if found <= 0:
-        return 1 if found == 0 else Status.WOULD_BLOCK
+    if found < 0 or keys.lsm.cache.attempt.missed:
+        return Status.WOULD_BLOCK
+    if found == 0:
+        return 1
     if stored.size < PLAIN_BYTES:
         return Status.WOULD_BLOCK
     plain.form = stored.data[0]

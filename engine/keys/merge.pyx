@@ -126,6 +126,13 @@ cdef int apply_change(Keyspace keys, Slice body) noexcept nogil:
 
 
 cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
+    cdef bint may_miss = keys.lsm.cache.allow_misses(False)
+    cdef int status = _merge_change(keys, change)
+    keys.lsm.cache.allow_misses(may_miss)
+    return status
+
+
+cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     """state' = join(state, change), for the loaded key. A failure inside leaves the store failed."""
     cdef int kind_before = head_kind(&keys.head)
     cdef int64_t deadline_before = head_deadline(&keys.head)

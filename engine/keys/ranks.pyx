@@ -219,7 +219,9 @@ cdef int _rank_ready(Keyspace keys, int kind) noexcept nogil:
         return 0
     if held.levels or held.count < RANKED_FROM or keys.errors.refused:
         return held.levels
+    cdef bint may_miss = keys.lsm.cache.allow_misses(False)
     status = _rank_make(keys, kind)
+    keys.lsm.cache.allow_misses(may_miss)
     if status < 0:
         return status
     held = head_find(&keys.head, kind)

@@ -1,6 +1,6 @@
 """Reads blocks of table files, and keeps the ones in use in memory."""
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.fs.files cimport Files
 from everwrite.storage.block_pool cimport BlockPool
@@ -29,6 +29,16 @@ cdef struct Resident:
     Slot* slot
 
 
+cdef struct Attempt:
+    # One run of a command that can be undone and repeated, and so need not wait for the device.
+    # Invariant: an attempt that has `missed` has appended nothing to the log. A read fails with ERR_MISSED only while
+    # the log's end is at `began_at`, and afterwards the keyspace refuses to append.
+    const uint64_t* log_end            # NULL: no attempt is running
+    uint64_t began_at
+    bint may_miss                      # the running code copes with a failed read; False in a merge, for example
+    bint missed
+
+
 cdef class BlockCache:
     # CLOCK (Corbato 1968) over a ring of blocks, which tables reach by their slots. A pinned block that is evicted
     # lives on until its pin is released. Where a table is mapped, a data block that isn't compressed is read in the
@@ -51,9 +61,28 @@ cdef class BlockCache:
     cdef readonly size_t limit
     cdef readonly unsigned long long hits
     cdef readonly unsigned long long misses
+    cdef Attempt attempt
+    cdef readonly unsigned long long stalls    # reads within an attempt that have waited for the device after all
+    cdef unsigned cold_attempts        # for so many more attempts the cache counts as cold: a recent one used the device
 
-    # A data block. *out has one reference, to be released by the caller. OK, WOULD_BLOCK, ERR_CORRUPT, ERR_IO,
-    # ERR_MEMORY.
+    cdef inline void begin_attempt(self, const uint64_t* log_end) noexcept nogil:
+        self.attempt = Attempt(log_end, log_end[0], False, False)
+        self.cold_attempts -= self.cold_attempts > 0
+
+    cdef inline bint end_attempt(self) noexcept nogil:
+        """Whether it has missed."""
+        cdef bint missed = self.attempt.missed
+        self.attempt = Attempt(NULL, 0, False, False)
+        return missed
+
+    cdef inline bint allow_misses(self, bint value) noexcept nogil:
+        """Set `may_miss`, and return the old value for the caller to restore."""
+        cdef bint old = self.attempt.may_miss
+        self.attempt.may_miss = value
+        return old
+
+    # A data block. *out has one reference, to be released by the caller. OK, WOULD_BLOCK, ERR_MISSED, ERR_CORRUPT,
+    # ERR_IO, ERR_MEMORY.
     cdef int fetch(self, Table* table, size_t number, BlockView* out) noexcept nogil
     # The same of a block that isn't in its slot.
     cdef int load(self, Table* table, size_t number, BlockView* out) noexcept nogil
@@ -68,6 +97,11 @@ cdef class BlockCache:
     cdef bint has_room(self) noexcept nogil
     # Open tables take more or less than before.
     cdef void reserve(self, size_t bytes) noexcept nogil
+
+    # `Files.read` of a table; within an attempt it may return ERR_MISSED.
+    cdef int64_t read(self, Table* table, uint64_t offset, void* into, size_t size) noexcept nogil
+    # The same before a mapped block is used for the first time. OK or ERR_MISSED.
+    cdef int await_mapped(self, Table* table, uint64_t offset, size_t size) noexcept nogil
 
     cdef bint is_resident(self, Table* table, uint64_t offset, size_t size) noexcept nogil
     cdef int _read(self, Table* table, size_t number, Block** out) noexcept nogil

@@ -49,6 +49,7 @@ cdef enum:
     # Beyond so many cached bytes only every WARM_BLOCKS-th miss loads its neighbours, so a miss costs two blocks on
     # average. Filling a large cache at once would take more CPU time than the requests leave.
     WARM_EAGER_BYTES = 4 << 20
+    COLD_ATTEMPTS = 4096
     GROW_EAGER_BYTES = 16 << 20        # beyond this, the cache grows only while its pool does not rest
 
 cdef extern from *:
@@ -133,6 +134,17 @@ cdef void _start_large_read(Files files, int file, uint64_t offset, size_t size)
     set_errno(EAGAIN if started else 0)
 
 
+cdef int _await_device(BlockCache cache) noexcept nogil:
+    """The device is reading for the running attempt. ERR_MISSED, or OK if the attempt has to wait for it."""
+    cdef Attempt* attempt = &cache.attempt
+    cache.cold_attempts = COLD_ATTEMPTS
+    if attempt.may_miss and attempt.log_end[0] == attempt.began_at:
+        attempt.missed = True
+        return Status.ERR_MISSED
+    cache.stalls += 1
+    return Status.OK
+
+
 cdef inline void _sweep_closed(BlockCache cache) noexcept nogil:
     """Evict some blocks of closed tables, or compactions would fill a large cache however small the data is."""
     cdef Resident* at
@@ -166,7 +178,9 @@ cdef void _warm(BlockCache cache, Table* table, size_t number, int status) noexc
     if status == Status.OK:
         if cache.bytes > WARM_EAGER_BYTES and (cache.misses % WARM_BLOCKS or _defers_growth(cache)):
             return
-    elif status != Status.WOULD_BLOCK or errno != EAGAIN or cache.bytes <= WARM_EAGER_BYTES:
+    elif cache.bytes <= WARM_EAGER_BYTES:
+        return
+    elif status != Status.ERR_MISSED and (status != Status.WOULD_BLOCK or errno != EAGAIN):
         return
     cdef size_t first = number - number % WARM_BLOCKS
     cdef size_t end = min(first + WARM_BLOCKS, table.slots.count)
@@ -264,6 +278,8 @@ cdef class BlockCache:
             return Status.OK
         if not self.cached_only:
             if not checked:
+                if self.await_mapped(table, offset, size) < 0:
+                    return Status.ERR_MISSED
                 # A block lies on two pages or more: the device fetches them at once.
                 self.files.will_need(table.mapping, offset, size)
         elif size > 2 * BLOCK_TARGET:
@@ -280,6 +296,24 @@ cdef class BlockCache:
         if status == Status.OK:
             block_view(block, out)
         return status
+
+    cdef int64_t read(self, Table* table, uint64_t offset, void* into, size_t size) noexcept nogil:
+        if self.attempt.log_end != NULL:
+            set_errno(0)
+            if size > LARGE_READ_STEP:
+                _start_large_read(self.files, table.file, offset, size)
+            elif self.files.read_resident(table.file, offset, into, size) == Status.OK:
+                return size
+            # Some file systems cannot read in the background.
+            if errno == EAGAIN and _await_device(self) < 0:
+                return Status.ERR_MISSED
+        return self.files.read(table.file, offset, into, size)
+
+    cdef int await_mapped(self, Table* table, uint64_t offset, size_t size) noexcept nogil:
+        if self.attempt.log_end == NULL or self.is_resident(table, offset, size):
+            return Status.OK
+        self.files.will_need(table.mapping, offset, size)
+        return _await_device(self)
 
     cdef bint is_resident(self, Table* table, uint64_t offset, size_t size) noexcept nogil:
         """Whether reading a block that hasn't been checked yet waits for no device, as far as can be told.
@@ -342,8 +376,8 @@ cdef class BlockCache:
         if self.cached_only:
             got = self.files.read_resident(table.file, offset, stored, size)
         else:
-            got = self.files.read(table.file, offset, stored, size)
-        self.misses += got != Status.WOULD_BLOCK
+            got = self.read(table, offset, stored, size)
+        self.misses += got != Status.WOULD_BLOCK and got != Status.ERR_MISSED
         if got < 0:
             status = <int>got
         elif not self.cached_only and <uint64_t>got < size:

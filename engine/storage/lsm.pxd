@@ -12,6 +12,7 @@ from everwrite.storage.lsm_files cimport LsmFiles
 from everwrite.storage.memtable cimport Entry
 from everwrite.storage.versions cimport Version
 from everwrite.util.coding cimport Slice
+from everwrite.util.pins cimport ew_load
 
 
 cdef struct Pin:
@@ -50,6 +51,10 @@ cdef class Lsm(LsmFiles):
     cdef inline bint is_hot(self) noexcept nogil:
         """Whether recent lookups ended in the active memtable, so that prefetching for a miss would be wasted."""
         return self.hit_score >= HIT_SCORE_HOT
+
+    cdef inline bint is_all_in_memtable(self) noexcept nogil:
+        """True only if nothing lies below the active memtable."""
+        return self.empty_epoch == ew_load(&self.versions.epoch)
 
     # 1 found, 0 absent, negative error. *value stays valid until the pin is released, but,
     # when it lies in the active memory table, only until the next put or remove of the same key or the next freeze.

@@ -283,7 +283,8 @@ cdef class Lsm(LsmFiles):
         self.cache.reserve(memory)
 
     cdef void set_cached_only(self, bint value) noexcept nogil:
-        self.cache.cached_only = value
+        # An attempt has its own way not to wait.
+        self.cache.cached_only = value and self.cache.attempt.log_end == NULL
 
     cdef void set_overwriting(self, bint value) noexcept nogil:
         self.cache.passing = value
@@ -294,7 +295,7 @@ cdef class Lsm(LsmFiles):
         cdef uint64_t key_hash = hash64(key, self.seed)
         cdef Version* version
         memtable_prefetch_slot(self.active, key_hash)
-        if self.is_hot() or self.empty_epoch == ew_load(&self.versions.epoch):
+        if self.is_hot() or self.is_all_in_memtable():
             return key_hash
         version = self._take_version()
         _prefetch_tables(version.tables, key, 0, &self.ahead[key_hash & 63])
@@ -306,7 +307,7 @@ cdef class Lsm(LsmFiles):
         cdef const Prefetched* found = &self.ahead[key_hash & 63]
         cdef size_t i
         memtable_prefetch_entry(self.active, key_hash)
-        if self.is_hot() or self.empty_epoch == ew_load(&self.versions.epoch):
+        if self.is_hot() or self.is_all_in_memtable():
             return
         version = self._take_version()
         for i in range(found.count):

@@ -228,49 +228,47 @@ cdef inline void _sink(Merge* m, size_t position) noexcept nogil:
     m.order[position] = source
 
 
-cdef int _gather(Merge* m, Source* source, int status) noexcept nogil:
+cdef bint _gather(Merge* m, Source* source, int status, int* result) noexcept nogil:
+    """Take a source's seek into `result`. Returns whether to go on: after a miss, the other reads start too."""
     if status < 0:
-        m.live = 0
-        return status
-    if status == 1:
+        m.live, result[0] = 0, status
+    elif status == 1 and result[0] >= 0:
         _enter_source(m, source)
-    return Status.OK
+        result[0] = 1
+    return status >= 0 or status == Status.ERR_MISSED
 
 
 cdef int merge_seek(Merge* m, BlockCache cache, Slice key) noexcept nogil:
     cdef size_t i
-    cdef int status
+    cdef int result = 0
     m.live = 0
     m.backwards = False
     for i in range(m.count):
-        status = _gather(m, &m.sources[i], _source_seek(&m.sources[i], cache, key))
-        if status < 0:
-            return status
-    return 1 if m.live > 0 else 0
+        if not _gather(m, &m.sources[i], _source_seek(&m.sources[i], cache, key), &result):
+            break
+    return result
 
 
 cdef int merge_seek_back(Merge* m, BlockCache cache, Slice key, bint or_equal) noexcept nogil:
     cdef size_t i
-    cdef int status
+    cdef int result = 0
     m.live = 0
     m.backwards = True
     for i in range(m.count):
-        status = _gather(m, &m.sources[i], _source_seek_back(&m.sources[i], cache, key, or_equal))
-        if status < 0:
-            return status
-    return 1 if m.live > 0 else 0
+        if not _gather(m, &m.sources[i], _source_seek_back(&m.sources[i], cache, key, or_equal), &result):
+            break
+    return result
 
 
 cdef int merge_seek_last(Merge* m, BlockCache cache) noexcept nogil:
     cdef size_t i
-    cdef int status
+    cdef int result = 0
     m.live = 0
     m.backwards = True
     for i in range(m.count):
-        status = _gather(m, &m.sources[i], _source_seek_last(&m.sources[i], cache))
-        if status < 0:
-            return status
-    return 1 if m.live > 0 else 0
+        if not _gather(m, &m.sources[i], _source_seek_last(&m.sources[i], cache), &result):
+            break
+    return result
 
 
 cdef int _step_merge(Merge* m, BlockCache cache) noexcept nogil:

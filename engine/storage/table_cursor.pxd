@@ -30,6 +30,7 @@ cdef struct TableCursor:
     size_t first_ahead
     size_t end_ahead
     size_t ahead_size                  # how many bytes to read at once when the next block isn't there
+    size_t walked                      # blocks since the last seek
     uint8_t* unpacked                  # content of a compressed block read ahead
     size_t unpacked_capacity
 

@@ -32,7 +32,8 @@ from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.status cimport Status, fault_corrupt
 
 cdef enum:
-    AHEAD_FIRST = 16 << 10             # what a walk reads at once, at first
+    SINGLE_BLOCKS = 2                  # behind the one that a walk begins in, which it reads singly and caches
+    AHEAD_FIRST = 16 << 10             # what it then reads at once, at first
     AHEAD_MOST = 256 << 10
     # When whole tables are read: what was read must still be in the processor's cache when it is merged.
     AHEAD_COMPACTION = 1 << 17
@@ -96,8 +97,8 @@ cdef int _read_ahead(TableCursor* c, BlockCache cache, size_t number, bint backw
     cdef int64_t got
     if cache.cached_only:
         return Status.WOULD_BLOCK
-    if c.ahead_size == 0:
-        c.ahead_size = AHEAD_FIRST
+    # Also after cached blocks, so that each attempt of a restarted command gets twice as far.
+    c.ahead_size = max(c.ahead_size, <size_t>AHEAD_FIRST, min(c.walked << OFFSET_BITS, <size_t>AHEAD_MOST))
     if backwards:
         while first > 0 and table.offsets[end] - table.offsets[first - 1] <= c.ahead_size:
             first -= 1
@@ -112,7 +113,7 @@ cdef int _read_ahead(TableCursor* c, BlockCache cache, size_t number, bint backw
     else:
         if _reserve(&c.ahead, &c.ahead_capacity, size) < 0:
             return Status.ERR_MEMORY
-        got = cache.files.read(table.file, table.offsets[first], c.ahead, size)
+        got = cache.read(table, table.offsets[first], c.ahead, size)
         if got < 0:
             return <int>got
         if <uint64_t>got < size:
@@ -143,6 +144,8 @@ cdef int _stand_in_ahead(TableCursor* c, BlockCache cache, size_t number) noexce
         stored = table.mapped + offset
         if cache.cached_only and not cache.is_resident(table, offset, size):
             return Status.WOULD_BLOCK
+        if cache.await_mapped(table, offset, size) < 0:
+            return Status.ERR_MISSED
         if stored[size - BLOCK_TRAILER] == BLOCK_STORED:
             status = cache.check_mapped(table, number, &view)
             if status == Status.OK:
@@ -203,6 +206,7 @@ cdef int _enter(TableCursor* c, BlockCache cache, size_t number, bint walking, b
     cdef int status
     _let_go(c)
     c.number = number
+    c.walked = c.walked + 1 if walking and not cache.bypass else 0
     if not cache.bypass and view_slot(c.table, number, &view):
         cache.hits += 1
         counted_hold(view.holder)
@@ -212,7 +216,7 @@ cdef int _enter(TableCursor* c, BlockCache cache, size_t number, bint walking, b
             if cache.bypass and number != c.end_ahead:
                 # It looks for something, and doesn't read on.
                 c.ahead_size = AHEAD_FIRST
-            if not walking and not cache.bypass:
+            if c.walked <= SINGLE_BLOCKS and not cache.bypass:
                 c.ahead_size = AHEAD_FIRST
                 status = cache.load(c.table, number, &view)
                 if status == Status.OK:

@@ -26,6 +26,7 @@ cdef enum Status:
     ERR_STATE_TOO_LARGE = -20  # of a key, for another store
     ERR_SIBLINGS = -21        # a register of which several values are left, where one is wanted
     ERR_TOO_MANY = -22        # siblings that a writer hasn't seen
+    ERR_MISSED = -23          # the device is reading a block for a command that will run again; see `Attempt`
 
 
 cdef enum:

@@ -211,6 +211,13 @@ cdef int _next_to_index(Keyspace keys, Walk* walk, PendingName* name, Slice* own
 
 
 cdef int pending_index_make(Keyspace keys) noexcept nogil:
+    cdef bint may_miss = keys.lsm.cache.allow_misses(False)
+    cdef int status = _make_index(keys)
+    keys.lsm.cache.allow_misses(may_miss)
+    return status
+
+
+cdef int _make_index(Keyspace keys) noexcept nogil:
     cdef Walk walk
     cdef PendingName name
     cdef Slice owner

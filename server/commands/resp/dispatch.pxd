@@ -73,6 +73,7 @@ cdef struct Command:
     bint everywhere         # its reply waits for all live members
     bint long_              # may take long: it is about whole collections, or many keys
     bint creates            # may write a key that is not there
+    bint restarts           # its handler may fail with ERR_MISSED; see `Attempt`
     char text[40]           # lower case; "container|subcommand"
 
 
@@ -90,6 +91,7 @@ cdef struct Call:
     int64_t limit_ns        # set by a command that bounds how long the next one may wait; 0: it wasn't
     bint limits_all         # that bounds all that come later instead; 0: they aren't bounded
     bint unresolved         # set by a read of a key that has several values
+    bint restarts           # the caller runs it again if it misses
     const Command* command
     int database            # its id; the keys in `args` are in stored form
     const KeyTable* databases   # NULL: no key is mapped

@@ -221,7 +221,7 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     cdef bint writes = command.family == Family.FAMILY_WRITE or command.atomic
     cdef int status = Status.OK
     cdef Fault* fault = last_fault()
-    cdef bint checked = store.log.guard.checks_local
+    cdef bint checked = store.log.guard.checks_local, may_miss
     cdef const char* refusal
     call.command = command
     call.scratch.size = 0
@@ -242,14 +242,18 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
             steps_begin(store.keyspace)
         if call.depth == 0:
             fault.offset = fault.refused = 0
-        if not _has_disk_fault(fault):
+        if not (_has_disk_fault(fault) or store.keyspace.lsm.cache.attempt.missed):
             store.log.guard.checks_local = command.creates
+            may_miss = store.keyspace.lsm.cache.allow_misses(call.restarts and command.restarts)
             if store.keyspace.assumptions is None:
                 command.run(store, call)
             else:
                 run_assuming(store, command, call)
+            store.keyspace.lsm.cache.allow_misses(may_miss)
             store.log.guard.checks_local = checked
-        if _has_disk_fault(fault):
+        if store.keyspace.lsm.cache.attempt.missed:
+            call.aborted, status = True, Status.ERR_MISSED
+        elif _has_disk_fault(fault):
             # Another replica would have succeeded, so a transaction or script must not go on without this command.
             call.aborted, status = True, fault.refused
         elif writes and fault.offset == GROUP_BYTES_LIMIT:
@@ -403,6 +407,10 @@ cdef int _describe(Command* command, row) except -1:
         command.family = Family.FAMILY_WRITE
     else:
         command.family = Family.FAMILY_READ if row.keyed or "readonly" in row.flags else Family.FAMILY_CONNECTION
+    # Other handlers have effects that no undo reaches. The commands that they enclose may restart them all the same.
+    command.restarts = command.family in (Family.FAMILY_READ, Family.FAMILY_WRITE) and not (
+        command.routed or command.encloses or (row.name.startswith("ew.") and callable(row.run))
+    )
     for spec in row.keys:
         native = &command.specs[command.spec_count]
         _copy_text(native.keyword, sizeof(native.keyword), spec.keyword)

@@ -79,6 +79,8 @@ cdef void reply_status(Reply* reply, int status) noexcept nogil:
         # Not READONLY: on that, clients go looking for another master. On a full disk Redis says MISCONF as well.
         reply_error(reply, b"MISCONF Errors writing to the log: the disk is full (or no file descriptor is free): "
                     b"nothing was changed, and reads go on; writes work again by themselves once there is room")
+    elif status == Status.ERR_MISSED:
+        reply_error(reply, b"TRYAGAIN a block is being read from the disk; nothing was done")
     elif status == Status.ERR_CLOSED:
         reply_error(reply, b"ERR the store is closed")
     elif status == Status.ERR_CORRUPT or status == Status.ERR_IO:

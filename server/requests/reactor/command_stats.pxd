@@ -71,6 +71,12 @@ cdef class CommandStats:
         count_commands(c, -1)
         c.output.size = start
 
+    cdef inline void retract_call(self, Connection* c, const Command* command) noexcept nogil:
+        """Undo `call` and `count_call`."""
+        self.calls[command.index] -= 1
+        c.counts.calls[command.family] -= 1
+        self.connections.key_samples.drawn.size = 0
+
     cdef inline void call(self, Connection* c, const Command* command) noexcept nogil:
         self.calls[command.index] += 1
         note_command(c, command.index)

@@ -1,7 +1,8 @@
 """Parks the connections whose next command waits for the disk, so that the other clients go on.
 
-The kernel reads the blocks into its page cache and reports no completion, so a parked command is dispatched again at
-growing intervals. Its state is PENDING_DISK, and nothing of it has run.
+A command runs against memory. If it misses a block, it is undone while the kernel reads that block into its page cache.
+The kernel reports no completion, so the command is dispatched again at growing intervals. Its state is PENDING_DISK,
+and none of its attempts has had an effect. It cannot starve: beyond the limits below it waits for its reads.
 
 A command that meets a damaged table waits in the same way, until the node has repaired it or another node leads.
 So does one that adds data to a nearly full disk, until it is its turn or compaction has made room for it.
@@ -12,10 +13,23 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport FAMILY_WRITE, Command
-from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.connections.connection cimport Connection, monotonic_ns
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.reactor.readahead cimport Readahead
 from everwrite.util.coding cimport Buffer, Slice
+
+
+cdef enum:
+    # A failed read looks like a slow one, and only a blocking read gets its error.
+    DISK_WAIT_NS_MAX = 1_000_000_000
+    # Each attempt repeats the work of the one before, which soon costs other clients more than a blocking read.
+    UNDONE_NS_MAX = 10_000_000
+
+
+cdef inline bint may_restart(const Connection* c) noexcept nogil:
+    return c.disk.since_ns == 0 or (
+        c.disk.undone_ns < UNDONE_NS_MAX and monotonic_ns() - c.disk.since_ns < DISK_WAIT_NS_MAX
+    )
 
 
 # The error for a command that has `met_damage`, once it has waited long enough; else NULL.
@@ -24,7 +38,7 @@ cdef const char* repair_refusal(const Connection* c) noexcept nogil
 
 cdef inline void end_disk_wait(Connection* c) noexcept nogil:
     """The connection goes on to its next command."""
-    c.disk.since_ns, c.disk.met_damage = 0, False
+    c.disk.since_ns, c.disk.undone_ns, c.disk.met_damage = 0, 0, False
 
 
 cdef inline bint is_paced(Store store, const Command* command) noexcept nogil:
@@ -54,9 +68,10 @@ cdef class DiskWaits:
     cdef uint64_t commands_parked
     cdef object on_damage               # see `Frontend`
 
-    # Whether the parsed command has to wait. `following`: the input behind it. Needs the store's lock.
-    cdef bint park(self, Connection* c, const Command* command, Slice following) noexcept nogil
-    # The same for a command that `is_paced`.
+    # Park a connection whose parsed command has missed, in an attempt that began at the monotonic time `began_ns`.
+    # `following`: the input behind it. Needs the store's lock.
+    cdef void park_missed(self, Connection* c, const Command* command, Slice following, int64_t began_ns) noexcept nogil
+    # Park it if its command `is_paced` and has to wait. Returns whether it has.
     cdef bint park_paced(self, Connection* c) noexcept nogil
     # The same for one that has failed with `error` and no effect, because of `reported_damage` or a postponed write.
     cdef bint park_failed(self, Connection* c, Slice error) noexcept nogil

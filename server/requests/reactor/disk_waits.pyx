@@ -18,8 +18,6 @@ cdef enum DiskWaitTuning:
     DISK_POLL_NS_MIN = 100_000
     DISK_POLL_NS_EACH = 10_000          # per parked command, which bounds the CPU that polls take
     DISK_POLL_DIVISOR = 4               # a poll comes at most this part of the wait too late
-    # Then the command reads for itself. A failed read looks like a slow one, and only a blocking read gets its error.
-    DISK_WAIT_NS_MAX = 1_000_000_000
     # Shared by the parked commands. Starting a read blocks once the device's queue is full.
     DISK_READS_MAX = 64
     DAMAGE_POLL_NS_MAX = 50_000_000
@@ -99,21 +97,22 @@ cdef class DiskWaits:
     def __dealloc__(self):
         buffer_free(&self.parked)
 
-    cdef bint park(self, Connection* c, const Command* command, Slice following) noexcept nogil:
-        cdef int64_t now, waited, interval
+    cdef void park_missed(
+        self, Connection* c, const Command* command, Slice following, int64_t began_ns
+    ) noexcept nogil:
+        cdef int64_t now = monotonic_ns(), interval
         cdef int others = self.parked.size // sizeof(ParkedCommand)
-        cdef int reads_max = max(DISK_READS_MAX // (others + 1), 1)
-        if not self.readahead.start(command, c.parser.args, c.parser.count, reads_max):
-            return self.readahead.damaged and _park_for_repair(self, c)
-        now = monotonic_ns()
+        c.disk.undone_ns += now - began_ns
+        self.readahead.begin(max(DISK_READS_MAX // (others + 1), 1))
+        self.readahead.start_arguments(command, c.parser.args, c.parser.count)
         if c.disk.since_ns == 0:
             c.disk.since_ns = now
             self.commands_parked += 1
             if c.session.database == 0:
                 self.readahead.start_pipeline(following.data, following.size)
-        waited = now - c.disk.since_ns
-        interval = max(waited // DISK_POLL_DIVISOR, <int64_t>others * DISK_POLL_NS_EACH, <int64_t>DISK_POLL_NS_MIN)
-        return waited <= DISK_WAIT_NS_MAX and _park_until(self, c, now + interval)
+        interval = max((now - c.disk.since_ns) // DISK_POLL_DIVISOR, <int64_t>others * DISK_POLL_NS_EACH)
+        if not _park_until(self, c, now + max(interval, <int64_t>DISK_POLL_NS_MIN)):
+            self.connections.drop(c)
 
     cdef bint park_paced(self, Connection* c) noexcept nogil:
         cdef int64_t now = monotonic_ns()

@@ -62,6 +62,7 @@ cdef class Executor:
     cdef const Command* token_command
     cdef int prefetched                 # commands of the pipeline, from the current one on
     cdef bint took_long                 # the last command may have
+    cdef bint missed                    # the last command has missed a block, and was undone
     cdef bint follows_write             # the round had written when the running command began
 
     # Begin a round that runs commands until the monotonic time `ends_ns`.

@@ -42,7 +42,7 @@ from everwrite.server.requests.reactor.admission cimport (
     ADMIT_DEFER_BRIEFLY, ADMIT_FORWARD, ADMIT_REFUSE, ADMIT_RETURN, ADMIT_ROUTE, ADMIT_RUN, Admission, may_write,
 )
 from everwrite.server.requests.reactor.command_stats cimport CommandStats
-from everwrite.server.requests.reactor.disk_waits cimport DiskWaits, end_disk_wait, is_paced
+from everwrite.server.requests.reactor.disk_waits cimport DiskWaits, end_disk_wait, is_paced, may_restart
 from everwrite.server.requests.reactor.events cimport Events
 from everwrite.server.requests.reactor.evictions cimport Evictions
 from everwrite.server.requests.reactor.lookahead cimport look_ahead
@@ -82,18 +82,17 @@ cdef bint _chains(Policy policy, Connection* c, size_t size) noexcept nogil:
     return size <= CHAINED_BYTES_MAX and judge_command(policy, c, command, &c.parser).verdict == ALLOWED
 
 
-cdef inline bint _waits_for_disk(
-    Executor executor, Connection* c, const Command* command, Slice following
-) noexcept nogil:
-    """Park the connection if its parsed command needs blocks that are not in memory, or its turn to add data."""
-    if command == NULL or not command.keyed or not executor.disk_waits.readahead.has_files():
+cdef inline bint _is_woken(Executor executor, const Connection* c, const Command* command) noexcept nogil:
+    """Such a client is never parked, because it must get its element before any other command runs."""
+    return c.blocking.ticket and executor.blocking.may_block[command.index]
+
+
+cdef inline bint _waits_for_turn(Executor executor, Connection* c, const Command* command) noexcept nogil:
+    """Park the connection if its parsed command has to wait for its turn to add data."""
+    if command == NULL or not command.keyed or _is_woken(executor, c, command):
         return False
-    if c.blocking.ticket and executor.blocking.may_block[command.index]:
-        return False    # a woken client must get its element before any other command runs
     executor.round.lock()
-    if is_paced(executor.store, command) and executor.disk_waits.park_paced(c):
-        return True
-    return executor.disk_waits.park(c, command, following)
+    return is_paced(executor.store, command) and executor.disk_waits.park_paced(c)
 
 
 cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t reply_at, uint64_t before) noexcept nogil:
@@ -302,12 +301,19 @@ cdef class Executor:
         if runs:
             if self.prefetched <= 0 and available > text.size and self.round.locked and c.session.database == 0:
                 self.prefetched = look_ahead(self.store, text.data, available)
-            if _waits_for_disk(self, c, command, slice_of(text.data + text.size, available - text.size)):
+            if _waits_for_turn(self, c, command):
                 restore_credit(c, credit)
                 return 0
             if level == 0 and command != NULL and not command.keyed and self.admission.lists_at_leader(c, command):
                 level = LEVEL_LOCAL_QUORUM  # like a read, it waits until a majority holds the writes that it shows
             self._execute(c, command, level, text)
+            if self.missed:
+                self.missed = False
+                restore_credit(c, credit)
+                self.disk_waits.park_missed(
+                    c, command, slice_of(text.data + text.size, available - text.size), self.stats.since_ns
+                )
+                return 0
         elif verdict > ADMIT_ROUTE:
             self._divert(c, command, verdict, text)
         if is_parked(c):
@@ -530,7 +536,7 @@ cdef class Executor:
         cdef Call* call = &self.frame.call
         cdef size_t start = c.output.size, first, spans = c.held.spans.size
         cdef uint64_t before, settled = self.events.settled
-        cdef bint changed, session = c.session.causal and is_data_command(command, &c.parser)
+        cdef bint ready, changed, session = c.session.causal and is_data_command(command, &c.parser)
         self.round.lock()
         self.evictions.before_command()
         forget_damage()
@@ -543,7 +549,12 @@ cdef class Executor:
         self.script_scope.begin(c)
         if not command.only_key:
             self.script_scope.spread.begin(command, &c.parser, self.connections.now_ns)
-        if not self._call(c, command, level) or (session and self.script_scope.is_trial()) or (
+        ready = self._call(c, command, level)
+        if self.missed:
+            self.stats.retract(c, start)
+            self.stats.retract_call(c, command)
+            return
+        if not ready or (session and self.script_scope.is_trial()) or (
             call.unresolved and self.resolves and command.family == Family.FAMILY_READ
         ):
             if session:
@@ -555,8 +566,7 @@ cdef class Executor:
             return
         self.took_long = command.long_
         if (self.script_scope.stale and self.script_scope.fetch(c, level)) or (
-            not (c.blocking.ticket and self.blocking.may_block[command.index])
-            and _waits_for_repair(self, c, first, before)
+            not _is_woken(self, c, command) and _waits_for_repair(self, c, first, before)
         ):
             self.stats.retract(c, start)
             return
@@ -599,7 +609,7 @@ cdef class Executor:
         cdef Call* call = &self.frame.call
         cdef int64_t manual_ms = self.store.clock.manual_ms
         cdef size_t start = c.output.size
-        cdef uint64_t before
+        cdef uint64_t before, hits = call.hits, misses = call.misses
         cdef bint leased = self.leaders.governs(level, c.batch.flags), ready = True, changed
         call.level = level
         call.leased = leased
@@ -613,8 +623,13 @@ cdef class Executor:
         before = self.store.keyspace.last_timestamp()
         if ready:
             call.selectable = &c.batch.selectable[0] if c.batch.selects else NULL
+            call.restarts = may_restart(c) and not _is_woken(self, c, command)
+            self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
             run_command(self.store, command, call)
+            self.missed = self.store.keyspace.lsm.cache.end_attempt()
             call.selectable = NULL
+            if self.missed:
+                call.hits, call.misses, call.aborted = hits, misses, True
         if self.events.has_staged:
             # A discarded EVAL_RO may have stored its script.
             changed = self.store.keyspace.last_timestamp() != before and not self.script_scope.stale

@@ -812,6 +812,7 @@ cdef class Frontend:
             "clients_asking": connections.asking.size,
             "clients_held": connections.held.size,
             "disk_waits": executor.disk_waits.commands_parked,
+            "disk_stalls": executor.store.keyspace.lsm.cache.stalls,
             "questions": self.reads.questions_sent,
             "commands_asked": self.reads.commands_asked,
             "replies_held": self.replies.replies_held,

@@ -324,6 +324,7 @@ FRONTEND: Final[Mapping[str, Family]] = {
     "keyspace_misses": _counter("keyspace_misses", "Reads by Redis clients that found no key."),
     "commits": _counter("redis_commits", "Group commits of Redis writes."),
     "disk_waits": _counter("redis_disk_waits", "Commands that waited for a disk read while other clients went on."),
+    "disk_stalls": _counter("redis_disk_stalls", "Disk reads of commands that have held up the other clients."),
     "clients_asking": _gauge("redis_clients_asking", "Redis clients waiting for a quorum read."),
     "clients_held": _gauge("redis_clients_held", "Redis clients waiting for write acknowledgements."),
     "commands_asked": _counter("redis_commands_asked", "Redis commands that needed a quorum read."),

@@ -91,6 +91,8 @@ def bulk(value: bytes) -> bytes:
         ([("mget", "absent", "a")], [b"*2\r\n$-1\r\n" + bulk(b"1")]),
         ([("multi",), ("incr", "a"), ("exec",)], [b"+OK\r\n", b"+QUEUED\r\n", b"*1\r\n:2\r\n"]),
         ([("eval", "return redis.call('incr', KEYS[1])", "1", "a")], [b":2\r\n"]),
+        ([("eval", "return redis.call('incr', 'a')", "0")], [b":2\r\n"]),
+        ([("scan", "0", "match", "a")], [b"*2\r\n" + bulk(b"0") + b"*1\r\n" + bulk(b"a")]),
         ([("blpop", "absent", "0.01")], [b"*-1\r\n"]),
     ],
 )
@@ -108,9 +110,11 @@ def test_other_clients_go_on(node: Node, commands: list[tuple[str, ...]], replie
     [
         (("hget", "hash", "field:250"), FIELDS[b"field:250"]),
         (("hvals", "hash"), FIELDS[b"field:99"]),
+        (("hscan", "hash", "0", "count", "500"), FIELDS[b"field:99"]),
+        (("del", "hash"), b":1"),
         (("strlen", "large"), b":300000"),
     ],
-    ids=["field", "collection", "large value"],
+    ids=["field", "collection", "scan", "clear", "large value"],
 )
 def test_blocks_behind_the_index_are_waited_for(node: Node, command: tuple[str, ...], part: bytes) -> None:
     with node.connect() as peer:
@@ -128,6 +132,15 @@ def test_without_background_reads_a_command_reads_for_itself(node: Node) -> None
         assert node.ask(peer, "get", "a") == bulk(b"1")
         assert node.ask(peer, "get", "large") == bulk(LARGE)
     assert node.disk_waits() == 0
+
+
+@pytest.mark.slow
+def test_a_command_that_always_misses_runs_in_the_end(node: Node) -> None:
+    script = "redis.call('incr', 'count') return {redis.call('hlen', 'hash'), redis.call('get', 'count')}"
+    with node.connect() as peer:
+        assert node.ask(peer, "eval", script, "0") == b"*2\r\n:500\r\n" + bulk(b"1")
+    assert node.disk_waits() == 1
+    assert node.frontend.statistics()["disk_stalls"] > 0
 
 
 def test_a_parked_client_may_be_closed(node: Node) -> None:

@@ -1,0 +1,11 @@
+"""Reads what the merge of a local update will need, while its command can still be restarted.
+
+A merge cannot be undone half-way, so it waits for the device. Thread safety: needs the keyspace's lock.
+"""
+
+from everwrite.crdt.change cimport Change
+from everwrite.keys.keyspace cimport Keyspace
+
+
+# For a change of the loaded key, within an `Attempt`. OK, ERR_MISSED if the attempt has missed by now, or a read error.
+cdef int preload_merge(Keyspace keys, const Change* change) noexcept nogil

@@ -1,0 +1,56 @@
+"""Reads ahead of a merge; see preloading.pxd."""
+
+from everwrite.crdt.change cimport PART_CLEAR, PART_ELEMENT, Change, Part, part_next
+from everwrite.crdt.state cimport element_key, head_count, head_is_all_packed
+from everwrite.keys.freeing cimport DEFERRED_ELEMENTS_MIN
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.lsm cimport Pin, pin_init, pin_release
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, reader_of
+from everwrite.util.status cimport Status
+
+cdef enum:
+    READS_MAX = 32      # that one attempt starts
+
+
+cdef int _preload_cleared(Keyspace keys, int mask) noexcept nogil:
+    """Walk the collections that a clear removes element by element."""
+    cdef Walk walk
+    cdef Slice name
+    cdef int i, kind, status
+    for i in range(keys.head.collection_count):
+        kind = keys.head.collections[i].kind
+        if mask >> kind & 1 and 0 < head_count(&keys.head, kind) < DEFERRED_ELEMENTS_MIN:
+            status = keys.walk_elements(kind, &walk) or 1
+            while status > 0:
+                status = walk_next(&walk, keys.lsm, &name)
+            walk_free(&walk, keys.lsm)
+            if status < 0:
+                return status
+    return Status.OK
+
+
+cdef int preload_merge(Keyspace keys, const Change* change) noexcept nogil:
+    if keys.lsm.cache.attempt.missed:
+        return Status.ERR_MISSED
+    if keys.lsm.is_all_in_memtable() or keys.head.collection_count == 0 or head_is_all_packed(&keys.head):
+        return Status.OK
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    cdef Buffer entry
+    cdef Slice stored
+    cdef Pin pin
+    cdef int reads = 0, status = Status.OK
+    buffer_init(&entry)
+    pin_init(&pin)
+    while status >= 0 and reads < READS_MAX and part_next(&r, &part) == 1:
+        if part.tag == PART_CLEAR:
+            status = _preload_cleared(keys, part.kind)
+        elif part.tag == PART_ELEMENT and keys.lsm.cache.cold_attempts and part.kind != keys.head.pack.kind:
+            status = element_key(&entry, keys.loaded_key(), part.kind, part.name)
+            status = status or keys.lsm.get(buffer_slice(&entry), &pin, &stored)
+            if status == Status.ERR_MISSED:
+                reads, status = reads + 1, Status.OK
+    buffer_free(&entry)
+    pin_release(&pin)
+    return Status.ERR_MISSED if reads else min(status, 0)

@@ -1,0 +1,149 @@
+"""A node whose cache misses at random gives the replies, events and data of one that never waits for the device."""
+
+import errno
+from contextlib import ExitStack
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from everwrite.api.database import Database
+from everwrite.fs.faulty_files import FaultyFiles
+from everwrite.replica.repair.digest_rebuild import rebuild
+from tests.combination.clients import SCRIPT, words_of
+from tests.combination.tables.commands import CASES
+from tests.support import eventually
+from tests.support.sampling import seeds, sized
+from tests.support.serving import Serving, request
+
+LANE = SimpleNamespace(names="plain")
+MISSES_MAX = 8  # for one pipeline, since a real block stays in the page cache
+# K is a key of the type, N a name, V a value, I a small integer and E an entry's id. A "*" repeats the words behind it.
+COMMANDS = {
+    "string": "set K V; append K V; get K; mget * K; mset K V K V; setbit K 999 1; bitcount K; getrange K I I; incr K",
+    "hash": "hset K * N V; hdel K * N; hincrby K N I; hgetall K; hmget K * N; hscan K 0 count 999; hlen K;"
+    "hpexpire K 20 fields 1 N; httl K fields 1 N; hgetdel K fields 2 N N; hsetnx K N V",
+    "set": "sadd K * N; srem K * N; smove K K N; smembers K; smismember K * N; sunionstore K K K; sinter K K;"
+    "sdiff K K; sort K alpha",
+    "zset": "zadd K * I N; zadd K gt * I N; zincrby K I N; zrem K * N; zpopmin K 2; zpopmax K; zrange K I I withscores;"
+    "zrevrange K 140 150; zrank K N; zcount K I +inf; zremrangebyrank K I 1; zunionstore K 2 K K; zmscore K * N",
+    "list": "rpush K * V; lpush K * I; lpop K 3; rpop K; lmove K K left right; lrange K I I; lset K I V; lrem K I I;"
+    "linsert K before I V; lindex K 140; lpos K I rank -1; lrange K -3 -1",
+    "stream": "xadd K E * N V; xadd K E N V; xrevrange K + - count 3; xrange K - +; xlen K; xgroup create K g 0;"
+    "xreadgroup group g N count 9 streams K >; xpending K g; xautoclaim K g N 0 0; xtrim K maxlen 9; xinfo groups K",
+    "json": 'json.set K $ {"a":[1,{"b":2}],"n":1}; json.arrappend K $.a * I; json.get K; json.arrinsert K $.a I I;'
+    "json.arrpop K $.a I; json.numincrby K $.n I; json.get K $.a[-40]",
+    "sketch": "pfadd K * N; pfcount K; pfcount K K; pfmerge K K",
+}
+GENERIC = "del K; pexpire K 300; persist K; copy K K replace; rename K K; type K; exists * K; pttl K; dbsize"
+KEYS = [f"{kind}:{number}" for kind in COMMANDS for number in range(2)]
+
+
+class Node:
+    """With a `miss_rate` it caches no block, and that share of its reads needs the device."""
+
+    def __init__(self, stack, path, miss_rate=0.0, pack_bytes=None):
+        self.miss_rate, self.misses_left, self.rng, self.events = miss_rate, 0, Random(0), []
+        options = {"block_cache_bytes": 0 if miss_rate else 1 << 24, "mapped_reads": False, "pack_bytes": pack_bytes}
+        files = FaultyFiles(self._decide, durable=False)
+        self.store = stack.enter_context(Database(path, "os", files=files, background=False, store_id=1, **options))
+        self.store.set_time(1_800_000_000_000)
+        self.host = Serving(self.store)
+        stack.callback(self.host.frontend.close_all)
+        self.peer, self.subscriber = (stack.enter_context(self.host.connect()) for _ in range(2))
+        assert self.run([["config", "set", "notify-keyspace-events", "EAnm"]]) == [b"+OK\r\n"]
+        self.subscriber.send(request("psubscribe", "*"))
+        eventually(lambda: self.host.frontend.tick() >= 0 and self.subscriber.arrived())
+
+    def _decide(self, call, _size):
+        if call != "preadv2" or not self.misses_left or self.rng.random() >= self.miss_rate:
+            return None
+        self.misses_left -= 1
+        return errno.EAGAIN
+
+    def run(self, commands):
+        self.peer.send(b"".join(request(*words) for words in commands))
+        replies, self.misses_left = [], MISSES_MAX
+        while len(replies) < len(commands):
+            self.host.frontend.tick()
+            replies += self.peer.arrived()
+            self.events += self.subscriber.arrived()
+        return replies
+
+    def outcome(self):
+        """What it has announced, counted and logged."""
+        self.run([["publish", "end", ""]])
+        while not self.events or b"end" not in self.events[-1]:
+            self.run([["ping"]])
+        counts = self.host.frontend.statistics()
+        assert rebuild(self.store) == self.store.digest_leaves()
+        return self.events, counts["keyspace_hits"], counts["keyspace_misses"], self.store.statistics()["local_changes"]
+
+
+def draw_command(rng, serial):
+    kind = rng.choice([*COMMANDS])
+    fixed, _, repeated = rng.choice((COMMANDS[kind] if rng.random() < 0.93 else GENERIC).split(";")).partition(" * ")
+    draws = {
+        "K": lambda: rng.choice(KEYS) if rng.random() < 0.02 else f"{kind}:{rng.randrange(2)}",
+        "N": lambda: rng.choice(("a", "n" * 130, *(rng.randrange(n) for n in (4, 99, 999, 999)))),
+        "V": lambda: rng.randbytes(rng.choices((0, 9, 127, 9000), (9, 60, 30, 1))[0]),
+        "I": lambda: rng.randint(-4, 6),
+        "E": lambda: serial,
+    }
+    words = fixed.split() + repeated.split() * rng.choices((1, 3, 12, 200), (12, 8, 3, 3))[0]
+    return [draws[word]() if word in draws else word for word in words]
+
+
+def wrapped(rng, commands):
+    """As a pipeline, a transaction or a script."""
+    form = rng.choice(("pipeline", "transaction", "script"))
+    if form == "transaction":
+        return [["multi"], ["publish", "channel", "once"], *commands, ["exec"]]
+    if form == "script":
+        # It goes on after every error, as it must not after a miss.
+        body = """local replies, words = {redis.call('publish', 'channel', 'once')}, {}
+            for _, word in ipairs(ARGV) do
+                if word == '&' then replies[#replies + 1], words = {redis.pcall(unpack(words))}, {}
+                else words[#words + 1] = word end
+            end
+            return replies"""
+        return [["eval", body, 0, *(word for words in commands for word in (*words, "&"))]]
+    return commands
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(40, 2))
+def test_random_commands_take_effect_once(tmp_path, seed):
+    rng, pack_bytes = Random(seed), None if seed % 2 else 0
+    with ExitStack() as stack:
+        model, cold = Node(stack, tmp_path / "a", 0, pack_bytes), Node(stack, tmp_path / "b", 0.08, pack_bytes)
+        for step in range(sized(200, 600)):
+            commands = wrapped(rng, [draw_command(rng, 10 * step + number) for number in range(1, 5)])
+            now_ms = model.store.now_ms() + 2
+            for node in model, cold:
+                node.store.set_time(now_ms)
+            assert cold.run(commands) == model.run(commands), (step, commands)
+            if rng.random() < 0.3:
+                for node in model, cold:
+                    node.store.compact(keep_log=True)
+        assert cold.outcome() == model.outcome()
+        assert cold.host.frontend.statistics()["disk_waits"] > 20
+
+
+@pytest.mark.slow
+def test_every_write_command_takes_effect_once(tmp_path):
+    with ExitStack() as stack:
+        model, cold = Node(stack, tmp_path / "a", 0, 0), Node(stack, tmp_path / "b", 0.2, 0)
+        for step in range(max(len(case.commands) for case in CASES)):
+            for node in model, cold:
+                node.store.compact(keep_log=True)
+            for number, case in enumerate(CASES):
+                if step >= len(case.commands) or "EW.CAS" in case.names or "SPOP" in case.names:
+                    continue
+                keys = [b"a%d" % number, b"b%d" % number]
+                words = words_of(case.commands[step], LANE, keys)
+                words = ["EVAL", SCRIPT, len(keys), *keys, *words] if "&" in words else words
+                replies = cold.run([words]), model.run([words])
+                assert replies[0] == replies[1] or case.commands[step].startswith("~"), case
+        assert cold.outcome() == model.outcome()
+        assert cold.host.frontend.statistics()["disk_waits"] > 20
