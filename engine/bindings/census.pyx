@@ -11,6 +11,9 @@ from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes
 from everwrite.util.status cimport Status
 
+cdef enum:
+    BYTES_PER_KEY = 256
+
 
 cdef struct Counted:
     uint64_t keys
@@ -20,6 +23,8 @@ cdef struct Counted:
 
 def count_expiring(Store store not None, bytes start not None, int64_t limit, bytes prefix not None=b""):
     """Look at about `limit` stored keys from `start` on, up to the first that does not begin with `prefix`.
+
+    Values are read with their keys, so a string counts as one key for every 256 bytes.
 
     Returns for each database (keys, keys with a TTL, the sum of these TTLs in ms), and the key at which to go on, or
     None at the end. Raises StorageError.
@@ -47,7 +52,7 @@ cdef int _count(Store store, Slice start, Slice prefix, int64_t limit, Counted* 
     cdef Keys* it
     cdef Slice key
     cdef int kind = 0, status = 1, reserved
-    cdef int64_t deadline
+    cdef int64_t deadline, value_bytes = 0
     cdef Counted* counted
     if store.errors.closed:
         return Status.ERR_CLOSED
@@ -55,11 +60,13 @@ cdef int _count(Store store, Slice start, Slice prefix, int64_t limit, Counted* 
     if it == NULL:
         return Status.ERR_MEMORY
     it.looks_max = limit
-    while status == 1 and it.looked < limit:
+    while status == 1 and it.looked + value_bytes // BYTES_PER_KEY < limit:
         status = key_scan_next(store.keyspace, it, &key, &kind)
         if status > 0 and prefix.size and (key.size < prefix.size or memcmp(key.data, prefix.data, prefix.size) != 0):
             status = 0
         reserved = reserved_range_of(key) if status == 1 else 0
+        if status == 1 and it.head.has_register:
+            value_bytes += max(<int64_t>it.head.value.size - BYTES_PER_KEY, 0)
         if reserved:
             counted = &counts[max(reserved, 0)]
             counted.keys += 1

@@ -84,7 +84,7 @@ def _terms(key_map: KeyMap, database: int) -> dict[bytes, int]:
 
 
 class KeyspaceInfo:
-    """`expires` and `avg_ttl` are exact up to KEYS_PER_CALL keys, and else extrapolated from the last whole scan.
+    """`expires` and `avg_ttl` are exact up to KEYS_PER_CALL small keys, and else extrapolated from the last scan.
 
     So is the number of regional keys, since the store counts those of all regions together.
     """

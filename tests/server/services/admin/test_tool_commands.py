@@ -178,6 +178,12 @@ def test_a_large_keyspace_is_counted_over_several_calls(node: Region, monkeypatc
     assert [info(node, "keyspace")["db0"]["expires"] for _ in range(4)] == [25, 12, 10, 10]
 
 
+def test_large_values_are_counted_over_several_calls(node: Region, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyspace_info, "PAUSE_SECONDS", 0)
+    node.pipeline([("set", number, bytes(2 << 20), *(("ex", 1000) if number < 2 else ())) for number in range(4)])
+    assert [info(node, "keyspace")["db0"]["expires"] for _ in range(3)] == [4, 2, 2]
+
+
 def test_fixed_parameters_say_why(node: Region) -> None:
     assert node("config", "set", "hz", 20, "appendonly", "no").endswith(b"always writes its log")
     assert node("config", "get", "hz") == [b"hz", b"10"]
