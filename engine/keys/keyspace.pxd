@@ -225,7 +225,8 @@ cdef class Keyspace:
     cdef Buffer expiry_key
     cdef Buffer encoded_old          # the value that SET ... GET replaced
     cdef Buffer stream_record
-    cdef Buffer bitmap                  # a string with its bit writes
+    cdef Buffer bitmap                  # a string with its bit writes, unless it is empty
+    cdef Sum bitmap_state               # the `head_item` of the state that it shows
     cdef Buffer defeated                # dots: origins that this merge defeats, and up to which update
     cdef char text[SHOWN_BYTES]         # a counter as decimal text
     cdef Notes notes                    # of what joins have discarded

@@ -9,7 +9,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Patch
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.util.coding cimport Slice
+from everwrite.util.coding cimport Buffer, Slice
 
 
 cdef enum:
@@ -25,6 +25,10 @@ cdef int op_fold_idle(Keyspace keys) noexcept nogil
 cdef bint takes_bit_writes(Keyspace keys) noexcept nogil
 # Copy a range of the string that `op_bits_begin` has loaded. Beyond its end the bytes are zero.
 cdef int read_bits(Keyspace keys, Slice base, uint64_t offset, size_t size, uint8_t* into) noexcept nogil
+# A range within that string, without a copy if possible; otherwise it lies in `room`. OK or an error.
+cdef int view_bits(
+    Keyspace keys, Slice base, uint64_t offset, size_t size, Buffer* room, Slice* view
+) noexcept nogil
 cdef int64_t size_with_bits(Keyspace keys, Slice base) noexcept nogil  # of that string in bytes, or an error
 # Write the bits of ascending, disjoint patches. `masks` selects them, with a byte for each of theirs; NULL: all.
 cdef int op_write_bits(Keyspace keys, const Patch* patches, size_t count, const uint8_t* masks) noexcept nogil

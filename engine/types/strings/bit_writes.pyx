@@ -5,10 +5,11 @@ from libc.string cimport memcpy, memmove, memset
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_FOLD, Patch, put_expiry, put_floors, put_register
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_get
+from everwrite.crdt.digest cimport digest_key, head_item
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport (
-    BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, element_free, element_init, head_count,
-    head_deadline, head_expired, head_write_dot, rows_sum, show, wide_t,
+    BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, Sum, element_free, element_init,
+    head_count, head_deadline, head_expired, head_write_dot, rows_sum, show, wide_t,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals, takes_updates
 from everwrite.keys.footprint cimport element_footprint
@@ -33,6 +34,7 @@ cdef enum:
     IDLE_FOLD_KEY_WORK = 16
     FOLD_QUEUE_BYTES_MAX = 1 << 20
     LOOKED_UP_BYTES_MAX = 32        # a longer range is walked
+    VIEWED_BYTES_MAX = 16 << 10     # a longer range is taken from the whole string, which is then kept
 
 
 # ---- reading ----
@@ -125,6 +127,21 @@ cdef int read_bits(Keyspace keys, Slice base, uint64_t offset, size_t size, uint
     return Status.OK
 
 
+cdef int view_bits(
+    Keyspace keys, Slice base, uint64_t offset, size_t size, Buffer* room, Slice* view
+) noexcept nogil:
+    cdef int status = Status.OK
+    if _needs_bits(keys) and size <= VIEWED_BYTES_MAX and not _is_shown(keys):
+        room.size = 0
+        status = buffer_reserve(room, size) or read_bits(keys, base, offset, size, room.data)
+        view[0] = slice_of(room.data, size)
+        return status
+    if _needs_bits(keys):
+        status = show_with_bits(keys, &base)
+    view[0] = slice_of(base.data + offset, size)
+    return min(status, 0)
+
+
 cdef int64_t size_with_bits(Keyspace keys, Slice base) noexcept nogil:
     cdef uint64_t size = base.size
     cdef Walk walk
@@ -140,6 +157,18 @@ cdef int64_t size_with_bits(Keyspace keys, Slice base) noexcept nogil:
     return status if status < 0 else <int64_t>size
 
 
+cdef inline Sum _state_item(Keyspace keys) noexcept nogil:
+    return head_item(&keys.head, digest_key(buffer_slice(&keys.key)))
+
+
+cdef bint _is_shown(Keyspace keys) noexcept nogil:
+    """Whether `keys.bitmap` holds the loaded key's value. Building that takes a step for each written word."""
+    if keys.bitmap.size == 0:
+        return False
+    cdef Sum state = _state_item(keys)
+    return state.low == keys.bitmap_state.low and state.high == keys.bitmap_state.high
+
+
 cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil:
     cdef Buffer* shown = &keys.bitmap
     cdef Element word   # `keys.element` may hold the caller's siblings
@@ -149,6 +178,9 @@ cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil:
     cdef int status = _show_base(keys, value)
     if head_count(&keys.head, KIND_BITS) == 0:
         return status
+    if _is_shown(keys):
+        value[0] = buffer_slice(shown)
+        return 1
     shown.size = 0
     element_init(&word)
     status = keys.walk_elements(KIND_BITS, &walk) or put_bytes(shown, value.data, value.size)
@@ -168,7 +200,9 @@ cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil:
     element_free(&word)
     if writes >= max(shown.size // FOLD_BYTES_PER_WRITE, <size_t>IDLE_FOLD_WRITES_MIN):
         _queue_fold(keys)
-    value[0] = buffer_slice(shown)
+    if status < 0:
+        shown.size = 0
+    value[0], keys.bitmap_state = buffer_slice(shown), _state_item(keys)
     return status or 1
 
 
@@ -220,7 +254,9 @@ cdef int _put_word(Keyspace keys, uint64_t index, uint64_t mask, uint64_t bits) 
 cdef int op_write_bits(Keyspace keys, const Patch* patches, size_t count, const uint8_t* masks) noexcept nogil:
     cdef uint64_t at, index = 0, mask = 0, bits = 0
     cdef size_t i, j, done = 0
-    cdef int status = _fold_if_due(keys) or delta_begin(keys) or put_removals(keys, KIND_BITS)
+    cdef int status = _fold_if_due(keys)
+    cdef bint was_shown = status == Status.OK and _needs_bits(keys) and _is_shown(keys)
+    status = status or delta_begin(keys) or put_removals(keys, KIND_BITS)
     for i in range(count):
         for j in range(patches[i].bytes.size):
             at = patches[i].offset + j
@@ -230,7 +266,27 @@ cdef int op_write_bits(Keyspace keys, const Patch* patches, size_t count, const 
             mask |= <uint64_t>(0xFF if masks == NULL else masks[done + j]) << at % BITS_WORD * 8
             bits |= <uint64_t>patches[i].bytes.data[j] << at % BITS_WORD * 8
         done += patches[i].bytes.size
-    return status or _put_word(keys, index, mask, bits) or delta_end(keys)
+    status = status or _put_word(keys, index, mask, bits) or delta_end(keys)
+    if status == Status.OK and was_shown:
+        _patch_shown(keys, patches, count, masks)
+    return status
+
+
+cdef void _patch_shown(Keyspace keys, const Patch* patches, size_t count, const uint8_t* masks) noexcept nogil:
+    """Keep `keys.bitmap` valid after a local write, which is newer than all others. One that extends it voids it."""
+    cdef uint8_t* into
+    cdef uint8_t mask
+    cdef size_t i, j, done = 0
+    for i in range(count):
+        if patches[i].offset + patches[i].bytes.size > keys.bitmap.size:
+            keys.bitmap.size = 0
+            return
+        into = keys.bitmap.data + patches[i].offset
+        for j in range(patches[i].bytes.size):
+            mask = 0xFF if masks == NULL else masks[done + j]
+            into[j] = into[j] & ~mask | patches[i].bytes.data[j] & mask
+        done += patches[i].bytes.size
+    keys.bitmap_state = _state_item(keys)
 
 
 # ---- folding ----
@@ -329,7 +385,9 @@ cdef int _fold_writes(Keyspace keys, bint stable_only, int64_t restated_ttl) noe
     # The head's value is borrowed from the delta, which the caller is about to overwrite.
     keys.bitmap.size, value = 0, keys.loaded_key()
     status = status or put_bytes(&keys.bitmap, value.data, value.size)
-    return status or min(keys.begin(buffer_slice(&keys.bitmap)), 0)
+    value = buffer_slice(&keys.bitmap)
+    keys.bitmap.size = 0
+    return status or min(keys.begin(value), 0)
 
 
 # ---- idle bitmaps ----

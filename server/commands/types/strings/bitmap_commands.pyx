@@ -4,7 +4,7 @@ from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memset, strlen
 
 from everwrite.crdt.change cimport Patch
-from everwrite.types.strings.bit_writes cimport op_write_bits, read_bits
+from everwrite.types.strings.bit_writes cimport op_write_bits, read_bits, size_with_bits, view_bits
 from everwrite.types.strings.edits cimport Edit, op_edit_end
 from everwrite.keys.generic cimport op_clear
 from everwrite.types.strings.strings cimport op_set
@@ -49,6 +49,7 @@ cdef struct Range:
     int64_t start
     int64_t end
     bint in_bits
+    int64_t skipped     # see `_view_range`: the bits before its bytes
 
 
 cdef inline int _bit(Slice value, int64_t offset) noexcept nogil:
@@ -109,18 +110,28 @@ cdef bint _unit(Call* call, size_t at, Range* span) noexcept nogil:
     return False
 
 
-cdef bint _to_bits(Range* span, Slice value) noexcept nogil:
-    """Make the range one of bits within the value. False: it is empty."""
-    if not clamp_range(<int64_t>value.size * (8 if span.in_bits else 1), &span.start, &span.end):
-        return False
-    if not span.in_bits:
-        span.start *= 8
-        span.end = span.end * 8 + 7
-    return True
+cdef int _view_range(Store store, Call* call, Range* span, Slice* value) noexcept nogil:
+    """Make `value`, a string's base, the bytes that hold the range, and the range one of bits within these.
+
+    Returns 1, or 0 if the range is empty. A negative status has been replied.
+    """
+    cdef int64_t size = size_with_bits(store.keyspace, value[0])
+    cdef int status = <int>min(size, 0)
+    if status == Status.OK:
+        if not clamp_range(size * (8 if span.in_bits else 1), &span.start, &span.end):
+            return 0
+        if not span.in_bits:
+            span.start, span.end = span.start * 8, span.end * 8 + 7
+        span.skipped = span.start & ~7
+        span.start, span.end = span.start - span.skipped, span.end - span.skipped
+        status = view_bits(store.keyspace, value[0], span.skipped >> 3, (span.end >> 3) + 1, call.scratch, value)
+    if status < 0:
+        reply_status(call.reply, status)
+    return status or 1
 
 
 cdef void run_bitcount(Store store, Call* call) noexcept nogil:
-    cdef Range span = Range(0, INT64_MAX, False)
+    cdef Range span = Range(0, INT64_MAX, False, 0)
     cdef Slice value
     cdef int64_t count = 0, at
     if call.count > 5:
@@ -132,9 +143,12 @@ cdef void run_bitcount(Store store, Call* call) noexcept nogil:
         and _unit(call, 4, &span)
     ):
         return
-    if read_string(store, call, call.args[1], &value) < 0:
+    cdef int found = read_base(store, call, &value)
+    if found >= 0:
+        found = 0 if span.end < span.start < 0 else _view_range(store, call, &span, &value)
+    if found < 0:
         return
-    if not span.end < span.start < 0 and _to_bits(&span, value):
+    if found:
         at = span.start
         while at <= span.end:
             if at & 7 == 0 and at + 63 <= span.end:
@@ -147,7 +161,7 @@ cdef void run_bitcount(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_bitpos(Store store, Call* call) noexcept nogil:
-    cdef Range span = Range(0, INT64_MAX, False)
+    cdef Range span = Range(0, INT64_MAX, False, 0)
     cdef Slice value
     cdef int64_t wanted = 0, at
     cdef uint64_t skipped
@@ -166,10 +180,11 @@ cdef void run_bitpos(Store store, Call* call) noexcept nogil:
         or (call.count > 4 and not integer_argument(call.reply, call.args[4], &span.end))
     ):
         return
-    found = read_string(store, call, call.args[1], &value)
-    if found < 0:
+    found = read_base(store, call, &value)
+    cdef int in_range = _view_range(store, call, &span, &value) if found > 0 else found
+    if in_range < 0:
         return
-    if not found or not _to_bits(&span, value):
+    if not in_range:
         reply_integer(call.reply, -1 if found or wanted else 0)
         return
     skipped = <uint64_t>(wanted - 1)
@@ -177,7 +192,7 @@ cdef void run_bitpos(Store store, Call* call) noexcept nogil:
     while at <= span.end and _bit(value, at) != wanted:
         at += 64 if at & 7 == 0 and at + 63 <= span.end and load_u64(value.data + (at >> 3)) == skipped else 1
     # Without an explicit end, zeros follow the string.
-    reply_integer(call.reply, at if at <= span.end or (wanted == 0 and call.count < 5) else -1)
+    reply_integer(call.reply, span.skipped + at if at <= span.end or (wanted == 0 and call.count < 5) else -1)
 
 
 cdef int _operation(Slice word) noexcept nogil:

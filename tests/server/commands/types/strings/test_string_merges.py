@@ -1,6 +1,7 @@
 """What concurrent string, bitmap, HyperLogLog and hash-field commands in two regions merge to."""
 
 from contextlib import closing
+from random import Random
 
 import pytest
 
@@ -89,3 +90,25 @@ def test_a_pulled_state_is_not_joined_with_transactions_that_fit(tmp_path):
             for done in (1, 2, 3):
                 assert eu.store.apply_batch(stream.next_batch(1)) is None
                 assert eu.run("strlen log / get n") == [2000 + 2 * done, b"%d" % done]
+
+
+@pytest.mark.parametrize("size", [40, 40_000])
+def test_reads_of_a_shared_bitmap_follow_every_kind_of_change(tmp_path, size):
+    rng = Random(size)
+    with regions(tmp_path, 2, shared=True) as both:
+        for _ in range(150):
+            region, key, at = rng.choice(both), rng.choice("ab"), rng.randrange(size)
+            writes = (
+                f"setbit {key} {8 * at + 3} {rng.randrange(2)}", f"setrange {key} {at} xy", f"del {key}",
+                f"bitfield {key} set u13 {8 * at + 5} {rng.randrange(8192)}", f"append {key} z",
+            )  # fmt: skip
+            region.run(rng.choices(writes, (20, 5, 1, 5, 1))[0])
+            if rng.random() < 0.1:
+                exchange(*(each.store for each in both))
+            # GETRANGE reads the bit writes themselves, and the others may use the string that was shown last.
+            value = region("getrange", key, 0, -1)
+            bits = f"{int.from_bytes(value, 'big'):0{8 * len(value)}b}" if value else ""
+            first, last = sorted(rng.randrange(len(bits) + 1) for _ in range(2))
+            assert region("bitcount", key, first, last, "bit") == bits[first : last + 1].count("1")
+            assert region("bitpos", key, 1, first, last, "bit") == bits.find("1", first, last + 1)
+            assert (region("get", key) or b"") == value
