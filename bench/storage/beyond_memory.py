@@ -179,7 +179,7 @@ def compare(bench: Bench, name: str) -> Iterator[Row]:
     arguments, workload, results = bench.arguments, WORKLOADS[name], []
     memtable_mb, cache_mb = (max(1, round(size * arguments.scale)) for size in (MEMTABLE_MB, workload.cache_mb))
     ours = "--durability=os", f"--memtable-bytes={memtable_mb}MiB", f"--block-cache-bytes={cache_mb}MiB"
-    theirs = "--workers", "2", "--rocksdb.write_buffer_size", str(memtable_mb), "--rocksdb.block_cache_size", str(cache_mb)  # fmt: skip
+    theirs = f"--workers 2 --rocksdb.write_buffer_size {memtable_mb} --rocksdb.block_cache_size {cache_mb}".split()
     for peer in "everwrite", *arguments.peers:
         with tempfile.TemporaryDirectory(dir=bench.directory()) as folder:
             directory = Path(folder)

@@ -132,6 +132,8 @@ cdef int view_bits(
 ) noexcept nogil:
     cdef int status = Status.OK
     if _needs_bits(keys) and size <= VIEWED_BYTES_MAX and not _is_shown(keys):
+        if head_count(&keys.head, KIND_BITS) >= max(base.size // FOLD_BYTES_PER_WRITE, <size_t>IDLE_FOLD_WRITES_MIN):
+            _queue_fold(keys)
         room.size = 0
         status = buffer_reserve(room, size) or read_bits(keys, base, offset, size, room.data)
         view[0] = slice_of(room.data, size)

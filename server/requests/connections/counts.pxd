@@ -41,6 +41,10 @@ cdef inline void count_call(Connection* c, int family, int64_t began_ns) noexcep
     c.counts.calls_ns = began_ns
 
 
+cdef inline void uncount_call(Connection* c, int family) noexcept nogil:
+    c.counts.calls[family] -= 1
+
+
 cdef inline void record_latency(Connection* c, Latency* latencies, int64_t now_ns) noexcept nogil:
     """The replies to its counted calls go out at the monotonic time `now_ns`."""
     cdef int family

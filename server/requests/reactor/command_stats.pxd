@@ -9,7 +9,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command
 from everwrite.server.requests.connections.connection cimport Connection, is_open
 from everwrite.server.requests.connections.connections cimport Connections
-from everwrite.server.requests.connections.counts cimport count_commands, note_command
+from everwrite.server.requests.connections.counts cimport count_commands, note_command, uncount_call
 from everwrite.server.requests.reactor.callers cimport Callers
 from everwrite.util.coding cimport Buffer, Slice
 
@@ -74,7 +74,7 @@ cdef class CommandStats:
     cdef inline void retract_call(self, Connection* c, const Command* command) noexcept nogil:
         """Undo `call` and `count_call`."""
         self.calls[command.index] -= 1
-        c.counts.calls[command.family] -= 1
+        uncount_call(c, command.family)
         self.connections.key_samples.drawn.size = 0
 
     cdef inline void call(self, Connection* c, const Command* command) noexcept nogil:
