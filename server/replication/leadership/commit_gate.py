@@ -1,7 +1,7 @@
-"""Holds back key states until the writes in them are committed. Sans-I/O.
+"""The commit gate, which holds back outgoing key states until the writes in them are committed.
 
-A state that has left a node cannot be rolled back. The store notes the uncommitted writes in each state that it
-encodes, and a message waits for all that were noted while it was being made.
+A state that has left a node cannot be rolled back, since it merges into the receiver's own. So the store records the
+uncommitted writes in each state that it encodes, and a message waits for all that were recorded while it was built.
 """
 
 from __future__ import annotations
@@ -31,27 +31,35 @@ POLL_SECONDS: Final = (0.002, 0.1)
 
 @dataclass(slots=True)
 class Awaited:
-    """Writes as (origin, timestamp, partitions), and the store's number of rollbacks when they were read."""
+    """The uncommitted writes for which a message waits."""
 
+    # As (origin, timestamp, partitions). `CommitGate.outcome` removes those that are committed.
     writes: list[tuple[int, int, int]]
+    # The store's number of rollbacks when they were read. After another rollback they may be void.
     rollbacks: int
 
 
 @dataclass(slots=True)
 class _Held:
-    since: float
+    """Frames that wait at the gate."""
+
+    since: float  # the link is closed `HOLD_SECONDS` after this
     link: Link
-    series: int | None
+    series: int | None  # frames of the same link and series leave in order
     awaited: Awaited
     frames: list[bytes]
-    substitute: Substitute | None
-    superseded: bool = False
+    substitute: Substitute | None  # builds frames from committed states, if the wait takes too long
+    superseded: bool = False  # a substitute has begun, so `frames` must never be sent
 
 
 class CommitGate:
-    """`refresh(now)` updates this node's own commit positions, and `ask(now, origins)` requests those of others.
+    """Decides whether exported writes are committed, and queues the frames that wait for that.
 
-    `wake(at)` has `release` called by then. `close(now, link)` ends a link whose frames cannot be sent.
+    Args:
+        refresh: Updates this node's own commit positions.
+        ask: Requests the commit positions of some origins.
+        wake: Has `release` called by a given time.
+        close: Ends a link whose frames cannot be sent.
     """
 
     def __init__(
@@ -65,13 +73,15 @@ class CommitGate:
         wake: Callable[[float], None],
         close: Callable[[float, Link], None],
     ) -> None:
+        # The writes that are not known to be committed or rolled back. `Tenures` keeps it equal to the store's view.
         self.uncommitted: list[Writes] = []
         self.log_damage = log_damage
-        self.due_at = math.inf
-        self.refresh, self._refreshed_at = refresh, -math.inf
+        self.due_at = math.inf  # when `release` polls next; infinite while nothing is held
+        self.refresh = refresh
+        self._refreshed_at = -math.inf
         self._writes, self._emit, self._ask, self._wake, self._close = writes, emit, ask, wake, close
-        self._exported: deque[tuple[float, Awaited]] = deque()
-        self._held: list[_Held] = []
+        self._exported: deque[tuple[float, Awaited]] = deque()  # exported writes with their times, oldest first
+        self._held: list[_Held] = []  # oldest first
         self._interrupted: Link | None = None  # the last link that `may_interrupt` has allowed
 
     def refresh_once(self, now: float) -> None:
@@ -81,7 +91,7 @@ class CommitGate:
             self.refresh(now)
 
     def collect(self, now: float) -> None:
-        """Date the writes that the store has noted. This must precede a rollback."""
+        """Take the exported writes that the store has recorded, and date them. Call it before every rollback."""
         if noted := self._writes.take_exported():
             writes = [(origin, timestamp, 1 << partition) for origin, timestamp, partition in noted]
             self._exported.append((now, Awaited(writes, self._writes.rollbacks)))
@@ -101,7 +111,7 @@ class CommitGate:
         return found
 
     def upto(self, positions: Mapping[int, int], partitions: int) -> Awaited:
-        """The writes to `partitions` up to these positions."""
+        """An `Awaited` for the writes to `partitions` up to these positions."""
         return Awaited([(origin, at, partitions) for origin, at in positions.items()], self._writes.rollbacks)
 
     def outcome(self, awaited: Awaited) -> bool | None:
@@ -131,9 +141,10 @@ class CommitGate:
         series: int | None = None,
         substitute: Substitute | None = None,
     ) -> bool:
-        """Take over frames that were just made, unless they can be sent now. Those of a `series` are urgent.
+        """Queue frames that were just built, unless they can be sent now. Returns whether they were queued.
 
-        They need a `substitute` if the commit may depend on the peer, which acknowledges nothing until it has them.
+        Frames of one link and `series` keep their order; those with a series are urgent. The frames need a `substitute`
+        if the commit may depend on this peer, which acknowledges nothing until it has them.
         """
         awaited = self.exported(now, now)
         if self.pursue(now, awaited) and not any(each.link is link and each.series == series for each in self._held):
@@ -144,7 +155,7 @@ class CommitGate:
         return True
 
     def release(self, now: float) -> None:
-        """Send the frames that need not wait any longer."""
+        """Send the frames that are committed or whose substitute is due, and close the links that cannot go on."""
         due, waiting, failed = self.due_at <= now, [], []
         blocked: set[tuple[Link, int | None]] = set()
         substituting = False
@@ -176,6 +187,7 @@ class CommitGate:
             self.due_at = now + min(max(wait, POLL_SECONDS[0]), POLL_SECONDS[1])
 
     def _substitute(self, now: float, held: _Held, substitute: Substitute) -> list[bytes] | None:
+        """Build frames from committed states in place of the held ones; None if they are not ready."""
         try:
             frames = substitute.make(now)
         except EverwriteError:

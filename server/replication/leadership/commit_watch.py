@@ -1,6 +1,6 @@
-"""For how long the region has failed to commit in each partition, as one node sees it. Sans-I/O.
+"""The commit watchdog, which measures how long each partition has failed to commit.
 
-Every node can tell: a leader's lease requests name its last write, and it announces its commit positions.
+Every node can measure it: a leader's lease requests name its last write, and it announces its commit positions.
 """
 
 from __future__ import annotations
@@ -11,41 +11,42 @@ from typing import Final
 
 __all__ = ["CommitWatch"]
 
-# The unit of patience is the request timeout, but no less than this many seconds.
+# The thresholds below are multiples of the request timeout, or of this many seconds if that is longer.
 UNIT_SECONDS_MIN: Final = 2.0
-# In that unit. Each step has time to work before the next one.
-STEP_DOWN: Final = 2.0
-DEPOSE: Final = (3.0, 6.0)  # from when until when
-UNHEALTHY: Final = 4.5
+# The reactions to a stall. Each has time to work before the next one.
+STEP_DOWN: Final = 2.0  # the leader hands over
+DEPOSE: Final = (3.0, 6.0)  # between these, the other replicas refuse the leader their grants
+UNHEALTHY: Final = 4.5  # the node reports the fault
 
 
 class CommitWatch:
-    """A partition is *stalled* while it has no leader, or its leader has uncommitted writes and commits none.
+    """Tracks the *stalled* partitions: those without a leader, or whose leader has writes but commits none.
 
-    A slow leader that still commits is not stalled. Times are seconds, and sets of partitions are bit masks.
+    A slow leader that still commits is not stalled.
     """
 
     def __init__(self, request_timeout: float) -> None:
-        self.unit = max(request_timeout, UNIT_SECONDS_MIN)
+        self.unit = max(request_timeout, UNIT_SECONDS_MIN)  # in seconds
         self._issued: dict[str, tuple[int, int]] = {}  # by node: its origin, and the timestamp of its last write
         self._commits: dict[int, frozenset[int]] = {}  # by origin: its commit positions at the last `update`
         self._stalls: list[tuple[float, int]] = []  # since when, and which partitions; the masks are disjoint
         self._busy_at = -math.inf  # of the last busy signal
 
     def heard(self, node: str, origin: int, issued: int) -> None:
-        """A node, possibly this one, has written up to the timestamp `issued`."""
+        """Record that a node, possibly this one, has written up to the timestamp `issued`."""
         self._issued[node] = origin, issued
 
     def update(
         self, now: float, watched: int, leaders: Mapping[str, int], commits: Mapping[int, Mapping[int, int]]
     ) -> None:
-        """Judge the `watched` partitions by their `leaders` and by `Ledger.commits`. The others are not stalled."""
+        """Reassess the `watched` partitions from their `leaders` and `Ledger.commits`. No others count as stalled."""
         stalled, before, self._commits = watched, self._commits, {}
         for node, led in leaders.items():
             origin, issued = self._issued.get(node, (0, 0))
             positions = commits.get(origin, {})
             self._commits[origin] = frozenset(positions)
             for position, partitions in positions.items():
+                # The leader has committed all of its writes, or this position is new since the last update.
                 if position >= issued or position not in before.get(origin, (position,)):
                     stalled &= ~(partitions & led)
         self._stalls = [(since, partitions & stalled) for since, partitions in self._stalls if partitions & stalled]
@@ -53,17 +54,21 @@ class CommitWatch:
             self._stalls.append((now, begun))
 
     def busy(self, now: float, *, leads: bool) -> None:
-        """A node's event loop is stalled. A leader may be running a long command, but a follower's disk may hang."""
+        """Record a busy signal from a node whose event loop is stalled.
+
+        A busy leader may be running a long command, so all stalls start anew. A busy follower's disk may hang, so its
+        signal affects only `unexcused`.
+        """
         self._busy_at = now
         if leads:
             self._stalls = []
 
     def pause(self, seconds: float) -> None:
-        """This node has stood still for so long, so news of commits may be waiting in its sockets."""
+        """Discount a pause of this node, since commit positions may be waiting in its sockets."""
         self._stalls = [(since + seconds, partitions) for since, partitions in self._stalls]
 
     def stalled(self, now: float, units: float) -> int:
-        """The partitions that have been stalled for at least so many `unit`s."""
+        """The partitions that have been stalled for at least `units` times `unit`."""
         return sum(partitions for since, partitions in self._stalls if now - since >= units * self.unit)
 
     def unexcused(self, now: float, units: float) -> int:

@@ -1,4 +1,8 @@
-"""When a node stands for election, and when it hands leadership over. Safety does not depend on any of it."""
+"""The election policy: when a node stands as a candidate, withdraws, and hands leadership over.
+
+All nodes derive the same order of candidates for each replica set (`CandidateOrder`), and stand one after the other in
+that order, so that votes rarely split. This affects only liveness: safety rests on `Grantor` and `Holder`.
+"""
 
 from __future__ import annotations
 
@@ -13,43 +17,52 @@ from everwrite.server.replication.leadership.replica_sets import Group, Members,
 __all__ = ["Election"]
 
 # In units of the lease duration.
-STAGGER: Final = 0.125  # between candidates, in their order of preference
+STAGGER: Final = 0.125  # the delay between candidates, in their order of preference
 HANDOVER_STAGGER: Final = 0.375  # the same after a handover, which a slow successor would otherwise cause again
 BACK_OFF: Final = (0.125, 0.375)  # how long a contested candidate persists, and then pauses
-PATIENCE: Final = 2.0  # of an uncontested candidate, and of a leader whose lease has lapsed
+PATIENCE: Final = 2.0  # how long an uncontested candidate persists, and a leader whose lease has lapsed
 STABLE: Final = 4.0  # how long the preferred node must be healthy before it gets leadership back
 SETTLE: Final = 2.0  # how long after an election a leader stays, so that no request waits for two takeovers
 
 
 @dataclass(slots=True)
 class _Eligible:
+    """The partitions that another node last reported as able and willing to lead."""
+
     partitions: int
-    since: float
-    heard_at: float
+    since: float  # it has reported the same mask without a gap since this time
+    heard_at: float  # of the last report, which is stale after one lease duration
 
 
 class Election:
-    """The election policy of `node`, for leases of `duration` seconds. `standing`: the partitions that it runs for.
+    """The election policy of `node`, for leases of `duration` seconds.
 
-    Stalls excuse at most `busy_timeout` seconds of a lapse of its lease.
+    Stalls of an event loop excuse at most `busy_timeout` seconds of a lapse of the lease. In all methods, `alive` are
+    the other nodes that can take part in a quorum, and `willing` is whether this node wants to lead.
     """
 
     def __init__(self, node: str, duration: float, rng: random.Random, busy_timeout: float = 0.0) -> None:
+        # The partitions in which this node is a candidate. Its lease requests ask for them.
         self.standing = 0
-        self._node = node
-        self._duration = duration
-        self._rng = rng
-        self._eligible: dict[str, _Eligible] = {}
+        self._node, self._duration, self._rng, self._busy_timeout = node, duration, rng, busy_timeout
+        self._eligible: dict[str, _Eligible] = {}  # by node
+        # For each group with vacant partitions, the time from which this node waits its turn. In the future after a
+        # withdrawal.
         self._vacant_since: dict[Group, float] = {}
+        # For each group in which this node stands, when it withdraws.
         self._give_up_at: dict[Group, float] = {}
+        # When this node's next turn to stand comes; infinite if it awaits none.
+        self._stand_at = math.inf
+        # The vacant partitions that were handed over. They use `HANDOVER_STAGGER`.
         self._released = 0
-        self._won_at = -math.inf
+        # The partitions of each leader during a ring change; otherwise empty.
         self._incumbents: Mapping[str, int] = {}
-        self._stand_at = self._lapsed_at = math.inf
-        self._busy_timeout, self._stalled_at = busy_timeout, -math.inf
+        self._won_at = -math.inf  # when this node last began a tenure
+        self._lapsed_at = math.inf  # since when its lease has lapsed; infinite while it has not
+        self._stalled_at = -math.inf  # when it or a grantor was last stalled
 
     def heard(self, now: float, node: str, eligible: int) -> None:
-        """`node` is able and willing to lead these partitions."""
+        """Record that `node` is able and willing to lead the partitions `eligible`."""
         before = self._eligible.get(node)
         if before is not None and before.partitions == eligible and now - before.heard_at < self._duration:
             before.heard_at = now
@@ -57,39 +70,43 @@ class Election:
             self._eligible[node] = _Eligible(eligible, now, now)
 
     def note_leaders(self, sets: ReplicaSets, leaders: Mapping[str, int]) -> None:
-        """`leaders` has the partitions that each node leads, this one included.
+        """Record the partitions that each node leads, this one included.
 
-        During a ring change partitions enter a replica set a few at a time. They go to the leader that it has.
+        During a ring change, partitions enter a replica set a few at a time. The set's current leader is then the
+        preferred candidate for them.
         """
         self._incumbents = leaders if sets.ring.target is not None else {}
 
     def won(self, now: float) -> None:
-        """This node has begun a tenure."""
+        """Record that this node has begun a tenure."""
         self._won_at = now
 
     def released(self, partitions: int) -> None:
-        """Their leader has handed these partitions over, so the preferred candidate is known to be alive."""
+        """Record that a leader has handed these partitions over, so that a preferred candidate is known to be alive."""
         self._released |= partitions
 
     def rival(self, now: float, sets: ReplicaSets, node: str, partitions: int, *, willing: bool) -> None:
-        """`node` asks for `partitions`. Two candidates split the vote, so only the preferred one goes on."""
-        for group in sets.groups if partitions & self.standing else ():
+        """Withdraw where `node` requests the same `partitions` and is preferred: two candidates split the vote."""
+        for group in sets.groups:
             contended = group.partitions & partitions & self.standing
             if contended and self._node in group.candidates and node in self._ahead(group, willing=willing):
                 self._withdraw(group, now)
 
     def contested(self, now: float, partitions: int) -> None:
-        """A grantor has promised `partitions` to another node. Both may lack a majority until one gives up."""
-        for group, at in self._give_up_at.items() if partitions & self.standing else ():
+        """Give up soon on `partitions`, which a grantor has refused: a split vote lasts until one withdraws."""
+        for group, at in self._give_up_at.items():
             if group.partitions & partitions & self.standing:
                 self._give_up_at[group] = min(at, now + self._back_off())
 
     def quorate(self, sets: ReplicaSets, partitions: int, alive: Collection[str]) -> int:
-        """Those of `partitions` in which this node hears a majority. In others it would only hold their promises."""
+        """Those of `partitions` in which this node reaches a majority of the replicas.
+
+        A candidacy in the others could not win, and would tie up the promises of the reachable replicas.
+        """
         return partitions and majority(sets.reads, dict.fromkeys((self._node, *alive), sets.all), partitions)
 
     def stand(self, now: float, sets: ReplicaSets, vacant: int, alive: Collection[str], *, willing: bool) -> None:
-        """Update `standing`. `vacant`: the partitions without a leader that this node is able to lead."""
+        """Update `standing`, given the `vacant` partitions: those without a leader that this node is able to lead."""
         self._stand_at = math.inf
         vacant = self.quorate(sets, vacant, alive)
         self.standing &= vacant
@@ -108,6 +125,7 @@ class Election:
             if now >= self._give_up_at.get(group, math.inf):
                 self._withdraw(group, now)
             ahead = self._ahead(group, willing=willing)
+            # The number of live candidates whose turn comes first.
             rank = sum(node in alive and not self._declines(now, node, group) for node in ahead) + (not willing)
             stagger = HANDOVER_STAGGER if group.partitions & self._released else STAGGER
             at = self._vacant_since[group] + rank * stagger * self._duration
@@ -118,9 +136,10 @@ class Election:
                 self._stand_at = min(self._stand_at, at)
 
     def abandoned(self, now: float, sets: ReplicaSets, lapsed: int, alive: Collection[str]) -> int:
-        """Those of the tenures with a `lapsed` lease that this node should stop renewing.
+        """Those of the partitions with a `lapsed` lease whose tenure this node should give up.
 
-        A leader that hears no majority steps down at once: its requests may still arrive, and block an election.
+        A leader keeps requesting the lease for `PATIENCE` durations. If it hears no majority and no recent stall
+        explains that, it gives up at once: its requests may still arrive, and would block an election.
         """
         self._lapsed_at = min(self._lapsed_at, now) if lapsed else math.inf
         stalled_at = min(self._stalled_at, self._lapsed_at + self._busy_timeout)
@@ -129,21 +148,21 @@ class Election:
         return lapsed & ~self.quorate(sets, lapsed, alive) if now >= stalled_at + self._duration else 0
 
     def excuse_lapse(self, now: float) -> None:
-        """This node or a grantor could not take part in renewals until `now`, so a lapse counts from then."""
+        """Record that this node or a grantor was stalled until `now`, so that a lapse of the lease counts from then."""
         self._stalled_at = now
 
     def to_hand_over(self, now: float, sets: ReplicaSets, led: int, alive: Collection[str], *, willing: bool) -> int:
-        """Those of the partitions `led` that another node should lead.
+        """Those of the partitions `led` that this node should hand over to a live and willing candidate.
 
-        A leader stays while it is willing. Only a sharded region moves leadership back, to spread the load, and any
-        region does so to reunite a replica set that has two leaders.
+        An unwilling leader hands over to any candidate. A willing one hands over only to a preferred candidate, in two
+        cases: its replica set has two leaders, or the region is sharded and the load should be spread again.
         """
         found, settled = 0, now >= self._won_at + SETTLE * self._duration
-        for group in sets.groups if led else ():
+        for group in sets.groups:
             partitions = group.partitions & led
             if not partitions:
                 continue
-            divided = partitions != group.partitions
+            divided = partitions != group.partitions  # this node leads only a part of the replica set
             if not willing:
                 ahead, stable = group.candidates, 0.0
             elif divided or (settled and sets.ring.target is None and len(sets.groups) > 1):
@@ -155,10 +174,11 @@ class Election:
         return found
 
     def next_time(self) -> float:
-        """When `stand` has something to do; infinite if never."""
+        """When `stand` has to be called again; infinite if never."""
         return min((self._stand_at, *self._give_up_at.values()))
 
     def _ahead(self, group: Group, *, willing: bool) -> Members:
+        """The candidates that are preferred to this node; all candidates if it is not `willing`."""
         candidates, led = group.candidates, self._incumbents
         if led:
             candidates = tuple(sorted(candidates, key=lambda node: -(led.get(node, 0) & group.partitions).bit_count()))
@@ -173,10 +193,12 @@ class Election:
         return self._duration * self._rng.uniform(*BACK_OFF)
 
     def _declines(self, now: float, node: str, group: Group) -> bool:
+        """Whether `node` has recently reported that it will lead none of the group's partitions."""
         known = self._eligible.get(node)
         return known is not None and now - known.heard_at < self._duration and not known.partitions & group.partitions
 
     def _accepts(self, now: float, node: str, partitions: int, stable: float) -> bool:
+        """Whether `node` has been ready to lead all of `partitions` for at least `stable` seconds."""
         known = self._eligible.get(node)
         return (
             known is not None

@@ -1,4 +1,4 @@
-"""How long a node avoids leading after it has failed at it. Sans-I/O."""
+"""The hold-down timer, which keeps a node from leading for a while after it has failed as a leader."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ HOLD_SECONDS_MAX: Final = 3600.0
 
 
 class HoldDown:
-    """The time doubles with each relapse, so leadership settles even if leading is what causes the fault."""
+    """An exponential back-off.
+
+    Its length doubles with each relapse, so leadership settles even if leading is what causes the fault.
+    """
 
     def __init__(self) -> None:
-        self._until = -math.inf
-        self._seconds = HOLD_SECONDS
+        self._until = -math.inf  # the end of the current or last hold-down
+        self._seconds = HOLD_SECONDS  # its length; reset after `HOLD_SECONDS_MAX` without a fault
 
     def holds(self, now: float) -> bool:
         """Whether the node should avoid leading."""
         return now < self._until
 
     def extend(self, now: float) -> bool:
-        """The fault is present. Returns whether a hold-down begins."""
+        """Restart the timer, because the fault is present. Returns whether a new hold-down begins."""
         if begins := not self.holds(now):
             relapse = now - self._until < HOLD_SECONDS_MAX
             self._seconds = min(2 * self._seconds, HOLD_SECONDS_MAX) if relapse else HOLD_SECONDS

@@ -1,7 +1,11 @@
-"""A leader's side of leases: which partitions a majority has granted, until when, and since when without a break.
+"""The lease holder: a leader's side of a lease, which counts the grants that it has received.
 
-A *tenure* is a stretch in which no other node can have led a partition. It survives a lapse of the lease if the
-grantors have promised the partition to nobody else meanwhile.
+A node sends its requests in numbered *rounds*. It holds a valid lease on a partition while it has unexpired grants from
+itself and from a majority of each of the partition's write sets. The lease is timed from when the request was sent,
+whereas a grantor times its promise from when the request arrived, so the lease ends first.
+
+A *tenure* is a period in which no other node can have led a partition. It outlasts a lapse of the lease if a majority
+of the grantors have promised the partition to no other node in between.
 """
 
 from __future__ import annotations
@@ -16,169 +20,228 @@ from everwrite.server.replication.leadership.replica_sets import Members, Replic
 
 __all__ = ["Holder", "Vote"]
 
-# The holder relies on this part of a grant's duration, so the monotonic clocks may run at rates 8% apart.
-TRUSTED_PART: Final = 0.92
+# The holder relies on only this fraction of a grant's duration, so the nodes' clock rates may differ by 8%.
+TRUSTED_FRACTION: Final = 0.92
 
 
 @dataclass(slots=True)
 class _Round:
+    """A request that was sent, and whose grants can still make the lease valid."""
+
+    # The requested partitions that are still wanted.
     partitions: int
+    # When a lease from this round expires.
     until: float
+    # The leader's timestamps under that lease stay below this.
     ceiling: int
-    # Vacant partitions that this node promised itself before the request left, under a ring that had settled.
-    own: int = 0
+    # The partitions outside the tenure that this node promised itself before the request left, which makes a single
+    # further grant decisive among three replicas. 0 while this node is on probation, and for one duration after a ring
+    # change.
+    own_promise: int = 0
 
 
 @dataclass(slots=True)
 class Vote:
-    """A grant. `fresh`: what was not promised to this node before. `probation`: the grantor has just started.
+    """One grantor's latest answer. Its sets of partitions are bit masks.
 
-    `floor` bounds the timestamps of earlier leaders that the grantor remembers, `forgotten` those of the leaders before
-    its start.
+    The fields up to `forgotten` describe the `LeaseGrant`. `Holder.count` fills in the others.
     """
 
+    # The connection on which the grant arrived. Answers on one connection arrive in order, and none is lost.
     connection: int
+    # The partitions that the grantor has promised to this node.
     granted: int
+    # Those that were missing from its previous promise to this node, so that another node may have led them.
     fresh: int
+    # The grantor started less than one duration ago, and may have forgotten a promise that is still in force. Such a
+    # vote counts only if all replicas agree; see `_unanimous`.
     probation: bool
+    # `Grantor.floor`: an upper bound on the timestamps of the earlier leaders that the grantor remembers.
     floor: int
+    # An upper bound on the timestamps of the leaders before the grantor's start: the highest ceiling it accepted then.
     forgotten: int
-    # Filled in by `Holder`. `steady`: promised without a break since a moment at which the lease was valid.
-    steady: int = 0
-    decisive: int = 0  # completed a quorum when it was granted, so every earlier lease was over by then
+    # The partitions that the grantor has promised to this node without a break since a moment at which the lease was
+    # valid. A tenure continues while a quorum of votes is unbroken. Invariant: a subset of `granted`.
+    unbroken: int = 0
+    # The partitions in which this grant and `_Round.own_promise` together were a majority; see `was_decided_by`.
+    decisive: int = 0
+    # Copied from the round that the grant answers. The vote counts while `now < until`.
     until: float = 0.0
     ceiling: int = 0
 
     @property
     def bound(self) -> int:
-        """A timestamp above all writes under this grantor's earlier promises."""
+        """An upper bound on the timestamps written under this grantor's earlier promises, remembered or not."""
         return max(self.floor, self.forgotten)
 
 
 class Holder:
     """Counts the grants of leases of `duration` seconds to `node`.
 
-    After `evaluate`: `tenure` are the partitions in a tenure, `valid` those of them with a valid lease. That lease ends
-    at `until` and allows timestamps below `ceiling`. The leader's timestamps must be above `floor`.
+    Call `follow` with the ring first. Then call `begin_round` for each request and `count` for each answer. `evaluate`
+    derives the public attributes from the votes.
     """
 
     def __init__(self, node: str, duration: float) -> None:
-        self.tenure = self.valid = 0
+        # The partitions in which this node has a tenure. Their lease may have lapsed.
+        self.tenure = 0
+        # The partitions with a valid lease. Invariant: a subset of `tenure`.
+        self.valid = 0
+        # The lease on `valid` expires at `until`, and allows timestamps below `ceiling`. Without one, both are 0.
         self.until = 0.0
-        self.ceiling = self.floor = 0
-        self._node, self._duration = node, duration
+        self.ceiling = 0
+        # An upper bound on the timestamps of earlier leaders. A new leader serves only once its clock has passed it.
+        # It never decreases.
+        self.floor = 0
+        # The replica sets of the current ring; None before `follow`.
         self.sets: ReplicaSets | None = None
-        self._dropped: list[tuple[float, Members, int]] = []  # sets of earlier rings, and until when they count
+        self._node, self._duration = node, duration
+        # Write sets of recent rings that still have to grant, as (until when, members, partitions). Oldest first.
+        self._old_sets: list[tuple[float, Members, int]] = []
+        # No lease is valid before this time. Set when the previous ring is unknown: after a start, or a missed ring.
         self._quarantined_until = -math.inf
-        self._rounds: dict[int, _Round] = {}
+        self._rounds: dict[int, _Round] = {}  # by number
+        # The vote that counts, by grantor. Invariant: a grantor in `_probation_votes` is also here.
         self._votes: dict[str, Vote] = {}
-        # Of restarted grantors, while the last vote of the earlier process still counts.
-        self._standby: dict[str, Vote] = {}
+        # The latest votes of restarted grantors whose last vote from before the restart is still valid. That older vote
+        # stays in `_votes` until it expires, since a vote on probation would not count.
+        self._probation_votes: dict[str, Vote] = {}
 
     def valid_at(self, now: float, wall_ms: int, ring: Ring | None) -> int:
-        """The partitions with a valid lease under the current `ring`. The wall clock shows a pause since `now`."""
+        """The mask of the partitions with a valid lease at this moment; 0 unless `ring` is the one that was followed.
+
+        The wall clock is checked too: read after `now`, it reveals a pause of the process in between.
+        """
         live = now < self.until and wall_ms << 16 < self.ceiling
         return self.valid if live and self.sets is not None and self.sets.ring is ring else 0
 
     def follow(self, now: float, sets: ReplicaSets) -> None:
-        """Go by another ring. A node that still uses an older one may hold a lease from its sets."""
+        """Switch to the replica sets of a new ring.
+
+        A node that still uses the previous ring may hold a lease from that ring's sets. For one duration, a majority of
+        those sets therefore has to grant too.
+        """
         before, self.sets = self.sets, sets
         for sent in self._rounds.values():
-            sent.own = 0
+            sent.own_promise = 0
         for vote in self._votes.values():
             vote.decisive = 0
         if before is not None and sets.ring.epoch == before.ring.epoch + 1:
             for members, partitions in before.writes.items():
                 if dropped := partitions & ~sets.writes.get(members, 0):
-                    self._dropped.append((now + self._duration, members, dropped))
+                    self._old_sets.append((now + self._duration, members, dropped))
         elif sets.ring.epoch > 1:
-            # The sets of the rings in between are unknown.
+            # The previous ring's sets are unknown, so wait until every lease from them has expired.
             self._quarantined_until = now + self._duration
             self.keep(0)
 
     def begin_round(self, now: float, number: int, wanted: int, timestamp: int) -> int:
-        """Note a request that is about to be sent, at the HLC time `timestamp`. Returns its ceiling."""
-        seconds = self._duration * TRUSTED_PART
+        """Record a request for `wanted` that is about to be sent at the HLC time `timestamp`. Returns its ceiling."""
+        seconds = self._duration * TRUSTED_FRACTION
         self.keep(wanted)
         self._rounds = {each: sent for each, sent in self._rounds.items() if sent.until > now}
         self._rounds[number] = _Round(wanted, now + seconds, timestamp + (int(seconds * 1000) << 16))
         return self._rounds[number].ceiling
 
     def keep(self, partitions: int) -> None:
-        """Stop counting on all other partitions. This must precede their release."""
+        """End the lease and the tenure of all partitions outside this mask.
+
+        Call it before a request releases them: the grantors may then promise them to another node at once.
+        """
         self.tenure &= partitions
         self.valid &= partitions
         for sent in self._rounds.values():
             sent.partitions &= partitions
-        for vote in (*self._votes.values(), *self._standby.values()):
+        for vote in (*self._votes.values(), *self._probation_votes.values()):
             vote.granted &= partitions
-            vote.steady &= partitions
+            vote.unbroken &= partitions
 
     def requested(self, number: int) -> int:
-        """What the request `number` asked for and is still wanted; nothing once an answer would be too late."""
+        """The partitions of round `number` that are still wanted; 0 if the round is too old to count."""
         return self._rounds[number].partitions if number in self._rounds else 0
 
     def count(self, now: float, node: str, number: int, vote: Vote) -> None:
-        """Take the answer of `node` to the request `number`. Call `evaluate` afterwards."""
+        """Record the answer of `node` to round `number`. Call `evaluate` afterwards."""
         sent, counted = self._rounds.get(number), self._votes.get(node)
-        before = self._standby.get(node, counted)
+        previous = self._probation_votes.get(node, counted)
         if sent is None:
-            # Too late to count, but it may be the only answer that tells of a break.
-            if before is not None:
-                before.steady &= vote.granted & ~vote.fresh
+            # The answer is too late to count, but it may be the only one that reports a break.
+            if previous is not None:
+                previous.unbroken &= vote.granted & ~vote.fresh
             return
         vote.granted &= sent.partitions
         vote.until, vote.ceiling = sent.until, sent.ceiling
-        if node == self._node and not (vote.probation or self._dropped) and now >= self._quarantined_until:
-            sent.own = vote.granted & ~self.tenure
-        elif sent.own and not vote.probation and self.sets is not None:
-            vote.decisive = majority(self.sets.writes, {self._node: sent.own, node: vote.granted}, sent.own)
-        # On a new connection an answer that told of a break may have been lost.
-        if before is not None and before.connection == vote.connection:
-            vote.steady = before.steady & vote.granted & ~vote.fresh
+
+        # This node's own vote is counted before the request leaves.
+        ring_has_settled = not self._old_sets and now >= self._quarantined_until
+        if node == self._node and not vote.probation and ring_has_settled:
+            sent.own_promise = vote.granted & ~self.tenure
+        elif sent.own_promise and not vote.probation and self.sets is not None:
+            both = {self._node: sent.own_promise, node: vote.granted}
+            vote.decisive = majority(self.sets.writes, both, sent.own_promise)
+
+        # After a reconnect the promise counts as broken, since an answer that reported a break may have been lost.
+        if previous is not None and previous.connection == vote.connection:
+            vote.unbroken = previous.unbroken & vote.granted & ~vote.fresh
+        # No other node can have led where the lease is valid now, whatever this grantor promised before.
         if now < self.until:
-            vote.steady |= vote.granted & self.valid
-        self._standby.pop(node, None)
-        waits = vote.probation and counted is not None and not counted.probation and counted.until > now
-        (self._standby if waits else self._votes)[node] = vote
+            vote.unbroken |= vote.granted & self.valid
+
+        self._probation_votes.pop(node, None)
+        if vote.probation and counted is not None and not counted.probation and counted.until > now:
+            self._probation_votes[node] = vote
+        else:
+            self._votes[node] = vote
 
     def evaluate(self, now: float) -> int:
-        """Bring the attributes up to date. Returns the partitions whose tenure has just begun."""
-        if self._dropped:
-            self._dropped = [each for each in self._dropped if each[0] > now]
-        for node in [node for node in self._standby if self._votes[node].until <= now] if self._standby else ():
-            self._votes[node] = self._standby.pop(node)
+        """Update the public attributes from the unexpired votes. Returns the partitions whose tenure begins."""
+        if self._old_sets:
+            self._old_sets = [each for each in self._old_sets if each[0] > now]
+        for node in list(self._probation_votes):
+            if self._votes[node].until <= now:
+                self._votes[node] = self._probation_votes.pop(node)
         live = {node: vote for node, vote in self._votes.items() if vote.until > now}
         granted = self._leased(live) if now >= self._quarantined_until else 0
-        begun = granted and granted & ~(self.tenure & self._quorum(live, steady=True))
+        # A lease continues a tenure only if a quorum has kept its promise without a break.
+        continued = self.tenure & self._quorum(live, unbroken=True) if granted else 0
+        begun = granted & ~continued
         if begun:
             self.floor = max(self.floor, self._lowest_floor(live, begun))
-            for vote in (*self._votes.values(), *self._standby.values()):
-                vote.steady &= ~begun
+            for vote in (*self._votes.values(), *self._probation_votes.values()):
+                vote.unbroken &= ~begun
         self.valid = granted
         self.tenure |= granted
         for vote in live.values():
-            vote.steady |= vote.granted & granted
+            vote.unbroken |= vote.granted & granted
         self.until, self.ceiling = self._extent(live) if granted else (0.0, 0)
         return begun
 
     def was_decided_by(self, now: float, node: str, partitions: int) -> bool:
-        """Whether no earlier lease on `partitions` was valid when `node` sent its last grant, nor has been since."""
+        """Whether the last grant of `node` completed the majority for all of `partitions`.
+
+        If so, every earlier lease had ended when that grant was sent. The log positions in it then cover all
+        acknowledged writes, which saves the takeover a round trip.
+        """
         vote = self._votes.get(node)
-        if vote is None or vote.until <= now or node in self._standby:
+        if vote is None or vote.until <= now or node in self._probation_votes:
             return False
         return not partitions & ~(vote.decisive & vote.granted)
 
     def next_time(self, now: float) -> float | None:
         """When `evaluate` may give another result without a new vote."""
-        times = (self.until, self._quarantined_until, *(each[0] for each in self._dropped[:1]))
+        times = (self.until, self._quarantined_until, *(each[0] for each in self._old_sets[:1]))
         return min((at for at in times if at > now), default=None)
 
     def _lowest_floor(self, live: dict[str, Vote], partitions: int) -> int:
-        """Any quorum meets that of each earlier leader, so the one with the lowest floors will do."""
+        """The lowest upper bound on earlier leaders' timestamps in `partitions` that the votes prove.
+
+        Any quorum intersects the quorum of each earlier leader, so its highest bound is safe. Choosing the quorum with
+        the lowest bounds shortens the new leader's wait for its clock.
+        """
         floors = []
         assert self.sets is not None, "follow comes first"
         if _unanimous(self.sets, {node: vote.granted for node, vote in live.items()}, partitions) == partitions:
+            # All replicas have voted, so the previous leader's own floor is among these, and `forgotten` is not needed.
             floors.append(max(vote.floor for vote in live.values()))
         for bound in {vote.bound for vote in live.values()}:
             below = {node: vote for node, vote in live.items() if vote.bound <= bound}
@@ -187,7 +250,7 @@ class Holder:
         return min(floors)
 
     def _extent(self, live: dict[str, Vote]) -> tuple[float, int]:
-        """The end and the ceiling of the newest round that covers all of `valid`."""
+        """The expiry and the ceiling of the lease: those of the newest round from which on the votes cover `valid`."""
         for until in sorted({vote.until for vote in live.values()}, reverse=True):
             recent = {node: vote for node, vote in live.items() if vote.until >= until}
             if not self.valid & ~self._leased(recent):
@@ -195,34 +258,44 @@ class Holder:
         raise AssertionError("the votes that made the lease valid are among them")
 
     def _leased(self, votes: dict[str, Vote]) -> int:
-        """What a quorum has granted, this node included: `_unanimous` relies on each leader's promise to itself."""
+        """The partitions that a quorum of `votes` has granted, and this node too.
+
+        `_unanimous` relies on every leader having promised the partitions to itself.
+        """
         own = votes.get(self._node)
         return own.granted & self._quorum(votes) if own is not None and own.granted else 0
 
-    def _quorum(self, votes: dict[str, Vote], *, steady: bool = False) -> int:
-        """What a quorum of `votes` has granted, or with `steady` has promised without a break."""
+    def _quorum(self, votes: dict[str, Vote], *, unbroken: bool = False) -> int:
+        """The partitions that a quorum of `votes` has granted; with `unbroken`, has promised without a break."""
         assert self.sets is not None, "follow comes first"
-        ballots = [(node, vote.steady if steady else vote.granted, vote.probation) for node, vote in votes.items()]
-        return _tally(self.sets, tuple(self._dropped), tuple(ballots))
+        ballots = [(node, vote.unbroken if unbroken else vote.granted, vote.probation) for node, vote in votes.items()]
+        return _tally(self.sets, tuple(self._old_sets), tuple(ballots))
 
 
-# Every renewal counts the same few votes again.
+# Cached, because every renewal counts the same few votes again.
 @lru_cache(maxsize=128)
 def _tally(
-    sets: ReplicaSets, dropped: tuple[tuple[float, Members, int], ...], ballots: tuple[tuple[str, int, bool], ...]
+    sets: ReplicaSets, old_sets: tuple[tuple[float, Members, int], ...], ballots: tuple[tuple[str, int, bool], ...]
 ) -> int:
-    """The partitions with a quorum. `ballots`: each grantor, its partitions, and whether it is on probation."""
+    """The partitions with a quorum in the current and the old write sets.
+
+    Each ballot is (grantor, granted partitions, whether it is on probation).
+    """
     masks = {node: mask for node, mask, _ in ballots}
     trusted = {node: mask for node, mask, probation in ballots if not probation}
     asked = 0
     for each in masks.values():
         asked |= each
     found = majority(sets.writes, trusted, asked)
-    for _, members, partitions in dropped:
+    for _, members, partitions in old_sets:
         found = majority({members: partitions}, trusted, found)
     return found | _unanimous(sets, masks, asked & ~found)
 
 
 def _unanimous(sets: ReplicaSets, masks: dict[str, int], partitions: int) -> int:
-    """Under the first ring any earlier leader is a replica, so forgotten promises are harmless if all agree."""
+    """Those of `partitions` that every replica has granted, on probation or not. Applies only to the first ring.
+
+    Under that ring, every earlier leader is one of the replicas. It has either restarted, which ended its lease, or
+    still remembers its promise to itself. A new region can thus elect a leader without waiting for probation to end.
+    """
     return unanimous(sets.writes, masks, partitions) if sets.ring.epoch == 1 else 0

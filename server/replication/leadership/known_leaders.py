@@ -1,4 +1,4 @@
-"""Which other nodes lead which partitions, as far as this node has heard.
+"""A cache of the other leaders in the region, learned from their lease requests.
 
 It only routes requests and delays elections. A wrong entry costs time, never safety: a node that does not lead a
 partition refuses its commands.
@@ -14,6 +14,8 @@ __all__ = ["KnownLeaders"]
 
 @dataclass(slots=True)
 class _Announcement:
+    """The partitions that a node last announced, and when."""
+
     partitions: int
     heard_at: float
 
@@ -23,13 +25,14 @@ class KnownLeaders:
 
     def __init__(self, duration: float) -> None:
         self._duration = duration
-        self._direct: dict[str, _Announcement] = {}
+        self._direct: dict[str, _Announcement] = {}  # by leader; the masks are disjoint
         self._relayed: dict[str, _Announcement] = {}  # by the node that can reach the leader
 
     def announce(self, now: float, node: str, leading: int, renewing: int) -> int:
-        """`node` has a valid lease on `leading`, and was granted `renewing`, where its lease may have lapsed.
+        """Record a lease request of `node`. Returns the partitions that it has stopped leading.
 
-        Returns the partitions that it no longer announces.
+        It has a valid lease on `leading`, and this node has just granted it `renewing`. A known leader whose lease has
+        lapsed stays known while it is renewing.
         """
         before = self._direct.pop(node, None)
         partitions = leading | (renewing & before.partitions if before is not None else 0)
@@ -40,17 +43,17 @@ class KnownLeaders:
         return before.partitions & ~partitions if before is not None else 0
 
     def relay(self, now: float, node: str, partitions: int) -> None:
-        """`node` can reach the leaders of `partitions`."""
+        """Record that `node` can reach the leaders of `partitions`, and so can relay commands to them."""
         self._relayed[node] = _Announcement(partitions, now)
 
     def renew(self, now: float, node: str) -> bool:
-        """`node` is alive but cannot send requests. Returns whether it is a known leader, which it then stays."""
+        """Refresh the entry of `node`, which is alive but too busy to send requests. Returns whether it is a leader."""
         if leads := node in self.direct(now):
             self._direct[node].heard_at = max(now, self._direct[node].heard_at)
         return leads
 
     def excuse(self, seconds: float) -> None:
-        """This node was paused for `seconds`, so renewals may be waiting in its sockets."""
+        """Extend all direct entries after this node's pause of `seconds`: renewals may be waiting in its sockets."""
         for each in self._direct.values():
             each.heard_at += seconds
 
@@ -59,7 +62,7 @@ class KnownLeaders:
         return _live(self._direct, now, self._duration if within is None else within)
 
     def relayed(self, now: float, reachable: Collection[str], partitions: int) -> dict[str, int]:
-        """Those of `partitions` whose leader a `reachable` node can reach, by that node."""
+        """Assign those of `partitions` that can be relayed to one `reachable` node each. Returns the masks by node."""
         found = {}
         for node, mask in _live(self._relayed, now, self._duration).items():
             if node in reachable and mask & partitions:

@@ -12,16 +12,13 @@ __all__ = ["Leadership"]
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """What `node` knows of the leaders of `partitions` partitions.
-
-    `counters` are those of `Leases.statistics`. `stores`: the store ids of the region's nodes, this one included.
-    """
+    """A snapshot of what `node` knows about its region's leaders."""
 
     node: str
-    partitions: int = 0
-    shown: LeadersChanged = field(default_factory=LeadersChanged)
-    counters: Mapping[str, int] = field(default_factory=dict)
-    stores: Mapping[str, int] = field(default_factory=dict)
+    partitions: int = 0  # their number in the region
+    shown: LeadersChanged = field(default_factory=LeadersChanged)  # the last one that `Leases` emitted
+    counters: Mapping[str, int] = field(default_factory=dict)  # `Leases.statistics`
+    stores: Mapping[str, int] = field(default_factory=dict)  # the store id of each node of the region, this one too
 
     @property
     def active(self) -> bool:

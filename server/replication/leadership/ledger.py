@@ -1,6 +1,13 @@
-"""What a node knows of its region's tenures: the newest of each partition, the seals, and the commit positions.
+"""The ledger: a node's record of its region's tenures, seals and commit positions.
 
-Ledgers merge in any order. Sets of partitions are bit masks. docs/internals/protocols/tenures.md has the rules.
+A leader's write under its lease is *ordered*, and is in one of three states:
+
+    uncommitted     its tenure is not sealed, and it is beyond the leader's known commit position
+    committed       it is at or below the commit position, or at or below the cut of its tenure's seal
+    void            it is beyond that cut, and every replica rolls it back
+
+A seal is proposed with the next tenure, and is *chosen*, as in Paxos, once a majority has stored it. Ledgers merge in
+any order, by taking the higher value for each partition. docs/internals/protocols/tenures.md has the rules.
 """
 
 from __future__ import annotations
@@ -15,13 +22,13 @@ from everwrite.server.replication.protocol.wire.messages import Seal, Tenure, Te
 
 __all__ = ["ENDLESS", "Ledger", "Writes", "cut_bounds", "majority_position", "write_ranges"]
 
-ENDLESS: Final = (1 << 64) - 1
+ENDLESS: Final = (1 << 64) - 1  # above every timestamp
 
 _Value = TypeVar("_Value", int, Tenure)
 
 
 class Writes(NamedTuple):
-    """The ordered writes of `origin` to `partitions`, with timestamps in (after, upto]."""
+    """A range of ordered writes: those of `origin` to `partitions`, with timestamps in (after, upto]."""
 
     origin: int
     after: int
@@ -30,17 +37,25 @@ class Writes(NamedTuple):
 
 
 class Ledger:
-    """`tenures` and each origin's `commits` give every partition at most one value. `seals` are the chosen ones."""
+    """The tenures, seals and commit positions of a region. Each of its dicts maps a value to a mask of partitions."""
 
     def __init__(self) -> None:
+        # The newest known tenure of each partition, proposed or chosen. Invariant: the masks are disjoint, and a
+        # partition only ever moves to a tenure with a higher start, or from a proposal to its chosen form.
         self.tenures: dict[Tenure, int] = {}
+        # The chosen seals. A seal never changes; its mask grows until `forget` drops it.
         self.seals: dict[Seal, int] = {}
+        # For each seal, facts about the replicas that decided its cut. `VoidWrites` judges from them whether one lost
+        # data.
         self.voters: set[Voters] = set()
+        # By the origin of a leader, its commit positions: a majority durably has its writes up to there.
+        # Invariant: the masks of one origin are disjoint, and a partition's position never decreases.
         self.commits: dict[int, dict[int, int]] = {}
+        # `tenures` and `seals` as of the last `take_changes`.
         self._reported: tuple[dict[Tenure, int], dict[Seal, int]] = {}, {}
 
     def accept(self, tenure: Tenure, partitions: int) -> int:
-        """Adopt a tenure where it is newer than the known one. Returns those partitions."""
+        """Adopt a tenure in those of `partitions` where it is newer than the known one, and return them."""
         return _raise_to(self.tenures, tenure, partitions)
 
     def propose(
@@ -53,14 +68,18 @@ class Ledger:
         partitions: int,
         waivers: Iterable[Seal] = (),
     ) -> None:
-        """Begin a tenure that seals `previous` at `cut`. It adopts the seals of `previous`, which may be chosen."""
+        """Begin a tenure at the timestamp `start`, which proposes to seal `previous` at `cut`.
+
+        It also proposes the seals that `previous` still carries, because a majority may have accepted them. `waivers`
+        are further seals to propose; see `Sealing._check_history`.
+        """
         seals: tuple[Seal, ...] = ()
         if previous is not None and previous.origin:
             seals = (*previous.seals, *waivers, Seal(previous.origin, previous.start, max(cut, previous.start), start))
         self.accept(Tenure(start, origin, node, False, seals), partitions)
 
     def choose(self, tenure: Tenure, partitions: int) -> None:
-        """A majority has accepted a proposed tenure, so its seals take effect."""
+        """Mark a proposed tenure as chosen in `partitions`, where a majority has accepted it. Its seals take effect."""
         self.accept(Tenure(tenure.start, tenure.origin, tenure.node, True, ()), partitions)
         for seal in tenure.seals:
             self.seals[seal] = self.seals.get(seal, 0) | partitions
@@ -74,9 +93,10 @@ class Ledger:
         return max((at for at, mask in self.commits.get(origin, {}).items() if mask & partitions), default=0)
 
     def merge(self, news: TenureNews, forgotten: int = 0) -> tuple[bool, bool]:
-        """Take another ledger, without seals that end before `forgotten`.
+        """Merge another node's tenures and seals, except the seals that end before the timestamp `forgotten`.
 
-        Returns whether anything has changed, and whether a proposal was accepted.
+        Returns whether anything has changed, and whether a proposal was accepted. An acceptance is a vote, which has to
+        be stored durably.
         """
         tenures = [(tenure, decode_mask(bitmap)) for tenure, bitmap in news.tenures]
         seals = [(seal, new) for seal, bitmap in news.seals if (new := decode_mask(bitmap) & ~self.seals.get(seal, 0))]
@@ -85,7 +105,7 @@ class Ledger:
             *_seal_skipped(tenures, seals, self.seals.items()),
         ]
         self.voters.update(news.voters)
-        # A voter has forgotten these tenures, so none of their writes is above suspicion.
+        # A voter has forgotten the skipped tenures, so any of their writes may have been acknowledged.
         self.voters.update(Voters(seal.origin, seal.end, seal.end, seal.start) for seal, _ in skipped)
         adopted = [tenure for tenure, mask in tenures if self.accept(tenure, mask)]
         changed = bool(adopted)
@@ -95,7 +115,7 @@ class Ledger:
         return changed, any(not tenure.chosen for tenure in adopted)
 
     def merge_commits(self, positions: Iterable[tuple[int, int, bytes]]) -> bool:
-        """Take the result of another ledger's `commit_news`. Returns whether any position has risen."""
+        """Merge the result of another ledger's `commit_news`. Returns whether any position has risen."""
         return sum(self.commit(origin, timestamp, decode_mask(bitmap)) for origin, timestamp, bitmap in positions) > 0
 
     def forget(self, before: int) -> None:
@@ -110,7 +130,10 @@ class Ledger:
         return self._message(self.tenures, self.seals, durable=durable)
 
     def take_changes(self, *, durable: bool) -> TenureNews:
-        """What is new since the last call, and all open proposals, since an earlier vote may not have been durable."""
+        """A message with the changes since the last call.
+
+        It repeats all open proposals, since an earlier vote for them may not have been durable.
+        """
         (tenures, seals), self._reported = self._reported, (dict(self.tenures), dict(self.seals))
         return self._message(
             {each: mask for each, mask in self.tenures.items() if not each.chosen or mask & ~tenures.get(each, 0)},
@@ -154,7 +177,7 @@ class Ledger:
         return [Writes(origin, after, ENDLESS, mask) for (origin, after), mask in found.items()]
 
     def void(self) -> list[Writes]:
-        """The writes that never take effect."""
+        """The writes beyond the cuts of the chosen seals, which never take effect."""
         return [Writes(seal.origin, seal.cut, seal.end, mask) for seal, mask in self.seals.items()]
 
     def void_beyond(self, known: Iterable[Writes]) -> list[Writes]:
@@ -167,7 +190,10 @@ class Ledger:
         return [Writes(*span, mask) for span, mask in masks.items() if mask]
 
     def committed_within(self, writes: Writes) -> list[tuple[Writes, int]]:
-        """Divide newly voided `writes` by the position up to which they were committed, as a rule `writes.after`."""
+        """Split newly voided `writes` by the position up to which they had been committed.
+
+        That position is normally `writes.after`, the cut. A higher one shows that the seal has voided committed writes.
+        """
         origin, positions = writes.origin, {writes.after: writes.partitions}
         cuts = [(seal.cut, mask) for seal, mask in self.seals.items() if seal.origin == origin]
         for at, mask in (*self.commits.get(origin, {}).items(), *cuts):
@@ -185,9 +211,10 @@ def write_ranges(writes: Iterable[Writes], bits: int) -> list[tuple[int, int, in
 def _seal_skipped(
     tenures: Iterable[tuple[Tenure, int]], sealed: Iterable[tuple[Seal, int]], seals: Iterable[tuple[Seal, int]]
 ) -> Iterator[tuple[Seal, int]]:
-    """Seals that void those of the chosen `tenures` and of the `sealed` ones that began inside one of `seals`.
+    """Seals that void every chosen tenure which one of `seals` has skipped: it began between that seal's start and end.
 
-    Chosen tenures form a chain, so a seal skips one only if a voter has forgotten it.
+    Chosen tenures form a chain, so a seal skips one only if a voter has lost data. `tenures` and `sealed` are the
+    tenures to check: the unsealed ones, and those that are known by their seals.
     """
     chosen = [(each.origin, each.start, mask) for each, mask in tenures if each.chosen and each.origin]
     chosen += [(each.origin, each.start, mask) for each, mask in sealed if each.cut > each.start]
@@ -204,9 +231,11 @@ def majority_position(positions: Iterable[int]) -> int:
 
 
 def cut_bounds(members: Iterable[str], leader: str, reported: Mapping[str, int]) -> tuple[int, int]:
-    """Bounds of the cut that seals the tenure of `leader`, from a majority's positions in its log.
+    """The bounds of the cut that seals the tenure of `leader`, from the positions in its log that a majority reported.
 
-    Returns the position up to which writes may be committed, and the one up to which a majority holds them.
+    Returns the position up to which writes may be committed, assuming that silent replicas are as far as the best
+    report, and the position up to which a majority is known to hold them. A silent `leader` counts as holding its own
+    writes.
     """
     names, best = list(members), max(reported.values())
     maybe_committed = majority_position(reported.get(name, best) for name in names)
@@ -215,7 +244,7 @@ def cut_bounds(members: Iterable[str], leader: str, reported: Mapping[str, int])
 
 
 def _raise_to(values: dict[_Value, int], value: _Value, partitions: int) -> int:
-    """Give `value` to those of `partitions` that have a lower one or none, and return them."""
+    """Assign `value` to those of `partitions` that have a lower one or none, and return them. Masks stay disjoint."""
     for other, mask in list(values.items()):
         if other >= value:
             partitions &= ~mask

@@ -1,7 +1,8 @@
-"""Ends the deadlock of a node whose unflushed log is damaged. Sans-I/O.
+"""The fail-stop rule for a node whose unflushed log is damaged.
 
-A flush gets past the damage, but waits for a commit. The commit may wait for a replica that needs the damaged log, or
-committed states, which come from a replay of that log. The node then stops, so that its region goes on without it.
+A flush would get past the damage, but waits for a commit. The commit may wait for a replica that needs the damaged log,
+or committed states, which come from a replay of that log. The node breaks this deadlock by stopping, so that its region
+continues without it.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ class LogDamage:
 
     def __init__(self, writes: OrderedWrites, membership: Membership) -> None:
         self._writes, self._membership = writes, membership
-        self._error: LogDamageError | None = None
-        self._stop_at = math.inf
+        self._error: LogDamageError | None = None  # the damage at the highest position, until a flush passes it
+        self._stop_at = math.inf  # infinite unless the node is deadlocked, and its region can do without it
 
     def note(self, error: LogCutError) -> None:
-        """Take the reason why the log cannot serve a peer."""
+        """Record the reason why the log cannot serve a peer."""
         if isinstance(error, LogDamageError) and (self._error is None or error.position > self._error.position):
             self._error = error
 

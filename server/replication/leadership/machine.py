@@ -1,6 +1,16 @@
-"""The lease state machine of one node: messages and timers in, frames and `LeadersChanged` out.
+"""The lease state machine of one node. It takes messages and timers, and emits frames and `LeadersChanged`.
 
-Thread safety: none; the replication machine drives it. Times are seconds of its monotonic clock.
+Every node is a grantor, and may also be a candidate or a leader. For a partition, the latter roles follow this path:
+
+    vacant -> standing      this node's turn has come (`Election.stand`), and it requests the lease
+           -> unconfirmed   a majority has granted (`Holder.evaluate`), and it seals the previous tenure
+           -> leading       the seal is chosen (`Takeover.confirm`), and commands run, at first with quorum reads
+           -> resigning     commands have stopped, and it waits for their acknowledgements
+           -> vacant        its next request releases the lease
+
+A tenure can also end in any state, when the lease lapses. `_step` is the main loop's body; start reading there.
+
+Thread safety: none; the replication machine drives it.
 """
 
 from __future__ import annotations
@@ -50,21 +60,24 @@ __all__ = ["Leases"]
 HURRIED: Final = 0.1  # between the first requests of an election or a takeover; later ones back off
 POLL: Final = 0.025  # while waiting for the clock to pass the floor, or for the last acknowledgements
 RECENT: Final = 2.5  # a leader that was heard so recently is taken to be alive
-# Between two evaluations, by the square of the number of peers and at most: each change makes every node send and
-# receive a message per peer. An overloaded node, whose timers are late, waits longer.
+# The least time between two steps is PACE times the square of the number of peers, up to PACE_MAX: each change makes
+# every node exchange a message with every peer. An overloaded node, whose timers are late, waits longer.
 PACE: Final = 0.0075
 PACE_MAX: Final = 0.25
-OWN_CONNECTION: Final = -1
+OWN_CONNECTION: Final = -1  # the connection number of this node's grants to itself
 
 
 class Leases:
-    """Grants leases to other nodes, and leads where this node is elected.
+    """Grants leases to other nodes, and leads the partitions in which this node is elected.
 
-    `alive(now, peer)`: whether a peer can take part in a quorum. `complete()`: whether this node can. `committed()`:
-    its applied vector as of the last commit. `awaits_sync(timestamp)`: whether replies wait for the fsync of writes up
-    to it; a handover would fail them. Subsystems add `conditions`, each of which returns False while this node should
-    not lead, and call `wake` when one changes. `stalled`: the partitions in which the region has long failed to commit,
-    although this node hears a majority of their replicas.
+    Args:
+        emit: Takes the effects: frames to send, log lines and `LeadersChanged`.
+        holder: This node's lease, which `tenures` reads too.
+        alive: Whether a peer can take part in a quorum at a given time.
+        complete: Whether this node can: it holds every write that it has ever acknowledged.
+        committed: Returns the store's applied vector as of its last fsync.
+        awaits_sync: Whether replies still wait for the fsync of writes up to a timestamp. A handover would fail them.
+        tenures: The ledger and its storage. Without it, this node neither grants nor leads.
     """
 
     def __init__(
@@ -82,61 +95,86 @@ class Leases:
         awaits_sync: Callable[[int], bool],
         tenures: Tenures | None = None,
     ) -> None:
+        # Subsystems add checks that return False while this node should not lead, and call `wake` when a result
+        # changes.
         self.conditions: list[Callable[[], bool]] = []
+        # The last `LeadersChanged` that was emitted: the state by which the request path runs and routes commands.
         self.shown = LeadersChanged()
+        # The partitions that have long failed to commit, although this node hears a majority of their replicas.
         self.stalled = 0
-        self._awaits_sync = awaits_sync
-        self._store, self._membership, self._settings = store, membership, settings
-        self._emit, self._is_alive, self._complete = emit, alive, complete
+        self.positions = Positions(store, membership.identity.region, committed)
+
+        self._store, self._membership, self._settings, self._tenures = store, membership, settings, tenures
+        self._emit, self._is_alive, self._complete, self._awaits_sync = emit, alive, complete, awaits_sync
         self._node = membership.identity.node
         self._duration, self._interval = settings.lease_duration, settings.lease_renewal
-        # An earlier process of this node may have led; its writes that survive are in this store.
-        self._grantor = Grantor(self._duration, floor=max(store.applied.values(), default=0))
-        self._holder = holder
-        self._takeover, self._leaders = Takeover(), KnownLeaders(self._duration)
-        self._election = Election(self._node, self._duration, rng, settings.busy_timeout)
-        self.positions = Positions(store, membership.identity.region, committed)
         self._counters: Counter[str] = Counter()
-        self._sets: ReplicaSets | None = None
-        self._coordinated = 0
-        self._filled: tuple[frozenset[int], int] = frozenset(), 0
-        self._probation_until = self._due_at = math.inf
-        self._forgotten = 0
-        # When a region grows from one node, writes without a leader may be under way until then.
+
+        # The ring.
+        self._sets: ReplicaSets | None = None  # None while the region does not use leases
+        self._coordinated = 0  # the partitions whose read set has this node
+        self._filled: tuple[frozenset[int], int] = (
+            frozenset(),
+            0,
+        )  # a cache: `membership.filled`, and the same as a mask
+        self._alive_nodes: set[str] = set()  # `_alive` as of the last step
+        # When a region grows from one node, leaderless writes may be under way until this time.
         self._leaderless_until = -math.inf if membership.leased else math.inf
+
+        # As a grantor. An earlier process of this node may have led; its surviving writes are in this store.
+        self._grantor = Grantor(self._duration, floor=max(store.applied.values(), default=0))
+        self._probation_until = math.inf  # its grants are on probation until one duration after `start`
+        self._forgotten = 0  # see `Vote.forgotten`
+        self._leaders = KnownLeaders(self._duration)
+        self._commits = CommitWatch(settings.request_timeout)
+
+        # As a candidate or leader.
+        self._holder = holder
+        self._election = Election(self._node, self._duration, rng, settings.busy_timeout)
+        self._takeover = Takeover()
+        self._round = 0  # the number of the last request
+        self._requested_at = -math.inf  # when it was sent
+        self._requested = 0, 0  # the partitions that it wanted, and those with a valid lease then
+        self._changed_at = -math.inf  # when this node last requested further partitions, or began a tenure
+        self._grant_reports: dict[
+            str, Report
+        ] = {}  # by node: the positions in its last grant; see `Holder.was_decided_by`
+        self._tails: list[Tail] = []  # the sealed writes that this node lacks, and a majority may lack
+        # This node has restarted while its old lease may last. It is unwilling until its probation ends.
         self._yielding = False
-        self._commits, self._hold_down = CommitWatch(settings.request_timeout), HoldDown()
-        self._stepped_down = False  # it has failed to commit, and avoids leading
-        self._paced_until = -math.inf
-        # The last request: its number, when it was sent, and the partitions that it wanted and led.
-        self._round = 0
-        self._sent_at = self._changed_at = -math.inf
-        self._sent = 0, 0
-        self._living: set[str] = set()
-        # By node and kind of message: the content of the last one, and when it came.
-        self._heard: dict[tuple[str, type], tuple[tuple[object, ...], float]] = {}
-        # A handover under way: its partitions, when it began, and this node's last write before it.
-        self._resigning = 0
-        self._resigning_since = self._resign_at = 0.0
-        self._last_write: int | None = None
-        self._tenures = tenures
-        self._tails: list[Tail] = []
-        self._voted_with: dict[str, Report] = {}  # by node: the positions in its last grant
+        # It has failed to commit as a leader. It is unwilling until the hold-down ends.
+        self._stepped_down = False
+        self._hold_down = HoldDown()
+
+        # The handover.
+        self._resigning = 0  # the partitions being handed over; a subset of `Holder.tenure` after each step
+        self._resigning_since = 0.0
+        self._resign_at = 0.0  # when `_finish_handover` checks next
+        self._last_write: int | None = (
+            None  # the timestamp that replicas have to acknowledge; None before the first check
+        )
+
+        # Scheduling.
+        self._due_at = math.inf  # when the next step runs
+        self._paced_until = -math.inf  # a message causes no step before this time
+        # By node and message type: the content of the last message, and when it came. A repetition needs no immediate
+        # step.
+        self._last_heard: dict[tuple[str, type], tuple[tuple[object, ...], float]] = {}
 
     # -- events ------------------------------------------------------------------------------------
 
     def start(self, now: float) -> None:
-        """Begin. An earlier process of this node may have made promises, which expire within one duration."""
+        """Start the machine, on probation: an earlier process may have made promises, which last up to one duration."""
         self._probation_until = now + self._duration
         self._forgotten = self._highest_ceiling()
         self.wake(now)
 
     def wake(self, now: float) -> None:
-        """The ring, a link or this node's health has changed."""
+        """Re-evaluate, because the ring, a link or one of the `conditions` has changed."""
         self._step_soon(now)
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Run the timers that are due."""
         if self._tenures is not None and self._tenures.gate.due_at <= now:
             self._tenures.gate.release(now)
         if self._resigning and self._resign_at <= now:
@@ -151,7 +189,7 @@ class Leases:
         return None if at == math.inf else at
 
     def handle(self, now: float, link: Link, message: Message) -> bool:
-        """Take a lease message; returns False for any other."""
+        """Handle a `LeaseRequest` or a `LeaseGrant`. Returns False for any other message."""
         if isinstance(message, (RingNews, RingVote)):
             # One read can bring several rings, and a node that skips one has to give up its leases.
             self._follow(now)
@@ -179,18 +217,21 @@ class Leases:
             self._leaders.relay(now, hello.node, decode_mask(message.relays))
             content = (message.granted, message.fresh, message.relays, message.probation, message.epoch)
         self._election.heard(now, hello.node, decode_mask(message.able) if message.willing else 0)
-        at, content = (hello.node, type(message)), (*content, message.able, message.willing, link.session.connection)
-        before, heard_at = self._heard.get(at, ((), now))
-        self._heard[at] = content, now
+        sender = hello.node, type(message)
+        content = (*content, message.able, message.willing, link.session.connection)
+        before, heard_at = self._last_heard.get(sender, ((), now))
+        self._last_heard[sender] = content, now
+        is_news = content != before or now - heard_at > RECENT * self._interval
         # A plain renewal is evaluated with the next timer: in a large region each node gets dozens a second.
-        if standing or content != before or now - heard_at > RECENT * self._interval or (
-            isinstance(message, LeaseGrant) and self._awaits_grants(now)
-        ):  # fmt: skip
+        if standing or is_news or (isinstance(message, LeaseGrant) and self._awaits_grants(now)):
             self._step_soon(now)
         return True
 
     def peer_busy(self, now: float, node: str, origin: int) -> None:
-        """A node of the region is alive, but its event loop is stalled: it neither renews nor grants leases."""
+        """Handle the busy signal of a node whose event loop is stalled, so that it neither renews nor grants leases.
+
+        If that node leads, this one keeps its promise to it, so that a long command causes no election.
+        """
         self._notice_pause(now)
         self._election.excuse_lapse(now)
         if leads := self._leaders.renew(now, node):
@@ -198,12 +239,14 @@ class Leases:
         self._commits.busy(now, leads=leads)
 
     def _step_soon(self, now: float) -> None:
+        """Run `_step` now, or as soon as the pacing allows."""
         if now >= self._paced_until or self._sets is None or self._sets.ring is not self._membership.ring:
             self._step(now)
         else:
             self._due_at = min(self._due_at, self._paced_until)
 
     def _awaits_grants(self, now: float) -> bool:
+        """Whether a grant can change this node's state, and so has to be evaluated at once."""
         holder, takeover = self._holder, self._takeover
         if takeover.unconfirmed or holder.tenure != holder.valid:
             return True
@@ -213,7 +256,7 @@ class Leases:
     # -- for the request path ----------------------------------------------------------------------
 
     def readers(self, now: float, replicas: Collection[str] | None, answers: int) -> Collection[str] | None:
-        """Those of `replicas` (None: all) that a quorum read with so many `answers` may ask."""
+        """Those of `replicas` (None: all) that a quorum read may ask if it needs `answers` answers; see tails.py."""
         return readers(self._tails, replicas, self._alive(now) - {self._node}, answers) if self._tails else replicas
 
     def is_replicated(self, context: Mapping[int, int]) -> bool:
@@ -234,13 +277,13 @@ class Leases:
         return self._tenures is not None and not alone and self.positions.note_joined(context)
 
     def known(self) -> dict[int, int]:
-        """A bound on all that this node holds for a quorum."""
+        """An upper bound on the writes that this node may have acknowledged for a quorum."""
         return self.positions.known() if self._tenures is not None else {}
 
     def durably_known(self) -> dict[int, int]:
-        """`known`, for a node that fills from this one and passes it to `note_joined`. Raises StorageError.
+        """`known`, after an fsync. For a node that bootstraps from this one and passes it to `note_joined`.
 
-        As a leader, that node would wait for ever for a position that a power cut has taken back.
+        As a leader, that node would wait forever for a position that a power cut had taken back. Raises StorageError.
         """
         known = self.known()
         if known and self._membership.database is not None:
@@ -262,6 +305,7 @@ class Leases:
     # -- as a grantor ------------------------------------------------------------------------------
 
     def _grant(self, now: float, node: str, origin: int, request: LeaseRequest, *, refuses: bool = False) -> LeaseGrant:
+        """Answer the lease request of `node`, which may be this one. With `refuses`, grant nothing."""
         assert self._sets is not None
         wanted = decode_mask(request.wanted) & self._sets.all
         # A ceiling far in the future would keep every successor waiting.
@@ -269,21 +313,30 @@ class Leases:
             granted = fresh = 0
         else:
             granted, fresh = self._grantor.request(now, origin, wanted, request.ceiling, request.issued)
-        leaders, alive = self._leaders.direct(now, RECENT * self._interval), self._living
+        leaders, alive = self._leaders.direct(now, RECENT * self._interval), self._alive_nodes
         relays = sum([partitions for leader, partitions in leaders.items() if leader != node and leader in alive])
         settled = request.positions and now >= self._leaderless_until
         return LeaseGrant(
-            request.round, self._sets.ring.epoch, encode_mask(granted), encode_mask(fresh), now < self._probation_until,
-            self._grantor.floor, self._forgotten, encode_mask(self._able()), self._willing(), encode_mask(relays),
-            self.positions.committed() if request.positions else None,
-            self.positions.known() if settled else None,
-            self.positions.prefixes() if request.positions else None,
-        )  # fmt: skip
+            round=request.round,
+            epoch=self._sets.ring.epoch,
+            granted=encode_mask(granted),
+            fresh=encode_mask(fresh),
+            probation=now < self._probation_until,
+            floor=self._grantor.floor,
+            forgotten=self._forgotten,
+            able=encode_mask(self._able()),
+            willing=self._willing(),
+            relays=encode_mask(relays),
+            committed=self.positions.committed() if request.positions else None,
+            known=self.positions.known() if settled else None,
+            prefixes=self.positions.prefixes() if request.positions else None,
+        )
 
     def _deposes(self, now: float, origin: int) -> bool:
-        """Whether to let the lease of a leader expire, which has failed to commit and should have stepped down.
+        """Whether to refuse the leader `origin` its grants, because it fails to commit and has not stepped down.
 
-        Release 0.5 does not do that. The refusal is brief, since no other node may be able to take over.
+        A leader of release 0.5 never steps down for that reason. This node refuses only if it could succeed the leader,
+        and only briefly, since it may be that no node can take over.
         """
         overdue = self._commits.unexcused(now, DEPOSE[0]) & ~self._commits.unexcused(now, DEPOSE[1])
         if not overdue or self._tenures is None or not self._willing():
@@ -293,13 +346,15 @@ class Leases:
         return self._store.applied.get(origin, 0) >= ledger.commit_position(origin, overdue) > 0
 
     def _highest_ceiling(self) -> int:
-        """The highest ceiling that this node accepts now."""
+        """The highest ceiling that this node accepts now: its wall clock, plus the allowed drift and one duration."""
         return (self._store.now_ms() + self._settings.max_clock_drift_ms + int(self._duration * 1000)) << 16
 
     # -- as a candidate or leader ------------------------------------------------------------------
 
     def _count(self, now: float, node: str, connection: int, grant: LeaseGrant) -> None:
+        """Pass a grant to the holder, the election and the takeover."""
         assert self._sets is not None
+        # Under a newer ring, this node's replica sets may no longer be the ones that have to grant.
         if grant.epoch > self._sets.ring.epoch or node not in self._sets.ring.data_nodes():
             return
         granted = decode_mask(grant.granted)
@@ -310,48 +365,52 @@ class Leases:
         # A restarted leader cannot tell when its old lease expires. The other replicas can, so they stand first.
         if refused and now < self._probation_until and not (grant.probation or self._holder.tenure):
             self._yielding |= bool(refused & self._led_last(any_process=True))
-        self._voted_with.pop(node, None)
+        self._grant_reports.pop(node, None)
         if grant.committed is not None:
             prefixes = grant.prefixes or []
+            # `forgotten` is the grantor's clock at its start, plus the allowed drift and one duration.
             started = max(grant.forgotten - (int(self._duration * 1000) << 16), 0)
             report = Report(decode_mask(grant.able), grant.known, grant.committed, prefixes, started)
             if self._holder.requested(grant.round):
-                self._voted_with[node] = replace(report)
+                self._grant_reports[node] = replace(report)
             self._takeover.count(node, grant.round, report)
 
     def _step(self, now: float) -> None:
+        """Evaluate the votes, stand for vacant partitions, send a request if one is due, and publish the result."""
         self._follow(now)
         if self._tenures is not None:
             self._tenures.step(now)
         sets = self._sets
         if sets is None:
             self._due_at, self.stalled = math.inf, 0
-            self._show(LeadersChanged())
+            self._publish(LeadersChanged())
             return
-        pace = min(PACE * len(self._living) ** 2, PACE_MAX) * self._interval
+        pace = min(PACE * len(self._alive_nodes) ** 2, PACE_MAX) * self._interval
         self._paced_until = now + min(max(pace, now - self._due_at), self._interval)
         self._notice_pause(now)
         self._yielding &= now < self._probation_until and not self._holder.tenure
-        self._living = alive = self._alive(now)
+        self._alive_nodes = alive = self._alive(now)
         self._election.note_leaders(sets, {**self._leaders.direct(now), self._node: self._holder.tenure})
-        renewed = self._advance(now, sets, alive)
+        begun = self._advance(now, sets, alive)
+
         holder, leaders = self._holder, self._leaders.direct(now)
         direct, relayed = self._routes(now, sets, alive, leaders)
         self._watch_commits(now, sets, alive, leaders, sum(relayed.values()))
         led = sum(leaders.values())
-        taken = holder.tenure | self._grantor.promised(now, besides=self._store.origin)
-        taken |= led | sum(relayed.values())
+        taken = holder.tenure | self._grantor.promised(now, besides=self._store.origin) | led | sum(relayed.values())
         self._election.stand(now, sets, self._able() & ~taken, alive, willing=self._willing())
-        unrouted = led & ~sum(direct.values())
+
         wanted = holder.tenure | self._election.standing
+        # A node that cannot reach a leader sends requests too, even empty ones: the grants name the relays.
+        unrouted = led & ~sum(direct.values())
         needed = bool(wanted or relayed or unrouted)
-        if (wanted, holder.valid) != self._sent or renewed or (needed and self._renews(now)):
-            settled = (wanted, wanted) == self._sent and holder.valid == wanted and not self._takeover.behind
+        if (wanted, holder.valid) != self._requested or begun or (needed and self._renews(now)):
+            is_renewal = (wanted, wanted) == self._requested and holder.valid == wanted and not self._takeover.behind
             unbroken = self._request(now, wanted)
-            # This node's own renewal moves nothing on where it needs others for a majority.
-            if renewed or not (settled and unbroken and sets.all_replicated):
-                renewed |= self._advance(now, sets, alive)
-        self._show_leaders(renewed, direct, relayed)
+            # Count this node's own grant, unless it is a plain renewal that cannot be a majority by itself.
+            if begun or not (is_renewal and unbroken and sets.all_replicated):
+                begun |= self._advance(now, sets, alive)
+        self._publish_leaders(begun, direct, relayed)
         self._schedule(now, requests=needed)
 
     def _watch_commits(
@@ -361,7 +420,7 @@ class Leases:
         assert self._tenures is not None
         commits, origin = self._commits, self._store.origin
         commits.heard(self._node, origin, self._store.last_timestamp)
-        # A leader that is reached through another node tells this one nothing.
+        # This node gets no commit positions from a leader that it reaches only through a relay.
         watched = self._election.quorate(sets, sets.all & ~relayed, alive)
         commits.update(now, watched, {**leaders, self._node: self._holder.valid}, self._tenures.ledger.commits)
         self.stalled = commits.stalled(now, UNHEALTHY)
@@ -378,26 +437,32 @@ class Leases:
         self._stepped_down = self._hold_down.holds(now)
 
     def _advance(self, now: float, sets: ReplicaSets, alive: set[str]) -> int:
-        """Move tenures on. Returns the partitions whose tenure has just begun."""
+        """Advance this node's tenures: begin new ones, give up lost ones, seal, and catch up.
+
+        Returns the partitions in which a tenure has just begun.
+        """
         holder, takeover = self._holder, self._takeover
         if begun := holder.evaluate(now):
             takeover.begin(begun, self._round + 1)
-            for node, report in self._voted_with.items() if takeover.behind == begun else ():
-                if holder.was_decided_by(now, node, begun):
-                    takeover.count(node, self._round + 1, report)
+            if takeover.behind == begun:
+                # The positions in a decisive grant are as good as an answer to the next round.
+                for node, report in self._grant_reports.items():
+                    if holder.was_decided_by(now, node, begun):
+                        takeover.count(node, self._round + 1, report)
             if begun & self._led_last():
-                # Grantors raise their floors only for another holder, and the seal cuts off what is above the floor.
+                # This node succeeds itself, so no grantor has raised its floor. The seal would void its last writes.
                 holder.floor = max(holder.floor, self._store.last_timestamp)
             self._resigning &= ~begun
             self._changed_at = now
             self._election.won(now)
             self._counters["elections_won"] += 1
             self._log(logging.INFO, "leading", f"elected leader of {plural(begun.bit_count(), 'partition')}")
+
         lapsed = holder.tenure & ~holder.valid
         rivals = sum(self._leaders.direct(now, RECENT * self._interval).values()) if lapsed else 0
         tenures = self._tenures
         assert tenures is not None
-        tenures.sealing.keep(holder.tenure & ~begun)
+        tenures.sealing.keep(holder.tenure & ~begun)  # a new tenure needs a new seal
         superseded = tenures.sealing.superseded()
         if lost := (lapsed & rivals) | superseded | self._election.abandoned(now, sets, lapsed, alive):
             self._counters["leases_lost"] += 1
@@ -408,24 +473,26 @@ class Leases:
         self._begin_handover(now, sets, alive)
         takeover.keep(holder.tenure)
         tenures.sealing.keep(holder.tenure)
+
+        # A tenure starts above all timestamps of its predecessors, so wait until the clock has passed the floor.
         if takeover.unconfirmed and self._timestamp() > holder.floor:
             takeover.confirm(sets, self._seal(now, sets, tenures))
         self._tails = []
-        for partitions, reports in takeover.reports_by_election() if takeover.behind else ():
-            self._tails += tenures.tails(sets, reports, partitions)
         if takeover.behind:
+            for partitions, reports in takeover.reports_by_election():
+                self._tails += tenures.tails(sets, reports, partitions)
             lacking = reduce(or_, (tail.partitions for tail in self._tails), 0)
             takeover.catch_up(sets, self._store.applied, lambda: self._of_others(self.positions.known()), lacking)
         return begun
 
     def _led_last(self, *, any_process: bool = False) -> int:
-        """The partitions whose newest tenure is this process's own, or that of any process of this store."""
+        """The partitions whose newest tenure has this node's origin; with `any_process`, any origin of its store."""
         ledger = self._tenures.ledger.tenures if self._tenures is not None else {}
-        shift = 16 if any_process else 0
+        shift = 16 if any_process else 0  # the low 16 bits of an origin are the incarnation
         return sum(mask for tenure, mask in ledger.items() if tenure.origin >> shift == self._store.origin >> shift)
 
     def _seal(self, now: float, sets: ReplicaSets, tenures: Tenures) -> int:
-        """Go on sealing the previous tenures. Returns the partitions in which that is done."""
+        """Continue sealing the previous tenures. Returns the partitions in which that is done."""
         sealing, holder, start = tenures.sealing, self._holder, self._timestamp()
         leased, late = self._leased(now), now >= self._changed_at + self._interval
         if start < holder.ceiling:
@@ -453,17 +520,18 @@ class Leases:
             self._resign_at = now + POLL * self._interval
 
     def _finish_handover(self, now: float) -> None:
-        """Release the lease once the last write is acknowledged.
+        """Release the lease on the resigning partitions once the last write is acknowledged, or after one duration.
 
-        Only from a timer: an acknowledgement in the same read as a lease message has not reached the shell yet, which
-        would fail the replies that it holds.
+        For one renewal interval it waits for all live replicas, so that any successor is up to date; then a majority
+        suffices. It runs only from a timer: an acknowledgement that was read together with a lease message has not
+        reached the request path yet, whose held replies the release would fail.
         """
         sets, alive = self._sets, self._alive(now)
         self._resign_at = now + POLL * self._interval
         if sets is None:
             self._resigning = 0
             return
-        # Not earlier: commands run until the shell has been told.
+        # Read it only now: commands kept running until the request path got the `LeadersChanged`.
         if self._last_write is None:
             self._last_write = self._store.last_timestamp
         members, origin, waited = self._membership.members(), self._store.origin, now - self._resigning_since
@@ -481,20 +549,29 @@ class Leases:
             self._resigning = 0
 
     def _request(self, now: float, wanted: int) -> bool:
-        """Ask every voter for `wanted`. Returns whether this node's own promise of it goes on without a break."""
+        """Request the lease on `wanted` from every node of the region, which releases all other partitions.
+
+        Returns whether this node's own promise of `wanted` continues without a break.
+        """
         self._round += 1
         ceiling = self._holder.begin_round(now, self._round, wanted, self._timestamp())
-        if wanted & ~self._sent[0]:
+        if wanted & ~self._requested[0]:
             self._changed_at = now
-        self._sent_at, self._sent = now, (wanted, self._holder.valid)
+        self._requested_at, self._requested = now, (wanted, self._holder.valid)
         assert self._sets is not None
-        # Otherwise the other candidates would wait for the turn of a node that they hear, but that cannot hear them.
+        # Claim only what it could win, or other candidates would wait for a node that can send but not receive.
         able = self._able()
-        able = (able & wanted) | self._election.quorate(self._sets, able & ~wanted, self._living)
+        able = (able & wanted) | self._election.quorate(self._sets, able & ~wanted, self._alive_nodes)
         request = LeaseRequest(
-            self._round, encode_mask(wanted), encode_mask(self._holder.valid), ceiling, self._store.last_timestamp,
-            encode_mask(able), self._willing(), bool(self._takeover.behind or self._election.standing),
-        )  # fmt: skip
+            round=self._round,
+            wanted=encode_mask(wanted),
+            leading=encode_mask(self._holder.valid),
+            ceiling=ceiling,
+            issued=self._store.last_timestamp,
+            able=encode_mask(able),
+            willing=self._willing(),
+            positions=bool(self._takeover.behind or self._election.standing),
+        )
         voters = self._sets.ring.data_nodes()
         for peer in self._membership.peers:
             # One connection per voter keeps requests in order. Data nodes do not dial the other nodes.
@@ -506,15 +583,19 @@ class Leases:
         return grant.granted == request.wanted and not (grant.fresh or grant.probation)
 
     def _renews(self, now: float) -> bool:
-        """From half of the interval on, so that requests fall in step with heartbeats and share their wake-ups."""
-        return now >= (self._sent_at + self._request_at()) / 2
+        """Whether to renew now. Allowed after half of the interval, to share wake-ups with heartbeats."""
+        return now >= (self._requested_at + self._request_at()) / 2
 
     def _request_at(self) -> float:
+        """When the next request is due. During an election or a takeover, the gaps start short and double."""
         if not (self._election.standing or self._takeover.behind):
-            return self._sent_at + self._interval
-        return self._sent_at + min(self._interval, max(HURRIED * self._interval, self._sent_at - self._changed_at))
+            return self._requested_at + self._interval
+        return self._requested_at + min(
+            self._interval, max(HURRIED * self._interval, self._requested_at - self._changed_at)
+        )
 
     def _schedule(self, now: float, *, requests: bool) -> None:
+        """Set the timer of the next `_step`. `requests`: this node has to keep sending requests."""
         times = [
             self._request_at() if requests else None,
             self._holder.next_time(now),
@@ -526,47 +607,56 @@ class Leases:
         ]
         if self._takeover.unconfirmed & self._holder.valid:
             times.append(now + POLL * self._interval)
-        if (self._holder.tenure | self._election.standing, self._holder.valid) != self._sent:
+        if (self._holder.tenure | self._election.standing, self._holder.valid) != self._requested:
             times.append(now)
         self._due_at = max(self._paced_until, min([at for at in times if at is not None]))
         if self._resigning:
             self._due_at = min(self._due_at, max(now, self._resign_at))
 
     def _notice_pause(self, now: float) -> None:
+        """Discount a pause of this process, which shows as a late timer, from the timeouts that blame other nodes."""
         if (late := now - self._due_at) > self._interval:
             self._leaders.excuse(late)
             self._election.excuse_lapse(now)
             self._commits.pause(late)
             self._due_at = now
 
-    # -- what the shell is told --------------------------------------------------------------------
+    # -- publishing the leaders --------------------------------------------------------------------
 
     def _routes(
         self, now: float, sets: ReplicaSets, alive: set[str], leaders: dict[str, int]
     ) -> tuple[dict[str, int], dict[str, int]]:
-        """The partitions of each leader that this node can reach, and the others by a node that can reach theirs."""
+        """Where to forward commands: the partitions by reachable leader, and the remaining ones by relaying node."""
         others = sets.all & ~self._holder.valid
         direct = {node: mask & others for node, mask in leaders.items() if node in alive and mask & others}
         if not (unrouted := others & ~sum(direct.values())):
             return direct, {}
-        # This node would have heard a leader that it can reach: what a relay says of that one is out of date.
+        # Where this node reaches every replica, it would have heard the leader itself, so a relay's claim is stale.
         unrouted &= ~unanimous(sets.reads, dict.fromkeys((self._node, *alive), sets.all), unrouted)
         return direct, self._leaders.relayed(now, alive, unrouted)
 
-    def _show_leaders(self, begun: int, direct: dict[str, int], relayed: dict[str, int]) -> None:
+    def _publish_leaders(self, begun: int, direct: dict[str, int], relayed: dict[str, int]) -> None:
+        """Emit `LeadersChanged` if anything has changed. `begun`: the partitions in which a tenure has just begun."""
         holder, takeover = self._holder, self._takeover
         leading = holder.valid & ~takeover.unconfirmed & ~self._resigning
         shown = LeadersChanged(
-            True, holder.tenure, holder.valid, leading, takeover.behind & leading, holder.until, holder.ceiling,
-            tuple(sorted(direct.items())), tuple(sorted(relayed.items())),
-            self._tenures.newest if self._tenures is not None else (),
-        )  # fmt: skip
+            leased=True,
+            tenure=holder.tenure,
+            valid=holder.valid,
+            leading=leading,
+            catching_up=takeover.behind & leading,
+            until=holder.until,
+            ceiling=holder.ceiling,
+            leaders=tuple(sorted(direct.items())),
+            relays=tuple(sorted(relayed.items())),
+            tenures=self._tenures.newest if self._tenures is not None else (),
+        )
         if broken := begun & self.shown.tenure:
-            # The shell must see the old tenure end.
-            self._show(self.shown.without(broken))
-        self._show(shown)
+            # The request path must see the old tenure end, so that it fails the replies that it holds for it.
+            self._publish(self.shown.without(broken))
+        self._publish(shown)
 
-    def _show(self, shown: LeadersChanged) -> None:
+    def _publish(self, shown: LeadersChanged) -> None:
         if shown != self.shown:
             self.shown = shown
             self._emit(shown)
@@ -574,6 +664,7 @@ class Leases:
     # -- helpers -----------------------------------------------------------------------------------
 
     def _follow(self, now: float) -> None:
+        """Adopt the current ring. Without a ring that uses leases, this node leads nothing."""
         ring = self._membership.ring
         if ring is None or self._tenures is None or not self._membership.leased:
             self._sets = None
@@ -585,7 +676,7 @@ class Leases:
             self._holder.follow(now, self._sets)
 
     def _able(self) -> int:
-        """The partitions that this node coordinates, and of which it has every write that it acknowledged."""
+        """The partitions that this node can lead: it is a replica, and has every write that it acknowledged."""
         membership = self._membership
         if not membership.sharded:
             return self._coordinated if self._complete() else 0
@@ -594,11 +685,13 @@ class Leases:
         return self._coordinated & self._filled[1]
 
     def _willing(self) -> bool:
+        """Whether this node wants to lead. An unwilling node stands last, and hands over if another is willing."""
         lagging = self._tenures is not None and self._tenures.lagging
         declines = lagging or self._yielding or self._stepped_down
         return self._complete() and all(each() for each in self.conditions) and not declines
 
     def _alive(self, now: float) -> set[str]:
+        """The other nodes of the region that can take part in a quorum."""
         return {peer.node or "" for peer in self._membership.members() if self._is_alive(now, peer)}
 
     def _of_others(self, vector: Mapping[int, int]) -> dict[int, int]:

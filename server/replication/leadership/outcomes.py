@@ -1,4 +1,9 @@
-"""What became of forwarded commands whose leader has failed, by the ledger and the replicas' recorded replies."""
+"""Outcome recovery for forwarded commands whose leader failed before it replied.
+
+A leader's replies replicate with its writes (`ReplyLog`). Once its tenure is sealed, the forwarding node collects them
+from the replicas, and compares their timestamps with the cut: a command is committed and gets its recorded reply, or is
+void and can run again, or its outcome stays unknown.
+"""
 
 from __future__ import annotations
 
@@ -15,31 +20,30 @@ _READ_LOST: Final = b"-READTIMEOUT the reply was lost with the leader: try again
 
 
 class Doubt(NamedTuple):
-    """A request that went to the leader `origin`, for its tenures up to the one that starts at `tenure`.
+    """A forwarded batch whose outcome is unknown."""
 
-    It cannot have run before the timestamp `since`. `commands`: (index, partition mask, whether it writes).
-    """
-
-    request: int
-    origin: int
-    tenure: int
-    since: int
-    commands: Collection[tuple[int, int, bool]]
+    request: int  # the batch's id
+    origin: int  # of the leader
+    tenure: int  # the start of the leader's newest tenure that may have run it; any later one refuses it
+    since: int  # a timestamp before which it cannot have run
+    commands: Collection[tuple[int, int, bool]]  # (index in the batch, partitions, whether it writes)
 
 
 class Recorded(NamedTuple):
-    """A node's records, as (request, index, timestamp, reply). They cover the leader's writes in (lost, upto]."""
+    """The replies that one node has recorded from a leader."""
 
+    # The records are complete for the leader's timestamps in (lost, upto]: a write without a record there did not
+    # happen.
     lost: int
     upto: int
-    records: list[tuple[int, int, int, bytes]]
+    records: list[tuple[int, int, int, bytes]]  # (request, index, timestamp, reply)
 
 
 class Verdict(NamedTuple):
-    """The replies of the committed commands, by index. `complete`: the other commands have no effect, now or later."""
+    """The outcome of a `Doubt`."""
 
-    replies: dict[int, bytes]
-    complete: bool
+    replies: dict[int, bytes]  # of the committed commands, by index
+    complete: bool  # the other commands have no effect, now or later, so they can run again
 
 
 def is_sealed(ledger: Ledger, doubt: Doubt) -> bool:
@@ -56,6 +60,7 @@ def judge(ledger: Ledger, doubt: Doubt, answers: Collection[Recorded]) -> Verdic
         for request, index, timestamp, reply in answer.records
         if request == doubt.request
     }
+    # A command without a record may still be committed in the `uncertain` partitions, where the records have gaps.
     covered = max((answer.upto for answer in answers if answer.lost <= doubt.since), default=0)
     uncertain = _unsealed(ledger, doubt)
     for seal, mask in ledger.seals.items():
@@ -63,14 +68,15 @@ def judge(ledger: Ledger, doubt: Doubt, answers: Collection[Recorded]) -> Verdic
             uncertain |= mask if seal.cut > max(covered, doubt.since, seal.start) else 0
     uncommitted, void = ledger.uncommitted(), ledger.void()
     replies: dict[int, bytes] = {}
-    complete, later_kept = True, 0
+    complete = True
+    later_kept = 0  # the partitions in which a later command of the batch is committed
     for index, partitions, writes in sorted(doubt.commands, reverse=True):
         if index not in records:
             # A write that was refused must not run behind later ones.
             complete &= not (writes and (uncertain | later_kept) & partitions)
             continue
         timestamp, reply = records[index]
-        kept, cuts = partitions, set()
+        kept, cuts = partitions, set()  # the partitions in which it is not void, and the cuts that void it elsewhere
         for each in sorted(_covering(void, doubt.origin, timestamp, partitions)):
             if kept & each.partitions:
                 kept &= ~each.partitions
@@ -102,6 +108,7 @@ def messages_of(doubt: Doubt, verdict: Verdict, answers: Collection[Recorded]) -
 
 
 def _unsealed(ledger: Ledger, doubt: Doubt) -> int:
+    """The partitions in which a tenure that may have run the commands is not sealed."""
     found = 0
     for origin, start, mask in ledger.unsealed():
         found |= mask if origin == doubt.origin and start <= doubt.tenure else 0
@@ -110,6 +117,7 @@ def _unsealed(ledger: Ledger, doubt: Doubt) -> int:
 
 
 def _covering(writes: Iterable[Writes], origin: int, timestamp: int, partitions: int) -> list[Writes]:
+    """The ranges among `writes` that include the write of `origin` at `timestamp` in any of `partitions`."""
     return [
         each
         for each in writes

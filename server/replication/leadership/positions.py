@@ -1,4 +1,8 @@
-"""The positions that a replica reports to a new leader."""
+"""The log positions that a replica reports to a new leader; `takeover.Report` describes their use.
+
+A replica can hold writes ahead of its log, because key states also arrive in quorum writes and bootstraps. These
+positions are stored, since the applied vector does not show them.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +25,19 @@ def as_prefixes(vector: Mapping[int, int]) -> LogPrefixes:
 
 
 class Positions:
-    """Positions of `store`, a replica in `region`. `committed` gives its applied vector as of the last commit."""
+    """The positions of `store`, a replica in `region`. `committed` returns its applied vector as of its last fsync."""
 
     def __init__(self, store: ReplicatedStore, region: str, committed: Callable[[], Mapping[int, int]]) -> None:
         self._store = store
         self._region = region
         self._committed = committed
-        self._regions: dict[int, str] = {}
-        # The newest updates that were stored for a quorum as key states, ahead of their logs.
+        self._regions: dict[int, str] = {}  # a cache of each origin's region
+        # `_joined`: by origin, the newest write that was stored for a quorum in a key state, ahead of its log.
         self._name = b"joined/%012x" % store.store_id
         saved = store.system_get(self._name)
         self._joined = msgspec.msgpack.decode(saved, type=dict[int, int]) if saved is not None else {}
-        # A single key's state says nothing about other keys, so only a fill extends a log prefix.
+        # `_filled`: the log prefixes that bootstraps have brought. A single key's state never extends a prefix, since
+        # it says nothing about other keys.
         self._filled_name = b"log-prefixes/%012x" % store.store_id
         saved = store.system_get(self._filled_name)
         self._filled = msgspec.msgpack.decode(saved, type=LogPrefixes) if saved else as_prefixes(self._joined)
@@ -62,13 +67,13 @@ class Positions:
             self._filled = filled
 
     def prefixes(self) -> LogPrefixes:
-        """How far this replica has every write of each origin, from its log or from fills."""
+        """How far this replica has every write of each origin, from its log or from bootstraps."""
         applied = self._store.applied
         ahead = [(origin, at, bitmap) for origin, at, bitmap in self._filled if at > applied.get(origin, 0)]
         return as_prefixes(self.of_region(applied)) + ahead
 
     def known(self) -> dict[int, int]:
-        """A bound on everything that this replica may have acknowledged for a quorum of its region."""
+        """An upper bound on the writes that this replica may have acknowledged for a quorum of its region."""
         return merge(self.of_region(self._store.applied), self._joined)
 
     def committed(self) -> dict[int, int]:

@@ -1,7 +1,7 @@
-"""Finds the writes that this node has received from another region, and that a seal there has voided since. Sans-I/O.
+"""Lost writes of other regions: those that this node has received, and that a seal there has voided since.
 
-Only committed writes leave a region, so these are lost writes. This node journals them, and holds their keys' states
-back until that region has overridden them. docs/internals/protocols/tenures.md has the rules.
+Only committed writes leave a region, so such a write was acknowledged and then lost. This node journals it, and holds
+back its key's state until that region has overridden it. docs/internals/protocols/tenures.md has the rules.
 """
 
 from __future__ import annotations
@@ -29,37 +29,38 @@ __all__ = ["RemoteLosses"]
 
 # Held writes delay flushes and quorum reads here, so a silent region is awaited only this long.
 HOLD_SECONDS: Final = 20.0
-# One for each review after writes. They reach back past the cut of an ordinary failover.
+# How many log marks are kept, one for each review after writes: enough to reach past the cut of an ordinary failover.
 LOG_MARKS: Final = 64
 _STORED: Final = msgspec.msgpack.Decoder(list[tuple[str, int, int, int, bytes]])
 
 
 class RemoteLosses:
-    """Reviews the seals of other regions."""
+    """Searches this node's log for the writes that other regions' seals void."""
 
     def __init__(
         self, database: Database, writes: OrderedWrites, void_writes: VoidWrites, ring_of: Callable[[str], Ring | None]
     ) -> None:
         self.watchers: list[Callable[[], object]] = []  # called when `pending` grows
         self.pending: dict[str, set[LateWrite]] = {}  # by region: the last lost write of each key, until its override
-        self.held: list[Writes] = []
+        self.held: list[Writes] = []  # the ranges that count as uncommitted, so that their keys' states stay here
         self._database, self._writes, self._void_writes, self._ring_of = database, writes, void_writes, ring_of
         self._searched: dict[str, dict[Writes, int]] = {}  # by region: how far the log was searched for each void range
-        self._ranges: dict[str, list[Writes]] = {}  # of `pending`
-        self._heard_at: dict[str, float] = {}
+        self._ranges: dict[str, list[Writes]] = {}  # by region: the void ranges of `pending`, with the same keys
+        self._heard_at: dict[str, float] = {}  # by region; `HOLD_SECONDS` count from here
+        # Recent log offsets with their applied vectors, at which a search can start.
         self._marks: deque[tuple[int, dict[int, int]]] = deque(maxlen=LOG_MARKS)
-        self._user_changes = -1
-        # The void ranges with pending writes. Their keys are not stored, because system entries reach every region.
+        self._user_changes = -1  # the store's count at the last mark
         self._name = b"remote-losses/%012x" % database.store_id
+        # The void ranges with pending writes. Their keys are not stored, because system entries reach every region.
         self._open: set[tuple[str, Writes]] = set()
         for region, origin, after, upto, bitmap in _STORED.decode(database.system_get(self._name) or b"\x90"):
             whole = Writes(origin, after, upto, decode_mask(bitmap))
             self._open.add((region, whole))
             self._searched.setdefault(region, {})[whole] = after
-        self._stored = set(self._open)
+        self._stored = set(self._open)  # `_open` as it was last saved
 
     def note_seals(self, now: float, region: str, news: TenureNews, forgotten: int) -> None:
-        """Take the chosen seals of a region, and drop those that end before the timestamp `forgotten`."""
+        """Record the chosen seals of a region, and drop those that end before the timestamp `forgotten`."""
         horizon, self._heard_at[region] = self._database.horizon, now
         searched = {each: at for each, at in self._searched.get(region, {}).items() if each.upto >= forgotten}
         for seal, bitmap in news.seals:
@@ -69,7 +70,7 @@ class RemoteLosses:
         self._searched[region] = searched
 
     def note_overridden(self, now: float, region: str, writes: Iterable[LateWrite]) -> None:
-        """A region has answered for some of its `pending` writes."""
+        """Record that a region has dealt with some of its `pending` writes."""
         self.pending[region].difference_update(writes)
         self._heard_at[region] = now
         if not self.pending[region]:
@@ -92,6 +93,7 @@ class RemoteLosses:
         return self.held != before
 
     def _save(self) -> None:
+        """Store the void ranges that a restart would have to search again."""
         self._open = {
             (region, each)
             for region, each in self._open

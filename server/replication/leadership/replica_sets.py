@@ -1,6 +1,6 @@
-"""The replica sets of a ring: their majorities, and which member should lead each.
+"""The replica sets of a ring: majorities over them, and each set's order of candidates.
 
-A set of partitions is an integer used as a bit mask, so one operation covers all partitions.
+A set of partitions is a bit mask, so one integer operation covers all partitions.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["Group", "ReplicaSets", "decode_mask", "encode_mask", "majority", "ma
 # How far above the average a node may lead partitions for the sake of a shared follower.
 LOAD_SLACK: Final = 1.1
 
-Members = tuple[str, ...]
+Members = tuple[str, ...]  # the sorted names of a replica set's nodes
 # Each replica set, with the partitions that need a quorum of it.
 Sets = Mapping[Members, int]
 
@@ -29,33 +29,38 @@ class Group(NamedTuple):
 
 
 class ReplicaSets:
-    """A ring's replica sets. `reads` and `writes` are the sets that reads and writes need a majority of."""
+    """The replica sets of one ring, each with the mask of its partitions. Immutable."""
 
     def __init__(self, ring: Ring) -> None:
         self.ring = ring
-        self.all = (1 << ring.partitions) - 1
+        self.all = (1 << ring.partitions) - 1  # the mask of all partitions
         reads: defaultdict[Members, int] = defaultdict(int)
         writes: defaultdict[Members, int] = defaultdict(int)
         for partition in range(ring.partitions):
             reads[tuple(sorted(ring.read_set(partition)))] |= 1 << partition
             for members in ring.write_sets(partition):
                 writes[tuple(sorted(members))] |= 1 << partition
+        # The sets of which a read needs a majority. Each partition is in exactly one.
         self.reads: Sets = dict(reads)
+        # The sets of which a write or a lease needs a majority. A moving partition can be in two: the old and the new.
         self.writes: Sets = dict(writes)
+        # One for each read set.
         self.groups = _spread(reads, {name: node.rack for name, node in ring.nodes.items() if ring.grouped})
+        # Whether every write set has several members, so that no node is a majority by itself.
         self.all_replicated = all(len(members) > 1 for members in writes)
 
     def coordinated_by(self, node: str) -> int:
-        """The partitions that `node` may lead."""
+        """The partitions that `node` may lead: those whose read set it is in."""
         return sum(partitions for members, partitions in self.reads.items() if node in members)
 
 
 def _spread(reads: Sets, racks: Mapping[str, str]) -> list[Group]:
-    """Order the members of each set, largest set first, so that all nodes lead about as many partitions.
+    """Order each set's candidates so that all nodes lead about the same number of partitions.
 
-    A leader whose sets share a follower needs only that one for its quorums. So with the nodes in a circle, those
-    that have room come first, by the distance to the next member of the set. Among equals, the rack that leads
-    the least comes first, so that groups on the same hosts have their leaders on different ones.
+    Sets are assigned largest first. A leader whose sets share a follower needs only that follower for its quorums. So,
+    with the nodes arranged in a circle, a member that has room is ranked by its distance to the next member of the set.
+    Ties go to the node and then the rack with the least load, so that replica groups on the same hosts get different
+    leaders.
     """
     places = {name: place for place, name in enumerate(sorted({name for members in reads for name in members}))}
     load_max = LOAD_SLACK * sum(partitions.bit_count() for partitions in reads.values()) / max(len(places), 1)
@@ -76,7 +81,7 @@ def _spread(reads: Sets, racks: Mapping[str, str]) -> list[Group]:
 
 
 def majority(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
-    """Those of `partitions` for which a majority of each of their sets has voted. `votes`: a mask by node."""
+    """Those of `partitions` for which a majority of each of their `sets` has voted. `votes` has each node's mask."""
     for members, affected in sets.items():
         if affected & partitions:
             partitions &= ~affected | _at_least(quorum_of(len(members)), [votes.get(name, 0) for name in members])
@@ -85,7 +90,7 @@ def majority(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
 
 def unanimous(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
     """Those of `partitions` for which every member of each of their sets has voted."""
-    for members, affected in sets.items() if partitions else ():
+    for members, affected in sets.items():
         if affected & partitions:
             for name in members:
                 partitions &= ~affected | votes.get(name, 0)
@@ -94,7 +99,7 @@ def unanimous(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
 
 def _at_least(count: int, masks: Sequence[int]) -> int:
     """The bits that are set in at least `count` of `masks`."""
-    reached = [-1] + [0] * count
+    reached = [-1] + [0] * count  # reached[n]: the bits that are set in at least n of the masks so far
     for mask in masks:
         for times in range(count, 0, -1):
             reached[times] |= reached[times - 1] & mask

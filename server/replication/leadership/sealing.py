@@ -1,4 +1,8 @@
-"""A new leader's side of the seal: choosing the cut of the previous tenure, and counting acceptances."""
+"""The proposer of seals: a new leader chooses the cut of the previous tenure, and counts the acceptances.
+
+This is one round of Paxos, with the new tenure's start as the ballot. The lease replaces the promise phase: an
+acceptance counts only while the lease is valid, so it precedes every report to a later leader.
+"""
 
 from __future__ import annotations
 
@@ -14,22 +18,23 @@ __all__ = ["Sealing"]
 
 
 class Sealing:
-    """Proposes the tenures of `node`, which writes as `origin`.
-
-    `proposed`: the partitions whose current tenure is in the ledger. `chosen`: those in which a majority has it.
-    The last `propose` may have waited for log positions, by origin: `missing` ones, which another replica has
-    reported, and `stranded` ones, which only a silent replica can have.
-    """
+    """Proposes the tenures of `node`, which writes as `origin`."""
 
     def __init__(self, ledger: Ledger, node: str, origin: int) -> None:
-        self.proposed = self.chosen = 0
+        # The partitions whose current tenure this node has put into the ledger. Invariant: a subset of `Holder.tenure`.
+        self.proposed = 0
+        # Those in which a majority has accepted it under a valid lease. Invariant: a subset of `proposed`.
+        self.chosen = 0
+        # The positions, by origin, for which the last `propose` had to wait. Another replica has reported the `missing`
+        # ones, so they can be fetched. Only a silent replica can have the `stranded` ones.
         self.missing: dict[int, int] = {}
         self.stranded: dict[int, int] = {}
         self._ledger, self._node, self._origin = ledger, node, origin
+        # For each open proposal, the partitions in which each node has accepted it.
         self._accepted: dict[Tenure, dict[str, int]] = {}
 
     def keep(self, partitions: int) -> None:
-        """The tenures of all other partitions have ended."""
+        """Forget the partitions outside this mask, whose tenures have ended."""
         self.proposed &= partitions
         self.chosen &= partitions
 
@@ -48,14 +53,20 @@ class Sealing:
         late: bool,
         durable_stores: Container[int] = (),
     ) -> bool:
-        """Begin a tenure at the timestamp `start` wherever the cut can be chosen. Returns whether it has.
+        """Propose a tenure in those of `partitions` whose cut can be chosen. Returns whether there are any.
 
-        `floor` is above all writes of earlier tenures. `late`: the replicas that are alive have had time to report.
-        `durable_stores`: the ids of the replicas' stores, if a crash loses nothing that they have acknowledged.
+        Args:
+            reports: The replicas' positions since the lease was won, by node.
+            partitions: The partitions with a valid lease.
+            floor: An upper bound on the timestamps of earlier tenures.
+            start: The timestamp at which the new tenure begins; above `floor`.
+            late: The live replicas have had time to report, so the others are presumed down.
+            durable_stores: The ids of the replicas' stores, if a crash loses nothing that they have acknowledged.
         """
         before, self.missing, self.stranded = self.proposed, {}, {}
         partitions = majority(sets.writes, dict.fromkeys(reports, sets.all), partitions & ~before)
         known = self._ledger.tenures
+        # None stands for the partitions that have never had a tenure.
         for previous, mask in [*known.items(), (None, ~sum(known.values()))]:
             if not partitions & mask or (previous is not None and previous.start >= start):
                 continue
@@ -74,14 +85,14 @@ class Sealing:
         return self.proposed != before
 
     def count(self, node: str, news: TenureNews) -> None:
-        """Take the ledger that `node` has stored."""
+        """Count the proposals of this node in `news`, which `node` has stored durably, as its acceptances."""
         for tenure, bitmap in news.tenures:
             if tenure.origin == self._origin and not tenure.chosen:
                 votes = self._accepted.setdefault(tenure, {})
                 votes[node] = votes.get(node, 0) | decode_mask(bitmap)
 
     def choose(self, sets: ReplicaSets, leased: int) -> bool:
-        """Choose what a majority has accepted, where the lease is still valid. Returns whether there was any."""
+        """Choose the proposals that a majority has accepted, in the partitions still `leased`. Returns whether any."""
         before = self.chosen
         self._accepted = {each: votes for each, votes in self._accepted.items() if each in self._ledger.tenures}
         for tenure, votes in self._accepted.items():
@@ -101,7 +112,7 @@ class Sealing:
         *,
         late: bool,
     ) -> int | None:
-        """Where to seal `previous`; None while more reports, or more of its log, have to arrive."""
+        """The cut that seals `previous`; None until more reports arrive, or a majority has its log up to the cut."""
         if len(reports) < quorum_of(len(members)):
             return None
         if previous is None or not previous.origin:
@@ -126,10 +137,11 @@ class Sealing:
         partitions: int,
         durable_stores: Container[int],
     ) -> list[Seal] | None:
-        """Waivers of the cuts that no replica reaches; None while it waits for one. Updates `missing` and `stranded`.
+        """Check that this node's log reaches the new cut and all earlier ones. Updates `missing` and `stranded`.
 
         The leader of an unsharded region sends writes before its own fsync. After a power loss a single replica may
-        have them, so a quorum read can miss them.
+        have them, so a quorum read could miss them. Returns None while the node has to wait for such writes. Otherwise
+        it returns a *waiver* for each earlier cut that no replica reaches, so that later elections do not wait for it.
         """
         if previous is None or sets.ring.sharded or sets.ring.target is not None:
             return []
@@ -150,6 +162,7 @@ class Sealing:
 
 
 def _voters(reports: Mapping[str, Report], previous: Tenure, partitions: int, end: int) -> Voters:
+    """The facts about the `reports` that decided the seal of `previous`, for `Ledger.voters`."""
     started = max((report.started for node, report in reports.items() if node != previous.node), default=0)
     author = reports.get(previous.node)
     kept = max(author.position(previous.origin, partitions), previous.start) if author else 0
@@ -157,17 +170,17 @@ def _voters(reports: Mapping[str, Report], previous: Tenure, partitions: int, en
 
 
 def _waiver(seal: Seal) -> Seal:
-    """A copy of `seal` that keeps no writes, and voids the same ones. It records that nobody waits for the cut."""
+    """A copy of `seal` that voids the same writes but keeps none, which records that no leader waits for its cut."""
     return Seal(seal.origin, seal.cut, seal.cut, seal.end)
 
 
 def _by_reports(
     members: Members, reports: Mapping[str, Report], partitions: int, previous: Tenure | None
 ) -> list[tuple[int, dict[str, Report]]]:
-    """Divide `partitions` by the members whose reports count for them, and by their positions."""
+    """Split `partitions` into parts in which the same reports count and each has one position, with those reports."""
     groups = split_by_position(partitions, reports.values(), previous.origin if previous else 0)
     parts: list[tuple[int, dict[str, Report]]] = [(group, {}) for group in groups]
-    for node in members if parts else ():
+    for node in members:
         if (report := reports.get(node)) is not None:
             counted = [(mask & report.able, {**able, node: report}) for mask, able in parts]
             parts = [each for each in (*counted, *((mask & ~report.able, able) for mask, able in parts)) if each[0]]

@@ -1,7 +1,7 @@
-"""The ends of sealed logs that only a minority holds. Sans-I/O.
+"""Minority tails: the last writes below a cut, when only a minority of the replicas holds them.
 
-No node relays a dead leader's log in a sharded region. If another replica was silent at the seal, a majority can
-lack the last writes below the cut, so a new leader's quorum reads have to include a replica that has them.
+No node relays a dead leader's log in a sharded region. If another replica was silent at the seal, a majority can lack
+the last writes below the cut, so a new leader's quorum reads have to include a replica that has them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""What a new leader must learn before it may answer, and before it may answer from its own store alone."""
+"""The takeover: a new leader collects its replicas' log positions, and catches up with them.
+
+The previous lease is over before the replicas report, so a majority's positions cover every acknowledged write. A
+partition then passes through three states:
+
+    unconfirmed     it serves nothing until a majority has reported and the previous tenure is sealed
+    catching up     it serves, but reads each key from a majority first, since the leader's store may lack writes
+    caught up       it serves from the leader's store alone
+"""
 
 from __future__ import annotations
 
@@ -16,22 +24,25 @@ Vector = Mapping[int, int]
 
 @dataclass(slots=True)
 class Report:
-    """A replica's positions after the lease was won.
+    """A replica's log positions, from a `LeaseGrant`."""
 
-    `able`: the partitions for which its answers count. `known`: the newest writes that it may have acknowledged for a
-    quorum; None while it may still acknowledge leaderless writes. `committed`: how far it durably holds each log.
-    `prefixes`: how far it has all writes to some partitions, which a fill can have brought ahead of the log.
-    `started`: a timestamp above the start of its process.
-    """
-
+    # The partitions of which the replica has every write that it acknowledged. Its report counts only for these.
     able: int
+    # An upper bound on the writes that it may have acknowledged for a quorum. None while it may still acknowledge
+    # leaderless writes, shortly after the region has grown from one node.
     known: Vector | None
+    # How far it durably holds each origin's log. This is its own fsync, not the commit by a majority.
     committed: Vector
+    # How far it has every write to some partitions. A bootstrap can bring these ahead of `committed`.
     prefixes: LogPrefixes = field(default_factory=list)
+    # A timestamp after the start of its process.
     started: int = 0
 
     def position(self, origin: int, partitions: int = -1) -> int:
-        """How far the replica has all writes of `origin` to `partitions`, a result of `split_by_position`."""
+        """The position up to which the replica has every write of `origin` to `partitions`.
+
+        `partitions` must be one group of `split_by_position`.
+        """
         reached = [at for each, at, mask in self.prefixes if each == origin and (decode_mask(mask) or -1) & partitions]
         return max([self.committed.get(origin, 0), *reached])
 
@@ -45,20 +56,28 @@ def split_by_position(partitions: int, reports: Iterable[Report], origin: int) -
 
 
 class Takeover:
-    """Tracks new tenures. `unconfirmed` partitions serve nothing yet; those `behind` ask a majority for each key."""
+    """Tracks the new tenures of this node until they are caught up."""
 
     def __init__(self) -> None:
-        self.unconfirmed = self.behind = 0
+        # The partitions that serve nothing yet. Invariant: a subset of `behind`.
+        self.unconfirmed = 0
+        # The partitions that are unconfirmed or catching up. Invariant: a subset of `Holder.tenure`.
+        self.behind = 0
+        # Answers to earlier rounds predate the newest tenure, and are ignored.
         self._first_round = 0
+        # The reports since the newest tenure began, by node.
         self._reports: dict[str, Report] = {}
-        # For each election: its partitions, and the reports since it.
+        # For each election, its partitions and the reports since it. The last entry has `_reports`.
         self._elections: list[tuple[int, dict[str, Report]]] = []
-        # The partitions of which this node has all that a majority knew, and its positions when it got there.
+        # The partitions that have passed the first step of `catch_up`, and this node's positions when the last one did.
         self._applied = 0
         self._mark: Vector = {}
 
     def begin(self, partitions: int, next_round: int) -> None:
-        """A tenure has begun. Only answers to later requests count: by then the previous lease is over."""
+        """Start the takeover of `partitions`, in which a tenure has begun.
+
+        Only the answers from `next_round` on count: they are sent after the previous lease has ended.
+        """
         self.unconfirmed |= partitions
         self.behind |= partitions
         self._first_round = next_round
@@ -68,17 +87,18 @@ class Takeover:
         self._applied = 0
 
     def keep(self, partitions: int) -> None:
-        """The tenures of all other partitions have ended."""
+        """Forget the partitions outside this mask, whose tenures have ended."""
         self.unconfirmed &= partitions
         self.behind &= partitions
 
     def count(self, node: str, number: int, report: Report) -> None:
-        """Take the positions with which `node` has answered the request `number`."""
+        """Record the positions with which `node` has answered round `number`."""
         if number < self._first_round:
             return
         before = self._reports.get(node)
-        # A target that moved with each answer might never be reached. It moves when the replica has filled more,
-        # and until the seal, whose cut may include writes that the old leader has delivered since the first answer.
+        # Keep the first `known` as the target of catching up: one that moved with each answer might never be reached.
+        # It moves only when the replica has bootstrapped more partitions, and before the seal, whose cut may include
+        # writes that the old leader has delivered since the first answer.
         if before is not None and before.known is not None and not (self.unconfirmed or report.able & ~before.able):
             report.known = before.known
         for _, reports in self._elections:
@@ -90,21 +110,24 @@ class Takeover:
         return self._reports
 
     def reports_by_election(self) -> list[tuple[int, dict[str, Report]]]:
-        """The partitions `behind`, with the reports since their own tenures began.
+        """The partitions `behind`, grouped by election, each group with the reports since its own tenure began.
 
-        Those that already serve cannot wait for new reports when this node wins other partitions.
+        Partitions that already serve keep their reports when this node wins others, since they cannot wait for new
+        ones.
         """
         return [(mask & self.behind, reports) for mask, reports in self._elections if mask & self.behind]
 
     def confirm(self, sets: ReplicaSets, sealed: int = -1) -> None:
-        """Let those of the partitions `sealed` serve for which a majority has reported."""
+        """Confirm those of the partitions `sealed` for which a majority has reported, so that they serve."""
         reported = majority(sets.writes, dict.fromkeys(self._reports, sets.all), self.unconfirmed & sealed)
         self.unconfirmed &= ~majority(sets.reads, {node: each.able for node, each in self._reports.items()}, reported)
 
     def catch_up(self, sets: ReplicaSets, applied: Vector, known: Callable[[], Vector], lacking: int = 0) -> None:
-        """End the quorum reads where this node has all that a majority knew, and a majority has all that it had.
+        """Remove from `behind` the partitions that are caught up, except those in `lacking`.
 
-        They go on in the partitions `lacking`.
+        That takes two steps. First this node's `applied` vector covers all that a majority knew. Then a majority
+        durably holds what this node knew at that moment, which `known()` returns. Without the second step, the leader
+        could show a write that only a minority has.
         """
         reports = self._reports.items()
         covered = {node: each.able for node, each in reports if each.known is not None and covers(applied, each.known)}
@@ -116,6 +139,6 @@ class Takeover:
         self.behind &= ~majority(sets.writes, holding, self._applied & self.behind)
 
     def is_replicated(self, sets: ReplicaSets, context: Vector) -> bool:
-        """Whether the logs have brought these updates to a majority, as far as the reports show."""
+        """Whether the reports show that a majority durably holds the updates in `context`."""
         holding = {node: sets.all for node, each in self._reports.items() if covers(each.committed, context)}
         return majority(sets.writes, holding, self.behind) == self.behind

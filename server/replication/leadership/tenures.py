@@ -1,6 +1,9 @@
-"""Keeps a node's ledger stored, shared with its region, and applied to its store. Sans-I/O.
+"""The ledger's keeper, which stores it, exchanges it with peers, and applies it to the store.
 
-Invariant: on every link, a change of the ledger is sent ahead of all that the node does because of it.
+It also computes this node's commit positions as a leader. A change of the ledger goes through `publish`, in this order:
+journal the newly void writes, store the ledger, send it, and roll the store back.
+
+Invariant: on every link, a change of the ledger is sent before any message that results from it.
 """
 
 from __future__ import annotations
@@ -57,8 +60,8 @@ SAVE_COMMITS_SECONDS: Final = 1.0
 _STORED: Final = msgspec.msgpack.Decoder(tuple[TenureNews, Commits])
 
 
-class Host(Protocol):
-    """The replication machine."""
+class ReplicationHost(Protocol):
+    """The calls into the replication machine, which is in a higher layer."""
 
     def guarded(self, now: float, action: Callable[..., Any], *arguments: Any) -> Any: ...
     def close_link(self, now: float, link: Link, cause: str, message: str) -> None: ...
@@ -68,7 +71,10 @@ class Host(Protocol):
 
 
 class Tenures:
-    """The tenures of this node's region. `holder` has this node's lease, and `keep_void` journals void writes."""
+    """The tenures of this node's region. `holder` has this node's lease, and `keep_void` journals void writes.
+
+    A *neighbour* is another node of the region.
+    """
 
     def __init__(
         self,
@@ -77,12 +83,14 @@ class Tenures:
         links: Mapping[int, Link],
         settings: ReplicationSettings,
         emit: Callable[[Effect], None],
-        host: Host,
+        host: ReplicationHost,
         holder: Holder,
         keep_void: KeepVoid,
     ) -> None:
-        self.ledger, self.writes = Ledger(), OrderedWrites(database)
+        self.ledger = Ledger()
+        self.writes = OrderedWrites(database)  # the store's side: what it treats as uncommitted or void
         self.sealing = Sealing(self.ledger, membership.identity.node, database.origin)
+        # Recent replies to forwarded writes, which outlive their leader; see outcomes.py.
         self.replies = ReplyLog(database, settings.request_timeout + settings.lease_duration)
         self.gate = CommitGate(
             self.writes,
@@ -93,23 +101,38 @@ class Tenures:
             wake=host.review_by,
             close=self._close,
         )
-        self._holder = holder
-        self.newest: tuple[tuple[str, int, int], ...] = ()  # (node, origin, start) of each leader's newest tenure
-        self.applied = False  # the store has rolled back all that the ledger voids
-        self.uncommitted = False  # the stored ledger waits for a commit
-        self._database, self._membership, self._links = database, membership, links
+        # (node, origin, start) of each leader's newest tenure.
+        self.newest: tuple[tuple[str, int, int], ...] = ()
+        # The store has rolled back all that the ledger voids. While False, no new tenure serves, and `step` retries.
+        self.applied = False
+        # This object has written to the log, which needs an fsync. The replication machine clears it.
+        self.uncommitted = False
+        # Another replica has more of the sealed logs, so this node is unwilling to lead.
+        self.lagging = False
+        self._database, self._membership, self._links, self._holder = database, membership, links, holder
         self._emit, self._host, self._duration = emit, host, settings.lease_duration
-        self._durable, self._unannounced = True, False
+        # A timestamp from the start of this process: earlier tenures of this store belong to an earlier process.
         self._opened_at = take_timestamp(database)
-        self.lagging = False  # another replica should lead, because it has more of the sealed logs
-        self._withheld_until = self._backfill_until = self._lagged_at = self._warned_at = -math.inf
-        self._shared_at = -math.inf
-        self._missing_since = math.inf
-        self._overfull_at: dict[int, int] | None = None  # the applied vector when the memtables became full
-        self._limited_by: Ring | None = None
-        self._asked_at: dict[int, float] = {}
-        self._user_changes, self._save_at = database.user_changes, math.inf
+
+        # Storing and sending the ledger.
+        self._durable = True  # the last attempt to store it succeeded, so this node's acceptances count as votes
+        self._unannounced = False  # this node's commit positions have risen since they were last sent
+        self._user_changes = database.user_changes  # the store's count when a save was last scheduled
+        self._save_at = math.inf  # when `save_commits` stores the commit positions
+        self._asked_at: dict[int, float] = {}  # by origin: when its commit positions may be requested again
         self._greetings: dict[int, Ledger] = {}  # by connection: the sender's ledger, until its first `Commits`
+
+        # Waiting for sealed logs.
+        self._withheld_until = -math.inf  # see `WITHHELD`; -inf once it has ended
+        self._backfill_until = -math.inf  # see `BACKFILL_WAIT`
+        self._missing_since = math.inf  # since when proposals have waited for `Sealing.missing`
+        self._lagged_at = -math.inf  # when the last one did
+        self._warned_at = -math.inf  # of the last warning about `Sealing.stranded`
+        self._shared_at = -math.inf  # when `_share_silent_log` last asked for a log
+
+        self._overfull_at: dict[int, int] | None = None  # the applied vector when the memtables became full
+        self._limited_by: Ring | None = None  # the ring for which `_limit_replay` last ran
+
         if (stored := database.system_get(self.writes.ledger_name)) is not None:
             news, commits = _STORED.decode(stored)
             if all(tenure.start < self._opened_at + AHEAD_MAX for tenure, _ in news.tenures):
@@ -129,7 +152,7 @@ class Tenures:
         self._review_remote_losses(now)
 
     def stop(self, now: float) -> None:
-        """Store the commit positions, so that the next process need not wait for a leader to learn them."""
+        """Store the commit positions, so that the next process need not learn them from a leader."""
         self._commit(now)
         if self.ledger.commits:
             self._host.guarded(now, self._save, False)
@@ -147,7 +170,7 @@ class Tenures:
         return False
 
     def greeted(self, link: Link) -> None:
-        """Tell a new peer the ledger, and choose what its stream may carry."""
+        """Send the ledger on a link whose handshake is complete, and choose what its stream may carry."""
         if isinstance(link, Sender):
             link.gate, link.replies = self.gate, self.replies if self._shares(link) else None
             link.committed_only = not self._is_near(link) or self._withheld_until > -math.inf
@@ -164,7 +187,7 @@ class Tenures:
                 self._send(link, Commits(self.ledger.commit_news()))
 
     def handle(self, now: float, link: Link, message: TenureNews | Commits) -> None:
-        """Take a neighbour's ledger or commit positions, or another region's seals."""
+        """Handle a neighbour's ledger or commit positions, or another region's seals."""
         if (hello := link.session.hello) is None:
             return
         if not self._is_near(link):
@@ -173,7 +196,7 @@ class Tenures:
                 self._review_remote_losses(now)
             return
         if self._has_lost_writes(link, message):
-            # It takes them for committed until it has read this node's ledger, so its first states may have them.
+            # The peer takes them for committed until it has read this node's ledger, so its first states may have them.
             self._close(now, link)
             return
         if isinstance(message, Commits):
@@ -191,7 +214,7 @@ class Tenures:
             self.publish(now, accepted=accepted)
 
     def step(self, now: float) -> None:
-        """Tell the region this node's commit positions. Call it at each lease renewal."""
+        """Do the periodic work: retry what has failed, and announce this node's commit positions."""
         if not self._durable and self._database.read_only_because is None:
             self.publish(now, accepted=True)
         if not self.applied:
@@ -219,7 +242,7 @@ class Tenures:
                 link.committed_states.close_if_idle(now)
 
     def publish(self, now: float, *, accepted: bool) -> None:
-        """Store, send and apply the ledger after a change. `accepted`: it is a vote, and has to be durable."""
+        """Store, send and apply the ledger after a change. `accepted`: the change is a vote, and must be durable."""
         self.void_writes.note_seals()
         self._host.guarded(now, self._preserve_void_writes, now)
         self.ledger.forget(self._forgotten())
@@ -243,7 +266,7 @@ class Tenures:
         *,
         late: bool,
     ) -> None:
-        """Publish a tenure where `Sealing.propose` allows it, and fetch the logs for which that waits."""
+        """Call `Sealing.propose`, publish the result, and fetch the logs for which it waits."""
         sealing = self.sealing
         if sealing.propose(sets, reports, partitions, floor, start, late=late, durable_stores=self._durable_stores()):
             self.publish(now, accepted=True)
@@ -267,9 +290,10 @@ class Tenures:
         return minority_tails(sets, self.ledger.seals, reports, partitions, applied, nodes)
 
     def follow_predecessors(self, now: float) -> bool:
-        """Have other regions apply the sealed tenures before this node's next writes. Returns False while it waits.
+        """Make other regions apply the sealed tenures before this node's next writes, by logging their cuts.
 
-        They may get those tenures from this node's log, so that should have them first.
+        Those regions may get the sealed writes from this node's log. So this returns False while it waits for them to
+        arrive here, for at most `BACKFILL_WAIT`.
         """
         ring, own = self._membership.ring, self._membership.identity.region
         if ring is None or ring.sharded or all(peer.region == own for peer in self._membership.peers):
@@ -285,7 +309,10 @@ class Tenures:
         return True
 
     def unsealable(self, link: Link) -> int:
-        """The partitions that cannot get a leader until replicas have bootstrapped them, as on `link`."""
+        """The partitions that cannot elect a leader until more replicas have bootstrapped; 0 on a remote `link`.
+
+        A bootstrap of these must not wait for a commit.
+        """
         if (ring := self._membership.ring) is None or not self._is_near(link):
             return 0
         found = 0
@@ -297,9 +324,9 @@ class Tenures:
         return found
 
     def seconds_until_undivided(self) -> int:
-        """How long at least until one leader has all partitions, and every recent seal covers all.
+        """The least time until one leader has all partitions, and every retained seal covers all of them.
 
-        At 0, no key's partition matters.
+        At 0, the ledger says the same about every partition, so the placement of keys may change.
         """
         every = (1 << ring.partitions) - 1 if (ring := self._membership.ring) is not None else 0
         now = self._database.now_ms() << 16
@@ -361,7 +388,7 @@ class Tenures:
         return cuts, {origin: cut for origin, cut in cuts.items() if applied.get(origin, 0) < cut}
 
     def _has_lost_writes(self, link: Link, message: TenureNews | Commits) -> bool:
-        """Follow a sender's greeting. Returns True if it shows committed writes that are void here."""
+        """Collect a sender's first ledger. Returns True once it shows committed writes that are void here."""
         if (theirs := self._greetings.get(link.session.connection)) is None:
             return False
         if isinstance(message, TenureNews):
@@ -373,7 +400,10 @@ class Tenures:
         return any(at > writes.after for writes in unknown for _, at in theirs.committed_within(writes))
 
     def _preserve_void_writes(self, now: float) -> None:
-        """Until this has succeeded, new seals are neither stored nor applied. Raises StorageError."""
+        """Journal the newly void writes. Raises StorageError.
+
+        Until this has succeeded, the new seals are neither stored nor applied.
+        """
         if (pending := self.void_writes.pending) and (ring := self._membership.ring) is not None:
             self.gate.collect(now)
             unflushable = [*self.gate.uncommitted, *(writes for writes, _ in pending)]
@@ -381,6 +411,7 @@ class Tenures:
             self.void_writes.preserve(now, ring)
 
     def _save(self, wait: bool) -> bool:
+        """Write the ledger to the store, with `wait` durably. Returns False if that is not possible yet."""
         if self.void_writes.pending:
             return False
         stored = self.ledger.news(durable=True), Commits(self.ledger.commit_news())
@@ -392,7 +423,7 @@ class Tenures:
         return True
 
     def _apply(self, now: float) -> None:
-        """Make the store follow the ledger. Raises StorageError."""
+        """Roll back the writes that the ledger voids, and update what depends on it. Raises StorageError."""
         if (ring := self._membership.ring) is None:
             return
         if self.void_writes.pending:
@@ -423,6 +454,7 @@ class Tenures:
         self.gate.release(now)
 
     def _show_uncommitted(self) -> None:
+        """Tell the gate and the store which writes are uncommitted, so that they are neither exported nor flushed."""
         ring = self._membership.ring
         # After a failed rollback, the store must go on treating the void writes as uncommitted.
         pending = [*(self.ledger.void() if not self.applied else ()), *self.remote_losses.held]
@@ -441,7 +473,10 @@ class Tenures:
                 link.committed_only = False
 
     def _commit(self, now: float) -> None:
-        """Raise this node's commit positions. Acknowledgements count only while the lease is valid."""
+        """Raise this node's commit positions to what a majority has acknowledged.
+
+        Acknowledgements count only while the lease is valid: a later one may postdate a successor's cut.
+        """
         sets, partitions = self._holder.sets, self._holder.valid_at(now, self._database.now_ms(), self._membership.ring)
         if sets is None or not (partitions := partitions & self.sealing.chosen):
             return
@@ -472,6 +507,7 @@ class Tenures:
                 self._send(link, Commits([], wanted=True))
 
     def _forgotten(self) -> int:
+        """The timestamp before which seals are dropped."""
         return max(self._database.horizon.values(), default=0) - SEAL_KEPT
 
     def _close(self, now: float, link: Link) -> None:
@@ -479,10 +515,12 @@ class Tenures:
         self._host.close_link(now, link, "uncommitted", text)
 
     def _is_near(self, link: Link) -> bool:
+        """Whether the link's peer is in this region."""
         identity = link.session.identity
         return identity is not None and identity.region == self._membership.identity.region
 
     def _shares(self, link: Link) -> bool:
+        """Whether the link carries the whole ledger: its peer is in this region, and has sent its `Hello`."""
         return link.session.hello is not None and self._is_near(link)
 
     def _send_news(self, link: Link, news: TenureNews) -> None:

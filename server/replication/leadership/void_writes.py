@@ -1,8 +1,12 @@
-"""Hands the writes that a new seal voids to the conflict journal, before they are rolled back. Sans-I/O.
+"""Journaling of void writes: copies them to the conflict journal before a new seal rolls them back.
 
-A seal voids committed writes only if a replica has forgotten them, as after the restore of a disk snapshot. Those are
-*lost*. A node learns commit positions with a delay, so the writes beyond them are *doubtful* unless it can rule that
-out. docs/internals/protocols/tenures.md has the rules.
+Each is journaled under one of three rules:
+
+    rollback    it was never acknowledged: the normal case after a failover
+    lost        it was committed, but a voter has forgotten it, as after the restore of a disk snapshot
+    doubtful    it is beyond the commit position that this node knows, but may have been acknowledged all the same
+
+docs/internals/protocols/tenures.md has the conditions.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ __all__ = ["KeepVoid", "VoidWrites"]
 # The content of a larger collection is left out, because reading it blocks the node.
 ELEMENTS_MAX: Final = {ROLLBACK: 10_000, DOUBTFUL: 1_000_000, LOST: 1_000_000}
 
-# For each key, the timestamp of its last void write, and the range of that.
+# For each key, the timestamp of its last void write, and the void range that includes it.
 _Written = dict[bytes, tuple[int, Writes]]
 KeepVoid = Callable[[str, Iterable[Discarded]], object]
 
@@ -61,14 +65,17 @@ class VoidWrites:
         self.pending: list[tuple[Writes, int]] = []
         self._acks, self._node = acks, node
         self._database, self._writes, self._ledger, self._emit = database, writes, ledger, emit
-        self._known = ledger.void()
-        # By origin and partitions, the newest uncommitted write that came in a key state.
+        self._known = ledger.void()  # the void ranges that were already reviewed
+        # `_stated`: by origin and partitions, the newest uncommitted write that came in a key state. No log has it.
         self._stated_name = b"uncommitted-states/%012x" % database.store_id
         stored = msgspec.msgpack.decode(database.system_get(self._stated_name) or b"\x90", type=LogPrefixes)
         self._stated = {(origin, decode_mask(bitmap)): at for origin, at, bitmap in stored}
 
     def admit_states(self, uncommitted: LogPrefixes) -> bool:
-        """Record that key states with these writes will be joined. False: some are void. Raises StorageError."""
+        """Record the uncommitted writes in key states that are about to be joined. Raises StorageError.
+
+        Returns False if some are already void, so that the states must be refused.
+        """
         stated = {(origin, decode_mask(bitmap)): at for origin, at, bitmap in uncommitted}
         if any(_voided(stated, writes) for writes in self._ledger.void()):
             return False
@@ -82,7 +89,7 @@ class VoidWrites:
         return True
 
     def note_seals(self) -> None:
-        """Take the ledger's new seals, before it forgets their commit positions."""
+        """Add the ledger's new seals to `pending`. Call it before the ledger forgets their commit positions."""
         for writes in self._ledger.void_beyond(self._known):
             if self._database.applied_dict().get(writes.origin, 0) > writes.after or _voided(self._stated, writes):
                 self.pending += self._ledger.committed_within(writes)
@@ -94,7 +101,13 @@ class VoidWrites:
         Raises StorageError; they then stay pending.
         """
         committed, uncommitted, bits = list[Writes](), list[Writes](), ring.bits
-        undecided, doubtful, lost_last, lost, stored, stated = (_Written() for _ in range(6))
+        undecided = _Written()  # keys with void writes beyond the known commit position
+        doubtful = _Written()  # those of them that may have been acknowledged
+        lost_last = _Written()  # the same, where a voter is known to have lost data
+        lost = _Written()  # keys with void writes up to the commit position
+        # Keys whose void writes a replay of the log cannot undo, so that they are purged and bootstrapped again:
+        stored = _Written()  # lost writes in table files or key states
+        stated = _Written()  # uncommitted writes that came in key states
         for writes, position in self.pending:
             flushed = self._flushed(writes, bits)
             # Only committed writes are flushed.
@@ -149,13 +162,14 @@ class VoidWrites:
         return [each for each in found if each.after < each.upto and each.partitions]
 
     def _unflushed(self, writes: Writes, bits: int) -> _Written:
+        """The keys with one of `writes` in the log since the last flush. Raises StorageError."""
         try:
             return self._logged(writes, bits, flushed=False)
         except (CorruptionError, LogCutError) as error:
             raise StorageError(f"cannot roll back the writes of a deposed leader: {error}") from error
 
     def _flushed(self, writes: Writes, bits: int) -> _Written | None:
-        """None if the retained log cannot tell."""
+        """The keys with one of `writes` in a table file; None if the retained log cannot tell."""
         try:
             return self._logged(writes, bits, flushed=True)
         except (StorageError, LogCutError):
