@@ -9,7 +9,7 @@ from everwrite.server.control.database_moves.messages import Transfer
 from everwrite.server.requests.deferred import home_writes
 from everwrite.server.requests.deferred.messages import Answer
 from everwrite.server.requests.homes.forwarding import HomeForwarder
-from everwrite.server.requests.quorum.read_tracker import Shown
+from everwrite.server.requests.quorum.read_tracker import ReadTracker
 from tests.simulation.harness.disks import EngineDisk
 from tests.simulation.harness.runner import run_covering, run_seeds
 from tests.simulation.scenarios.homes import KEYS, PREFIX, HomeScenario
@@ -214,7 +214,7 @@ class Hasty(GlobalScenario):
 
 @pytest.mark.soak
 def test_a_rerun_of_a_global_write_that_was_read_is_found(monkeypatch):
-    monkeypatch.setattr(Shown, "is_unseen", lambda *_: True)
+    monkeypatch.setattr(ReadTracker, "is_unseen", lambda *_: True)
     runs = (Hasty(seed, EngineDisk, operations=150).run() for seed in range(25))
     with pytest.raises(AssertionError, match="not linearizable"):
         list(runs)

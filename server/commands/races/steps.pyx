@@ -1,4 +1,4 @@
-"""The steps of a transaction or script; see steps.pxd."""
+"""The step tracker of transactions and scripts; see steps.pxd."""
 
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
@@ -14,33 +14,34 @@ cdef extern from *:
     """
     static __thread void* ew_steps;
     """
-    void* ew_steps
+    void* ew_steps      # this thread's `Steps`; NULL outside a tracked group
 
 cdef enum:
-    STEP_MARKS_MIN = 32
-    STEP_FLAG_BITS = 5
-    DEFERRED_BYTES_MAX = 1 << 20    # more dependencies would only displace each other
+    STEP_MARKS_MIN = 32             # the first capacity of `marks`
+    STEP_FLAG_BITS = 5              # one for each StepFlag
+    DEFERRED_BYTES_MAX = 1 << 20    # more dependencies would only evict each other from the store's table
 
 
 cdef struct Deletion:
-    uint64_t after      # the store's last timestamp then
-    size_t start        # of the key in `names`
-    size_t size
+    uint64_t after      # the store's last timestamp after the delete
+    size_t start        # the key's offset in `Steps.names`
+    size_t size         # the key's length
 
 
 cdef struct Steps:
-    uint64_t* marks     # a hash table of keys' cells, with StepFlags as their lowest bits
-    size_t capacity
-    size_t count
-    Buffer deletions    # oldest first
-    Buffer names
-    Buffer deferred
-    bint failed         # out of memory
+    # A hash table with linear probing. An entry is a key's hash, with its StepFlags in place of the lowest bits.
+    uint64_t* marks     # 0 is a free slot
+    size_t capacity     # 0 or a power of two
+    size_t count        # the used slots; at most half of `capacity`
+    Buffer deletions    # an array of `Deletion`, oldest first
+    Buffer names        # the deleted keys, concatenated
+    Buffer deferred     # an array of `Deferred`
+    bint failed         # a mark or a deletion was lost for lack of memory, so the group must not commit
 
 
 cdef void steps_begin(Keyspace keys) noexcept nogil:
     global ew_steps
-    # Without memory for them, each command merges by itself.
+    # If this allocation fails, the group is not tracked, and each of its commands merges on its own.
     cdef Steps* steps = <Steps*>calloc(1, sizeof(Steps)) if keys.has_other_regions else NULL
     if steps != NULL:
         buffer_init(&steps.deletions)
@@ -71,7 +72,7 @@ cdef int _end_refills(Keyspace keys, const Steps* steps) noexcept nogil:
     cdef const Deletion* deletion
     cdef size_t left = steps.deletions.size // sizeof(Deletion)
     cdef int status = Status.OK
-    # The last delete of a key counts.
+    # Newest first: a key's replacement begins at its last delete, and `op_end_refill` then skips the earlier ones.
     while left and status >= 0:
         left -= 1
         deletion = <const Deletion*>steps.deletions.data + left
@@ -80,6 +81,7 @@ cdef int _end_refills(Keyspace keys, const Steps* steps) noexcept nogil:
 
 
 cdef void _record_deferred(Keyspace keys, const Steps* steps) noexcept nogil:
+    # The timestamp of the group's last write; 0 if it has written nothing.
     cdef uint64_t end = keys.last_timestamp() if keys.last_timestamp() != keys.counts.timestamp else 0
     cdef const Deferred* each
     cdef size_t i
@@ -87,7 +89,7 @@ cdef void _record_deferred(Keyspace keys, const Steps* steps) noexcept nogil:
     for i in range(steps.deferred.size // sizeof(Deferred)):
         each = <const Deferred*>steps.deferred.data + i
         flags = _flags_of(steps, each.key)
-        # Nothing depends on a value that was deleted unread.
+        # A value that the group deleted unread affects nothing, unless the group has copied it to another key.
         if flags & StepFlag.STEP_DELETED and not flags & StepFlag.STEP_READ:
             if each.effects != effect_bit(EFFECT_ON_SOURCE):
                 continue
@@ -100,7 +102,7 @@ cdef bint has_steps() noexcept nogil:
 
 
 cdef uint64_t* _step_mark(const Steps* steps, uint64_t cell) noexcept nogil:
-    """The key's slot, or the free one for it."""
+    """The slot of the key with the hash `cell`, or the free slot where it belongs."""
     cdef size_t at = cell >> STEP_FLAG_BITS & (steps.capacity - 1)
     while steps.marks[at] and steps.marks[at] >> STEP_FLAG_BITS != cell >> STEP_FLAG_BITS:
         at = (at + 1) & (steps.capacity - 1)

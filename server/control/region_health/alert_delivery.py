@@ -1,4 +1,4 @@
-"""Telling people, by a command or a web server of theirs, that something needs them, or does no longer."""
+"""Alert delivery, by the operator's command or webhook."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Having people told when a region is no longer what it was: once by all nodes together, and again when it is over.
+"""Region health alerts: one alert per health transition for the whole cluster, resolved on recovery.
 
-Every node knows what people should know by now, and by an entry of the log what they were told last. Where the two
-differ the first node in a certain order sees to it; when nothing has come of that, the next one does. So nothing is
-lost with a node that ends, and what one has told another one takes back.
+Every node compares each region's state with the last alert sent for it, which is a replicated system entry. If they
+differ, the nodes take turns in a fixed order until one has delivered the alert. So an alert survives the failure of the
+node that should send it, and any node can resolve an alert that another has fired.
 """
 
 from __future__ import annotations
@@ -20,42 +20,42 @@ from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.health import Health, Signal, State
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 
-__all__ = ["Notice", "Notices", "StoredNotices", "Telling"]
+__all__ = ["Notice", "Notices", "RegionAlerts", "StoredNotices"]
 
 logger = logging.getLogger("everwrite.alerts")
 
 _PREFIX: Final = b"alert/"
-# After so long the next node tells people. By then one that fails has made all its attempts.
+# The delay between the nodes' turns: long enough for all of a failing node's delivery attempts.
 TURN_SECONDS: Final = 40.0
-# After so long a node tries again to tell what people still don't know.
-AGAIN_SECONDS: Final = 120.0
-# For so long a region has to be well before people are told. Who was cut off learns first what others have told of him,
-# and then that these are there to take it back.
-WELL_SECONDS: Final = 3.0
+# The delay before a node retries an alert that it could not deliver.
+RETRY_SECONDS: Final = 120.0
+# How long a region must be healthy before its alert is resolved. A node that was cut off learns of the alert about it
+# first, and only then that other nodes are alive to resolve it.
+RESOLVE_SECONDS: Final = 3.0
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """What people were told of a region last: how it is, when (Unix time), and by which node."""
+    """The last alert sent for a region."""
 
-    after: str
-    at_ms: int
-    by: str
+    after: str  # the reported state
+    at_ms: int  # Unix time
+    by: str  # the sending node
 
 
 class Notices(Protocol):
-    """Where it is written what people were told."""
+    """The record of the alerts that were sent."""
 
     def read(self) -> dict[str, Notice]:
         """The last notice of each region."""
         ...
 
     async def write(self, region: str, notice: Notice) -> None:
-        """Have all nodes know of one. Raises EverwriteError."""
+        """Replicate a notice to all nodes. Raises EverwriteError."""
         ...
 
 
 class StoredNotices:
-    """In the log. `commit` makes durable what was written, on any thread; `changed` is called after that."""
+    """Notices as system entries. `commit` syncs the store on a worker thread, and `changed` is called afterwards."""
 
     def __init__(self, store: ReplicatedStore, commit: Callable[[], object], changed: Callable[[], object]) -> None:
         self._store = store
@@ -72,13 +72,13 @@ class StoredNotices:
     async def write(self, region: str, notice: Notice) -> None:
         """See `Notices`."""
         self._store.system_set(_PREFIX + region.encode(), msgspec.msgpack.encode(notice))
-        # The disk may be what is wrong.
+        # The disk may be the fault, so the sync can hang.
         await trio.to_thread.run_sync(self._commit, abandon_on_cancel=True)
         self._changed()
 
 
-class Telling:
-    """See the module. `notices` None: only what this node itself has told is known."""
+class RegionAlerts:
+    """Sends this node's share of the alerts. Without `notices`, it knows only those that it has sent itself."""
 
     def __init__(
         self, cluster: str, place: tuple[str, str], health: Health, alerts: Alerts, notices: Notices | None
@@ -88,24 +88,23 @@ class Telling:
         self._own = "/".join(place)
         self._health = health
         self._alerts = alerts
-        # The last change of each region that people may have to know of.
-        self._events: dict[str, Mapping[str, Any]] = {}
-        # What they are to be told, and since when; what this node has told them, or tried to, and couldn't write down.
-        self._due: dict[str, tuple[str, float]] = {}
-        self._tried: dict[str, tuple[str, float]] = {}
-        self._kept: dict[str, Notice] = {}
-        self._under_way: set[str] = set()
+        # All of these are by region.
+        self._events: dict[str, Mapping[str, Any]] = {}  # the last transition
+        self._due: dict[str, tuple[str, float]] = {}  # the state to report, and since when
+        self._tried: dict[str, tuple[str, float]] = {}  # the state in the last delivery attempt, and its time
+        self._unstored: dict[str, Notice] = {}  # a delivered alert that is not in `notices`
+        self._under_way: set[str] = set()  # an alert is being delivered
 
     def changed(self, event: Mapping[str, Any]) -> None:
-        """A region counts otherwise from now on."""
+        """Record a region's health transition, whose details go into the alert."""
         self._events[event["region"]] = event
 
-    def look(self, now: float, nursery: trio.Nursery) -> None:
-        """Tell people what is new, if it is this node's turn."""
-        told = {**(self.notices.read() if self.notices is not None else {}), **self._kept}
+    def send_due(self, now: float, nursery: trio.Nursery) -> None:
+        """Start sending the alerts that are due, if it is this node's turn."""
+        told = {**(self.notices.read() if self.notices is not None else {}), **self._unstored}
         for region in self._health.regions() + sorted(self._events.keys() - set(self._health.regions())):
             before = told[region].after if region in told else State.HEALTHY.value
-            after = self._wanted(now, region)
+            after = self._state_to_report(now, region)
             if after is None or after == before:
                 self._due.pop(region, None)
                 self._tried.pop(region, None)
@@ -113,17 +112,17 @@ class Telling:
             over = after == State.HEALTHY.value
             due, since = self._due.get(region, ("", now))
             if due != after or not (over or self._alerts.on):
-                since = now  # what people don't want to know now they may when it is still so later
+                since = now  # the turns also start anew while alerts are muted
             self._due[region] = after, since
-            wait = self._health.turn(now, region) * TURN_SECONDS + (WELL_SECONDS if over else 0.0)
+            wait = self._health.turn(now, region) * TURN_SECONDS + (RESOLVE_SECONDS if over else 0.0)
             tried, at = self._tried.get(region, ("", now))
-            able = self._alerts.able and (over or self._alerts.on) and (tried != after or now - at >= AGAIN_SECONDS)
+            able = self._alerts.able and (over or self._alerts.on) and (tried != after or now - at >= RETRY_SECONDS)
             if able and now - since >= wait and region not in self._under_way:
                 self._under_way.add(region)
-                nursery.start_soon(self._tell, region, before, after)
+                nursery.start_soon(self._send, region, before, after)
 
-    def _wanted(self, now: float, region: str) -> str | None:
-        """How a region is, as far as people should know; None: that is yet to be seen."""
+    def _state_to_report(self, now: float, region: str) -> str | None:
+        """The state that alerts should show for a region; None while that is undecided."""
         state = self._health.states().get(region)
         if state is None:
             left = self._events.get(region, {}).get("signal") == Signal.LEFT.value
@@ -132,8 +131,8 @@ class Telling:
             return None
         return str(state.value)
 
-    async def _tell(self, region: str, before: str, after: str) -> None:
-        """Tell people of one region: one after the other, so that what is over never comes before what it ends."""
+    async def _send(self, region: str, before: str, after: str) -> None:
+        """Send one alert. A region has only one under way, so a resolution never overtakes its alert."""
         try:
             event = self._events.get(region, {})
             if event.get("after") != after:  # this node has just started
@@ -147,16 +146,16 @@ class Telling:
             key = f"everwrite/{self._cluster}/{region}"
             self._tried[region] = after, trio.current_time()
             if await self._alerts.send({"status": status, "key": key, "cluster": self._cluster, **event}):
-                await self._note(region, Notice(after, int(time.time() * 1000), self._own))
+                await self._record(region, Notice(after, int(time.time() * 1000), self._own))
         finally:
             self._under_way.discard(region)
 
-    async def _note(self, region: str, notice: Notice) -> None:
-        self._kept[region] = notice
+    async def _record(self, region: str, notice: Notice) -> None:
+        self._unstored[region] = notice
         if self.notices is not None:
             try:
                 await self.notices.write(region, notice)
             except EverwriteError as error:
                 logger.warning("cannot replicate the alert state of %s: %s [event=alert_unnoted]", region, error)
             else:
-                del self._kept[region]
+                del self._unstored[region]

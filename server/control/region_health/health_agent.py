@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from everwrite.errors import EverwriteError
 from everwrite.server.common.util.cadence import Lull, beat_after, next_beat
 from everwrite.server.control.region_health.alert_delivery import Alerts
-from everwrite.server.control.region_health.alerting import Notices, Telling
+from everwrite.server.control.region_health.alerting import Notices, RegionAlerts
 from everwrite.server.control.region_health.endpoints import Place, RoundTrips
 from everwrite.server.control.region_health.failed_regions import Failure, counting
 from everwrite.server.control.region_health.health import (
@@ -290,7 +290,7 @@ class HealthAgent:
         self._down_at: dict[str, float] = {}  # when it last found each down
         self._lacks: tuple[str, ...] = ()  # see `Report`
         self._comparing = False
-        self.telling = Telling(cluster, (region, node), self.health, alerts, notices)
+        self.region_alerts = RegionAlerts(cluster, (region, node), self.health, alerts, notices)
         self._nursery: trio.Nursery | None = None
         self.lull = Lull()
         self._local, self._beat_at = LocalHealth(), -math.inf
@@ -381,7 +381,7 @@ class HealthAgent:
             self.shedding.hurried = state is State.DEGRADED
         self.unwell(state is not State.HEALTHY)
         if self._nursery is not None and self._evidence.stores:
-            self.telling.look(now, self._nursery)
+            self.region_alerts.send_due(now, self._nursery)
         self._plan(now, regions, report)
         for name in self._polling.due(now) if self._nursery is not None else ():
             self._ask(now, name)
@@ -577,7 +577,7 @@ class HealthAgent:
             change.after.value,
         )  # fmt: skip
         if change.after is not State.RECOVERING:
-            self.telling.changed(event)
+            self.region_alerts.changed(event)
         failure = self.declared().get(change.region) if change.signal is Signal.BY_HAND else None
         if failure is not None and event["at_ms"] - failure.at_ms > NEWS_SECONDS * 1000:
             return  # declared long ago: it is news for this node alone, which has just started

@@ -12,16 +12,18 @@ regions have a replica in common that connects them. A region that takes a writt
 before it answers, since LOCAL_QUORUM reads ask no other replica. A state that includes a transaction is joined only
 once the log has brought that; see replicator/state_gate.py.
 
-A write may skip the first phase, and turn out to be *overtaken*: so many regions had something newer that every
-majority has one of them. It runs again, with a newer timestamp, if no read has returned it or ever will: then it does
-as if it were invoked only now. That is so when in each of these regions a majority of the replicas, when asked, had a
-newer value and hadn't shown (`Shown`) the one in question. For assume that a read returns it. All that the read's store
-had of the key is held by a majority of the regions, one of which is one of those, and there one of the replicas that
-hold it was asked about the write. Either that replica held it when the read began: whatever else it had came with its
-answer, and the read would have found a newer value, too. So it was the newest there, and was shown: not before the
-replica was asked, and not after that, when it had a newer one. Or the read has brought it, and named it. Then it was
-shown, too, if the replica was asked later; else the replica denies it, and the read begins anew. Reads at other levels,
-SERIAL included, and commands that write what depends on what they read, may see the first attempt.
+A write may skip the first phase, and turn out to be *overtaken*: every majority includes a region with a newer value.
+It is retried with a newer timestamp, as if it were invoked only now, provided that no read has returned it or ever
+will. That holds if, in each of those regions, a majority of the replicas had a newer value when asked, and their
+`ReadTracker` had not seen the write.
+
+Proof: assume that a read returns the write. A majority of the regions then holds the read's state, so some replica
+both holds it and was asked about the write. If that replica had the write when the read began, the write was its newest
+value, or the read would have found the newer one. It then recorded the read before it had a newer value, and so cannot
+have reported the write as unseen. Otherwise the read brought the write and named it. A replica that is asked afterwards
+has recorded that read, and one that was asked before denies it, so that the read starts again.
+
+Reads at other levels, SERIAL included, and commands that write what they have read may see the first attempt.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ from everwrite.server.commands.handlers.internal.windowed import newest_register
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.wire.request_kinds import HOLD, REGION
-from everwrite.server.requests.quorum.read_tracker import SHOWN_SECONDS, Shown
+from everwrite.server.requests.quorum.read_tracker import TRACKED_SECONDS, ReadTracker
 from everwrite.server.requests.quorum.repair_waits import once_repaired
 from everwrite.server.requests.quorum.write_waits import await_writes
 from everwrite.server.requests.rpc.region_calls import (
@@ -106,7 +108,7 @@ class _Asked(msgspec.Struct, array_like=True, frozen=True):
     passed_on: bool = False
     written: _Written | None = None
     read: tuple[int, int] | None = None
-    back: float = SHOWN_SECONDS
+    back: float = TRACKED_SECONDS
     transactions: dict[int, int] = {}
 
 
@@ -132,7 +134,7 @@ class _Held(msgspec.Struct, array_like=True, frozen=True):
     question: bytes
     written: _Written | None = None
     read: tuple[int, int] | None = None
-    back: float = SHOWN_SECONDS
+    back: float = TRACKED_SECONDS
     others: list[bytes] = []
     transactions: dict[int, int] = {}
     positions: dict[bytes, dict[int, int]] = {}  # by large key, the writes to wait for
@@ -195,7 +197,7 @@ class GlobalQuorum:
         self._states = KeyStates(store, joined)
         self._patience = patience
         self._dispute_ms = dispute_ms
-        self._shown = Shown(SHOWN_SECONDS)
+        self._reads = ReadTracker(TRACKED_SECONDS)
         self._calls = RegionCalls(
             REGION,
             _Asked,
@@ -209,7 +211,7 @@ class GlobalQuorum:
 
     def ring_changed(self) -> None:
         """This node may answer for keys from now on that others have shown before."""
-        self._shown.forget()
+        self._reads.forget()
 
     # -- operations -------------------------------------------------------------------------------
 
@@ -236,7 +238,7 @@ class GlobalQuorum:
         deadline = trio.current_time() + seconds
         while True:
             begun = trio.current_time()
-            until = min(deadline, begun + SHOWN_SECONDS)
+            until = min(deadline, begun + TRACKED_SECONDS)
             told = await _each(keys, lambda key: self._gather(key, deadline))
             while True:
                 held = self._store.question(keys)
@@ -387,7 +389,7 @@ class GlobalQuorum:
         """Have a majority of the regions hold a key. Raises, and returns, what `after` does."""
         names = [self._own_region, *self._voters(key)]
         required, held, question = quorum_of(len(names)), 0, b""
-        written, back = None, SHOWN_SECONDS
+        written, back = None, TRACKED_SECONDS
         unseen = 0
 
         def counts(told: _Told) -> bool:
@@ -475,17 +477,17 @@ class GlobalQuorum:
         """Note what reads may get of a key from here, and whether it is so: `UNSEEN`, `DENIED`, or neither."""
         key, newest, now = asked.key, newest_register(self._store, asked.key), trio.current_time()
         if asked.read is not None:
-            self._shown.note(key, *asked.read, now)
-            return [DENIED] if self._shown.is_denied(key, asked.read, newest, asked.back, now) else []
+            self._reads.note(key, *asked.read, now)
+            return [DENIED] if self._reads.is_denied(key, asked.read, newest, asked.back, now) else []
         if asked.written is None:
-            self._shown.note(key, *newest, now)
+            self._reads.note(key, *newest, now)
             return []
         origin, since = asked.written
-        unseen = self._shown.is_unseen(key, origin, since, asked.back, now)
+        unseen = self._reads.is_unseen(key, origin, since, asked.back, now)
         # It was joined: so another one is newer.
         if not unseen or newest[1] == origin or newest[0] <= since:
             return []
-        self._shown.deny(key, origin, since, newest, now)
+        self._reads.deny(key, origin, since, newest, now)
         return [UNSEEN]
 
     async def _carry_out(self, asked: _Asked, deadline: float) -> _Told:

@@ -1,9 +1,13 @@
-"""What a replica has let others read lately: so a write that came too late can be told that nobody has seen it.
+"""The read tracker: a replica's record of the writes that recent GLOBAL_QUORUM reads may have returned. Sans-I/O.
 
-And what it has told so: no read may return that any more. Sans-I/O, and in memory alone, so that it doesn't reach back
-for ever. Who asks says how far it has to: as many seconds as will have passed, by a clock that runs on while a process
-stands still, when the answer has come. Later ones don't count. So neither clocks nor settings have to be the same. Such
-a clock may stand still with its machine, though: so the newest timestamp that was forgotten counts, too.
+A write that a newer one has overtaken may be retried with a new timestamp, but only if no read has returned the first
+attempt and none ever will; global_quorum.py has the argument. The tracker answers both questions. It reports a write as
+*unseen* if no read has returned it here, and afterwards *denies* any read that tries to return it.
+
+The record is in memory and covers a limited time. Each question states how far back it has to reach, as a duration on
+the asker's clock, so nodes need share neither clocks nor settings. A monotonic clock can stop while its machine is
+suspended, so the tracker also keeps the newest timestamp that it has dropped. Beyond either limit it gives the safe
+answer: the write was seen, and the read is denied.
 """
 
 from __future__ import annotations
@@ -12,100 +16,107 @@ import math
 from dataclasses import dataclass, field
 from typing import Final
 
-__all__ = ["SHOWN_MAX", "SHOWN_SECONDS", "Shown"]
+__all__ = ["ENTRIES_MAX", "TRACKED_SECONDS", "ReadTracker"]
 
-SHOWN_MAX: Final = 100_000
-# More than operations take, as a rule.
-SHOWN_SECONDS: Final = 10.0
+ENTRIES_MAX: Final = 100_000
+# Longer than an operation normally takes.
+TRACKED_SECONDS: Final = 10.0
 
 
 @dataclass(slots=True)
-class _Kept:
-    """Of one period, by the hash of a key and an origin: the newest write that was shown, and between which timestamp
-    of the origin and which newer write what it has written was called unseen."""
+class _Period:
+    """The records of one period, by (hash of the key, origin of the write)."""
 
+    # The newest timestamp that a read may have returned.
     shown: dict[tuple[int, int], int] = field(default_factory=dict)
+    # The denied range, exclusive at both ends: from a timestamp of the origin to the (timestamp, origin) of a newer
+    # write.
     unseen: dict[tuple[int, int], tuple[int, tuple[int, int]]] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.shown) + len(self.unseen)
 
     def newest(self) -> int:
-        """The newest timestamp of a write that it can tell something of; 0: of none."""
+        """The newest timestamp in these records; 0 if there are none."""
         return max(max(self.shown.values(), default=0), max((upto[0] for _, upto in self.unseen.values()), default=0))
 
 
-class Shown:
-    """The newest write of each key, by its origin, that reads may have returned, for the last `seconds` at least.
+class ReadTracker:
+    """Tracks reads for at least `seconds`, unless more than `ENTRIES_MAX` records arrive in that time.
 
-    `now` is in seconds of any monotonic clock. `back`: how many seconds what is asked has to reach back.
+    In all methods, `now` is a monotonic time in seconds, and `back` is how many seconds the answer must reach back.
     """
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        # It knows of all that was shown since then: since it was first used.
+        # The records have no gap since this time: the first use after the start, or after `forget`.
         self._complete_since = math.inf
-        self._turned = -math.inf
-        # Of no write up to this timestamp it is sure.
+        # The newest timestamp in the dropped records. Nothing is certain about writes up to it.
         self._forgotten = 0
-        self._recent, self._older = _Kept(), _Kept()
+        # The current period, which began at `_rotated_at`, and the previous one. Together they span at least `seconds`.
+        self._recent, self._older = _Period(), _Period()
+        self._rotated_at = -math.inf
 
     def __len__(self) -> int:
         return len(self._recent) + len(self._older)
 
     def forget(self) -> None:
-        """From now on this replica speaks for others, of whom it doesn't know what they have shown."""
+        """Drop all records. Called when this replica may take over keys whose reads other replicas have served."""
         self._complete_since = math.inf
         self._forgotten = max(self._forgotten, self._recent.newest(), self._older.newest())
-        self._recent, self._older = _Kept(), _Kept()
+        self._recent, self._older = _Period(), _Period()
 
     def note(self, key: bytes, timestamp: int, origin: int, now: float) -> None:
-        """Reads may return this write of a key from now on."""
-        self._make_room(now)
-        # Keys that share a hash are taken for one: too much is seen then, never too little.
+        """Record that reads may return this write of a key from now on."""
+        self._rotate(now)
+        # Keys with the same hash share a record, which errs on the safe side.
         name = hash(key), origin
         self._recent.shown[name] = max(timestamp, self._recent.shown.get(name, 0))
 
     def is_unseen(self, key: bytes, origin: int, since: int, back: float, now: float) -> bool:
-        """Whether no read got here what `origin` has written to a key after a timestamp that it took less than `back`
-        seconds ago."""
+        """Whether no read here has returned a write of `origin` to the key with a timestamp above `since`.
+
+        The origin took the timestamp `since` less than `back` seconds ago.
+        """
         name = hash(key), origin
         return (
-            self._reaches(back, now)
+            self._covers(back, now)
             and since >= self._forgotten
             and all(kept.shown.get(name, 0) <= since for kept in (self._recent, self._older))
         )
 
     def deny(self, key: bytes, origin: int, since: int, newest: tuple[int, int], now: float) -> None:
-        """No read may return from now on what `origin` has written to a key after `since`: it was called unseen.
+        """Forbid reads to return the writes of `origin` to a key after `since`, which were reported as unseen.
 
-        `newest`: the newer write (timestamp and origin) that the replica has. What comes after that is another one.
+        The denial ends at `newest`, the (timestamp, origin) of the overtaking write: a later write is a new attempt.
         """
-        self._make_room(now)
+        self._rotate(now)
         name = hash(key), origin
         before = self._recent.unseen.get(name, (since, newest))
         self._recent.unseen[name] = min(since, before[0]), max(newest, before[1])
 
     def is_denied(self, key: bytes, write: tuple[int, int], newest: tuple[int, int], back: float, now: float) -> bool:
-        """Whether a read that began less than `back` seconds ago may not return a write (timestamp and origin).
+        """Whether a read that began less than `back` seconds ago must not return `write`, a (timestamp, origin).
 
-        `newest`: what the replica has. Where that is no newer one, it can't have called this one unseen.
+        `newest` is the replica's newest write of the key. Unless that is newer, `write` was never reported as unseen.
         """
         if newest <= write:
             return False
-        if write[0] <= self._forgotten or not self._reaches(back, now):
+        if write[0] <= self._forgotten or not self._covers(back, now):
             return True
         denials = (kept.unseen.get((hash(key), write[1])) for kept in (self._recent, self._older))
         return any(denial is not None and denial[0] < write[0] and write < denial[1] for denial in denials)
 
-    def _make_room(self, now: float) -> None:
-        if now - self._turned >= self._seconds:
+    def _rotate(self, now: float) -> None:
+        """Begin a new period if one is due, or drop everything if the current one is full."""
+        if now - self._rotated_at >= self._seconds:
             self._forgotten = max(self._forgotten, self._older.newest())
-            self._recent, self._older, self._turned = _Kept(), self._recent, now
-        elif len(self._recent) >= SHOWN_MAX:
+            self._recent, self._older, self._rotated_at = _Period(), self._recent, now
+        elif len(self._recent) >= ENTRIES_MAX:
             self.forget()
         self._complete_since = min(self._complete_since, now)
 
-    def _reaches(self, back: float, now: float) -> bool:
+    def _covers(self, back: float, now: float) -> bool:
+        """Whether the records are complete for the last `back` seconds."""
         self._complete_since = min(self._complete_since, now)
         return back <= min(self._seconds, now - self._complete_since)

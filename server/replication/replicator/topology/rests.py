@@ -1,7 +1,8 @@
-"""Lets links between regions that are idle, or whose nodes are overloaded, pause their heartbeats. Sans-I/O.
+"""Heartbeat back-off on links between regions that are idle, or whose nodes are overloaded. Sans-I/O.
 
-Each heartbeat offers a rest. The smaller of both sides' offers is added to the link's heartbeat interval and to its
-timeout. A node that lowers its offer says so at once, and so finds a dead link as soon as without rests.
+Each heartbeat offers a *rest*: extra time until the next one. The smaller of the two sides' offers is added to the
+link's heartbeat interval and to its timeout. A node that lowers its offer sends a heartbeat at once, and so detects a
+dead link as quickly as without rests.
 """
 
 from __future__ import annotations
@@ -17,21 +18,22 @@ __all__ = ["Rests"]
 
 
 class Rests:
-    """The rests of the links of a node of `region`. `changed`: `shortened` and the timers have to be looked at."""
+    """The rests of all links of one node in `region`."""
 
     def __init__(self, store: ReplicatedStore, region: str) -> None:
+        # An allowance has changed or a rest has become shorter: call `shortened`, and recompute the timers.
         self.changed = False
-        self.agreed: dict[int, float] = {}  # seconds, by connection
+        # The agreed rest in seconds, by connection. Invariant: the minimum of `_ours` and `_theirs`.
+        self.agreed: dict[int, float] = {}
         self._store, self._region = store, region
-        self._allowed: dict[tuple[str, str], int] = {}
-        self._least = 0
-        self._reaches: dict[int, tuple[str, ...]] = {}  # as last sent, by connection
-        # Milliseconds, by connection.
-        self._ours: dict[int, int] = {}
-        self._theirs: dict[int, int] = {}
+        self._allowed: dict[tuple[str, str], int] = {}  # the rest on idle links in milliseconds, by (region, node)
+        self._least = 0  # the rest on all links in milliseconds; 0 unless nodes are overloaded
+        self._ours: dict[int, int] = {}  # this node's last offer in milliseconds, by connection
+        self._theirs: dict[int, int] = {}  # the peer's
+        self._reaches: dict[int, tuple[str, ...]] = {}  # the last `Heartbeat.reaches`, by connection
 
     def allow(self, nodes: Collection[tuple[str, str]], seconds: float, least: float) -> None:
-        """Offer rests of `seconds` on idle links with these nodes, by region and name, and `least` seconds on all."""
+        """Offer rests of `seconds` on idle links with `nodes`, given as (region, name), and of `least` on all links."""
         allowed = {name: int(seconds * 1000) for name in nodes if name[0] != self._region}
         self.changed |= (allowed, int(least * 1000)) != (self._allowed, self._least)
         self._allowed, self._least = allowed, int(least * 1000)
@@ -48,17 +50,21 @@ class Rests:
         """The offer, in milliseconds, for the heartbeat that is being sent on a link."""
         session, offer = link.session, self._allowance(link)
         if offer and isinstance(link, Sender) and session.hello is not None:
-            # Stalled origins are found on heartbeats.
-            offer *= covers({**link.acked, session.hello.origin: (1 << 64) - 1}, self._store.applied_dict())
+            # The link is idle only if the peer has acknowledged all that this node has, apart from the peer's own log.
+            # Otherwise it needs regular heartbeats, on which stalled origins are detected.
+            acknowledged = {**link.acked, session.hello.origin: (1 << 64) - 1}
+            if not covers(acknowledged, self._store.applied_dict()):
+                offer = 0
         offer = max(offer, self._least)
         if offer != self._ours.get(session.connection, 0):
             self._ours[session.connection] = offer
             if self._agree(session.connection):
+                # The timeout is shorter now. The peer's silence during the longer rest must not count against it.
                 session.heard_at = max(session.heard_at, session.heartbeat_at - link.settings.heartbeat_interval)
         return offer
 
     def heard(self, link: Receiver | Sender, offer: int | None) -> bool:
-        """Take the offer in the peer's heartbeat. Returns whether the rest has become shorter."""
+        """Record the offer in the peer's heartbeat. Returns whether the agreed rest has become shorter."""
         if offer is None or offer == self._theirs.get(link.session.connection):
             return False
         self._theirs[link.session.connection] = offer
@@ -88,6 +94,7 @@ class Rests:
         return 0 if identity is None else self._allowed.get((identity.region, identity.node), 0)
 
     def _agree(self, connection: int) -> bool:
+        """Set the agreed rest to the smaller offer. Returns whether it has become shorter."""
         before = self.agreed.get(connection, 0.0)
         self.agreed[connection] = min(self._ours.get(connection, 0), self._theirs.get(connection, 0)) / 1000
         return self.agreed[connection] < before

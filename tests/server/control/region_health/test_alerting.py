@@ -13,7 +13,7 @@ import trio
 from trio.testing import MockClock
 
 from everwrite.server.control.region_health.alert_delivery import Alerts
-from everwrite.server.control.region_health.alerting import Notice, Telling
+from everwrite.server.control.region_health.alerting import Notice, RegionAlerts
 from everwrite.server.control.region_health.health import Finding, Health, Report
 from tests.support import free_port
 from tests.support.doubles.health_agents import FakeEvidence, agent
@@ -75,7 +75,7 @@ def telling(alerts: Alerts, ledger: Ledger, seconds: Sequence[tuple[float, Repor
 
     async def run() -> None:
         health = Health("us", "us-0", trio.current_time())
-        node = Telling("shop", ("us", "us-0"), health, alerts, ledger)
+        node = RegionAlerts("shop", ("us", "us-0"), health, alerts, ledger)
         async with trio.open_nursery() as nursery:
             for lasts, report in seconds:
                 end = trio.current_time() + lasts
@@ -85,7 +85,7 @@ def telling(alerts: Alerts, ledger: Ledger, seconds: Sequence[tuple[float, Repor
                         health.heard(now, report)
                     for change in health.look(now, ["us", "eu"]):
                         node.changed({"region": change.region, "after": change.after.value})
-                    node.look(now, nursery)
+                    node.send_due(now, nursery)
                     await trio.sleep(0.5)
             nursery.cancel_scope.cancel()
 

@@ -89,7 +89,7 @@ def test_people_are_told_unless_they_were_long_ago(seconds_ago: int, tmp_path: P
         now_ms = open_store(1).now_ms()
         node.declared = lambda: {"eu": Failure("ada", now_ms - seconds_ago * 1000, "no power")}
         node.failure_followers.append(ended.append)
-        node.telling.notices = ledger = Ledger()
+        node.region_alerts.notices = ledger = Ledger()
         if seconds_ago:
             ledger.told["eu"] = Notice("unhealthy", now_ms - seconds_ago * 1000, "us/us-0")
         async with trio.open_nursery() as nursery:

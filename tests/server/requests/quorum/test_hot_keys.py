@@ -15,7 +15,7 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.wire.request_kinds import HOLD
 from everwrite.server.requests.quorum import global_quorum
-from everwrite.server.requests.quorum.read_tracker import Shown
+from everwrite.server.requests.quorum.read_tracker import ReadTracker
 from everwrite.server.requests.rpc.rpc import Outcome
 from tests.server.requests.quorum.test_overtaken import three_nodes
 from tests.support.doubles.quorum_peers import World, WorldNode, run_in_virtual_time
@@ -115,7 +115,7 @@ def test_a_write_is_either_unseen_or_read(monkeypatch: pytest.MonkeyPatch, asked
 
 
 def test_what_was_called_unseen_is_denied_for_long_enough() -> None:
-    held = Shown(1.0)
+    held = ReadTracker(1.0)
     newest = (120, 8)
     assert held.is_denied(b"k", (110, 7), newest, 0.5, now=5.0)  # before its start it may have said anything
     assert not held.is_denied(b"k", (120, 8), newest, 0.5, now=5.0)
@@ -132,7 +132,7 @@ def test_what_was_called_unseen_is_denied_for_long_enough() -> None:
 
 
 def test_what_was_forgotten_counts_for_whoever_stood_still_with_the_clock() -> None:
-    held = Shown(1.0)
+    held = ReadTracker(1.0)
     held.note(b"k", 101, 7, now=5.0)
     held.deny(b"l", 7, 100, (102, 8), now=5.0)
     for number in range(1, 4):

@@ -10,7 +10,7 @@ from everwrite.replica.repair.read_repair import question_about
 from everwrite.server.commands.handlers.internal.windowed import newest_register
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.quorum import read_tracker
-from everwrite.server.requests.quorum.read_tracker import Shown
+from everwrite.server.requests.quorum.read_tracker import ReadTracker
 from tests.support.doubles.quorum_peers import World, WorldNode, run_in_virtual_time
 
 # A question of somebody who knows nothing of it.
@@ -130,7 +130,7 @@ def pack(*fields: object) -> bytes:
 
 
 def test_what_was_shown_is_remembered_for_long_enough() -> None:
-    held = Shown(1.0)
+    held = ReadTracker(1.0)
     assert not held.is_unseen(b"k", 7, 100, 1.0, now=5.0)
     held.note(b"k", 101, 7, now=5.0)
     assert not held.is_unseen(b"k", 8, 100, 1.0, now=5.9)  # before its start it may have shown anything
@@ -145,9 +145,9 @@ def test_what_was_shown_is_remembered_for_long_enough() -> None:
 
 
 def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert read_tracker.SHOWN_MAX >= 10_000
-    monkeypatch.setattr(read_tracker, "SHOWN_MAX", 3)
-    held = Shown(1.0)
+    assert read_tracker.ENTRIES_MAX >= 10_000
+    monkeypatch.setattr(read_tracker, "ENTRIES_MAX", 3)
+    held = ReadTracker(1.0)
     for number in range(4):
         held.note(b"%d" % number, 1, 7, now=5.0 + number / 10)
     assert len(held) == 1
