@@ -23,7 +23,7 @@ from typing import Any, Final, Self
 from everwrite.errors import LabError, NotRunningError
 from everwrite.server.common.util import http_client
 from everwrite.server.tools.labs import control
-from everwrite.server.tools.labs.plan import Plan
+from everwrite.server.tools.labs.plan import LabPlan
 from everwrite.server.tools.labs.settings import settings_for
 
 __all__ = ["Lab", "LabError"]
@@ -58,7 +58,7 @@ class Lab:
         data: str | os.PathLike[str] | None = None,
         base_port: int | None = None,
     ) -> None:
-        self._make_plan = partial(Plan, regions=regions, nodes=nodes, wan=wan, topology=topology)
+        self._make_plan = partial(LabPlan, regions=regions, nodes=nodes, wan=wan, topology=topology)
         self._plan = self._make_plan() if base_port is None else self._make_plan(base_port=base_port)
         given = [f"{name}={value}" for name, value in (settings or {}).items()]
         settings_for(self._plan, given)

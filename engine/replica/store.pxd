@@ -18,7 +18,7 @@ from everwrite.keys.sampling cimport Sampler
 from everwrite.types.lists.sequences cimport Sequences
 from everwrite.replica.commit cimport Committer
 from everwrite.replica.identity_file cimport IdentityFile
-from everwrite.replica.receiving.inbound cimport Receiver
+from everwrite.replica.receiving.inbound cimport BatchApplier
 from everwrite.replica.maintenance cimport Maintenance
 from everwrite.replica.sharding.purge cimport Purger
 from everwrite.replica.sending.recent_batches cimport RecentBatches
@@ -34,7 +34,7 @@ cdef class Store:
     cdef IdentityFile identity_file
     cdef Maintenance maintenance
     cdef Committer committer
-    cdef Receiver receiver
+    cdef BatchApplier receiver
     cdef Purger purger
     cdef RecentBatches recent_batches
 

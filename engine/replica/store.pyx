@@ -38,7 +38,7 @@ from everwrite.replica.log.frames cimport note_gap
 from everwrite.replica.sharding.holdings cimport FILLED, UNFILLED, unfilled_partitions
 from everwrite.replica.space.horizon cimport raise_horizon
 from everwrite.replica.identity_file cimport IdentityFile
-from everwrite.replica.receiving.inbound cimport Receiver
+from everwrite.replica.receiving.inbound cimport BatchApplier
 from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.maintenance cimport Maintenance
 from everwrite.replica.sharding.partition_stats cimport partition_sizes, partition_sum
@@ -84,7 +84,7 @@ cdef class Store:
         self.identity_file = IdentityFile(self.clock, self.errors)
         self.log = ChangeLog(self.errors, self.identity_file)
         self.keyspace = Keyspace(self.clock, self.log)
-        self.receiver = Receiver(self.keyspace)
+        self.receiver = BatchApplier(self.keyspace)
         self.maintenance = Maintenance(self.keyspace, self.identity_file, self.receiver.staging)
         self.committer = Committer(self.keyspace, self.maintenance)
         self.purger = Purger(self.keyspace, self.committer)

@@ -14,7 +14,7 @@ from everwrite.storage.compaction import CompactionFilter
 from everwrite.storage.lsm_files import LsmFiles
 from everwrite.storage.manifest import TableInfo
 from everwrite.storage.picker import (
-    Step,
+    CompactionStep,
     apply_step,
     coalescing_step,
     due_steps,
@@ -123,7 +123,7 @@ class Compactor:
         with self._lsm.compact_lock:
             for table in self.tables():
                 if table.number == number:
-                    self._run(Step((table,), table.run_id, table.size))
+                    self._run(CompactionStep((table,), table.run_id, table.size))
 
     def rewrite_where(self, wanted: Callable[[TableInfo], bool]) -> None:
         """Rewrite the `wanted` ones of the present tables, following their entries through concurrent merges."""
@@ -170,7 +170,7 @@ class Compactor:
         self._lsm.check_open()
         return self._lsm.manifest.tables
 
-    def _run_all(self, plan: Callable[[tuple[TableInfo, ...], int, int], Step | None], below: int) -> bool:
+    def _run_all(self, plan: Callable[[tuple[TableInfo, ...], int, int], CompactionStep | None], below: int) -> bool:
         """Run the steps of `plan` until there is none. False if one does not fit."""
         while True:
             with self._lsm.compact_lock:
@@ -178,7 +178,7 @@ class Compactor:
                 if step is None or self._try(step) is None:
                     return step is None
 
-    def _try(self, step: Step, *, essential: bool = False) -> set[int] | None:
+    def _try(self, step: CompactionStep, *, essential: bool = False) -> set[int] | None:
         """As `_run`; None if the step does not fit."""
         essential |= any(table.start or table.into for table in step.inputs)
         with self._reserve(step.space, essential) as granted:
@@ -197,7 +197,7 @@ class Compactor:
             raise StorageError(errno.ENOSPC, f"rewriting a table needs {table.live_size:,} bytes of free disk space")
         return outputs
 
-    def _run(self, step: Step, *, collects: bool = True) -> set[int]:
+    def _run(self, step: CompactionStep, *, collects: bool = True) -> set[int]:
         """Returns the number of the output table, if there is one."""
         lsm, collects = self._lsm, collects and (step.bottom or step.sifts)
         if step.moves:
@@ -241,7 +241,7 @@ class Compactor:
     def _is_urgent(self) -> bool:
         return self._lacks_space() or len({table.run_id for table in self._lsm.manifest.tables}) > _URGENT_RUNS
 
-    def _resume(self, collector: CompactionFilter, step: Step) -> None:
+    def _resume(self, collector: CompactionFilter, step: CompactionStep) -> None:
         for age, table in reversed([*enumerate(step.inputs)]):
             if table.run_id != step.run or table.number not in self._collected:
                 break

@@ -13,7 +13,15 @@ from typing import Final
 
 from everwrite.storage.manifest import TableInfo
 
-__all__ = ["Step", "apply_step", "coalescing_step", "due_steps", "full_merge_step", "is_oversized", "rewrite_step"]
+__all__ = [
+    "CompactionStep",
+    "apply_step",
+    "coalescing_step",
+    "due_steps",
+    "full_merge_step",
+    "is_oversized",
+    "rewrite_step",
+]
 
 RUNS_MAX: Final = 8
 # A merge holds up to one partly consumed table per run.
@@ -25,7 +33,7 @@ Tables = Sequence[TableInfo]
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class CompactionStep:
     """Merges the beginning of `inputs`, which are in manifest order, into at most one table of `run`.
 
     Attributes:
@@ -49,7 +57,7 @@ class Step:
     moves: bool = False
 
 
-def due_steps(tables: Tables, limit: int) -> Iterator[Step]:
+def due_steps(tables: Tables, limit: int) -> Iterator[CompactionStep]:
     """The steps that bound the number of runs and the size of tables, most urgent first.
 
     `limit` is the target size of a table; 0 in a format that has one table per run.
@@ -77,7 +85,7 @@ def due_steps(tables: Tables, limit: int) -> Iterator[Step]:
                 yield from _coalescing_steps(group, limit)
 
 
-def full_merge_step(tables: Tables, limit: int, below: int) -> Step | None:
+def full_merge_step(tables: Tables, limit: int, below: int) -> CompactionStep | None:
     """The next step towards merging all runs that are older than the file number `below`; None when they are."""
     groups = [group for group in _groups(tables) if group[-1].destination < below]
     if merging := [group for group in groups if group[0].into]:
@@ -87,21 +95,23 @@ def full_merge_step(tables: Tables, limit: int, below: int) -> Step | None:
     return _merge_step(_joined(groups[:MERGED_RUNS_MAX] if limit else groups), tables, limit)
 
 
-def coalescing_step(tables: Tables, limit: int, below: int) -> Step | None:
+def coalescing_step(tables: Tables, limit: int, below: int) -> CompactionStep | None:
     """The next step that joins small tables of a run older than the file number `below`; None if there is none."""
     runs = (group for group in _groups(tables) if not group[0].into and group[0].run_id < below)
     return next((step for run in runs for step in _coalescing_steps(run, limit)), None)
 
 
-def rewrite_step(table: TableInfo, limit: int, garbage: float = 0) -> Step:
+def rewrite_step(table: TableInfo, limit: int, garbage: float = 0) -> CompactionStep:
     """Rewrite one table without its garbage, which is estimated at this share of it."""
     cut = limit if is_oversized(table, limit) else 2 * limit
     # Squared as a margin for the sampling error.
-    return Step((table,), table.run_id, min(table.live_size, int(table.size * (1 - garbage**2))), cut, sifts=True)
+    return CompactionStep(
+        (table,), table.run_id, min(table.live_size, int(table.size * (1 - garbage**2))), cut, sifts=True
+    )
 
 
 def apply_step(
-    tables: Tables, step: Step, output: TableInfo | None, rests: Mapping[int, tuple[bytes, int]]
+    tables: Tables, step: CompactionStep, output: TableInfo | None, rests: Mapping[int, tuple[bytes, int]]
 ) -> tuple[TableInfo, ...]:
     """The tables after `step`. `rests` has the next key and its offset for each input that it has not consumed."""
     inputs = {table.number for table in step.inputs}
@@ -169,11 +179,11 @@ def _skew(sizes: list[int]) -> float:
     return max(sizes) / sum(sizes)
 
 
-def _merge_step(group: Tables, tables: Tables, limit: int) -> Step:
+def _merge_step(group: Tables, tables: Tables, limit: int) -> CompactionStep:
     """The next step of merging `group` into its oldest run. It skips the tables of that run which nothing overlaps."""
     run = group[-1].destination
     sources = frozenset(table.run_id for table in group) - {run}
-    step = Step(tuple(group), run, _size(group), limit, sources=sources, bottom=group[-1] is tables[-1])
+    step = CompactionStep(tuple(group), run, _size(group), limit, sources=sources, bottom=group[-1] is tables[-1])
     if not limit:
         return step
     position = min(table.first for table in group if table.run_id != run)
@@ -203,10 +213,10 @@ def _next_inputs(ahead: Tables, limit: int) -> tuple[set[int], bytes | None]:
     return taken, None
 
 
-def _coalescing_steps(run: Tables, limit: int) -> Iterator[Step]:
+def _coalescing_steps(run: Tables, limit: int) -> Iterator[CompactionStep]:
     for start in range(len(run) - 1):
         stop, size = start + 1, run[start].size
         while stop < min(len(run), start + _COALESCED_MAX) and 2 * (size + run[stop].size) <= limit:
             stop, size = stop + 1, size + run[stop].size
         if stop > start + 1:
-            yield Step(tuple(run[start:stop]), run[start].run_id, size)
+            yield CompactionStep(tuple(run[start:stop]), run[start].run_id, size)

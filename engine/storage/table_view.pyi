@@ -6,7 +6,7 @@ from typing_extensions import disjoint_base
 from everwrite.storage.compaction import CompactionFilter
 from everwrite.storage.lsm_files import LsmFiles
 from everwrite.storage.manifest import TableInfo
-from everwrite.storage.picker import Step
+from everwrite.storage.picker import CompactionStep
 
 STEP_BLOCKS_MAX: int
 
@@ -26,4 +26,4 @@ class TableView(CompactionFilter):
     def terms(self) -> tuple[Any, ...]: ...
     @property
     def collector(self) -> CompactionFilter | None: ...
-    def write(self, step: Step, urgent: bool) -> tuple[TableInfo | None, dict[int, tuple[bytes, int]]]: ...
+    def write(self, step: CompactionStep, urgent: bool) -> tuple[TableInfo | None, dict[int, tuple[bytes, int]]]: ...

@@ -102,7 +102,7 @@ cdef class TableView(CompactionFilter):
         return status if status < 0 else Collected.MARKED if status else Collected.DROPPED
 
     def write(self, step, bint urgent):
-        """Write a `Step`'s output, without rests if `urgent`. Returns the last two arguments of `apply_step`."""
+        """Write a step's output, without rests if `urgent`. Returns the last two arguments of `apply_step`."""
         cdef Cut cut = Cut(size=step.limit, blocks=STEP_BLOCKS_MAX, whole_below=self.lsm.resident_stop, until=NULL)
         cdef Pace pace = compaction_pace(self.lsm, urgent)
         cdef bytes until = step.until

@@ -22,7 +22,7 @@ from everwrite.client.router import BACKOFF_MIN_SECONDS, RETURN_MAX_SECONDS, RET
 from everwrite.client.wire import Identity, Wire
 from everwrite.errors import Behind, EverwriteError, ReadTimeout, Unavailable
 from everwrite.server.common.settings.node_config import NodeConfig
-from everwrite.server.control.region_health.endpoints import Place, RoundTrips, client_address, place_lines
+from everwrite.server.control.region_health.endpoints import ClientEndpoint, RoundTrips, client_address, place_lines
 from tests.client import test_core as core
 from tests.client.test_core import SLOW, Steps, World, command, outcome_of
 from tests.support.sampling import examples
@@ -73,8 +73,8 @@ def flee(made: Router, now: float) -> Address:
 
 def test_the_client_reads_what_nodes_write() -> None:
     places = [
-        Place("eu-west", "eu-west-0", "[2001:db8::1]:7379", "recovering", 0.0804),
-        Place("us-east", "us-east-0", "db1.example:7401", "healthy", None),
+        ClientEndpoint("eu-west", "eu-west-0", "[2001:db8::1]:7379", "recovering", 0.0804),
+        ClientEndpoint("us-east", "us-east-0", "db1.example:7401", "healthy", None),
     ]
     lines = place_lines("us-east", "us-east-0", places)
     text = "# Nodes\r\n" + "".join(f"{name}:{value}\r\n" for name, value in lines.items())
@@ -299,7 +299,9 @@ def greeted(address: Address) -> Wire:
 def told(region: str, states: dict[str, str]) -> bytes:
     """The reply of a node."""
     places = [
-        Place(name, str(each), str(each), states.get(name, "healthy"), None) for name in NODES for each in NODES[name]
+        ClientEndpoint(name, str(each), str(each), states.get(name, "healthy"), None)
+        for name in NODES
+        for each in NODES[name]
     ]
     return "".join(f"{name}:{value}\r\n" for name, value in place_lines(region, "x", places).items()).encode()
 

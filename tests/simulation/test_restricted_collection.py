@@ -3,7 +3,7 @@
 import pytest
 
 from everwrite.crdt.clock import covers
-from everwrite.server.common.placement.residency import Phase, Plan
+from everwrite.server.common.placement.residency import Phase, ResidencyPlan
 from everwrite.server.replication.replicator.cleanup.garbage_collection import Collection
 from tests.simulation.harness.disks import EngineDisk
 from tests.simulation.harness.runner import run_seeds
@@ -74,7 +74,9 @@ def test_tombstones_wait_for_an_allowed_region(monkeypatch):
 def test_an_added_region_gets_no_write_whose_tombstone_is_gone(monkeypatch, prepares):
     three = outage(monkeypatch, 1, 1, 1)
     if not prepares:
-        monkeypatch.setattr(Plan, "followed_by", lambda p, new, at=(): Plan(p.epoch + 1, Phase.WIDEN, at, p.new, new))
+        monkeypatch.setattr(
+            ResidencyPlan, "followed_by", lambda p, new, at=(): ResidencyPlan(p.epoch + 1, Phase.WIDEN, at, p.new, new)
+        )
     # A writer that has the scope itself would resync the added region.
     three.nodes[0].replicator.expiry.collection._collect_restricted = lambda *_: None
     three.call(0, b"SET a:key value")

@@ -17,7 +17,7 @@ from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, ini
 from everwrite.server.replication.leadership.ledger import Ledger, Writes, cut_bounds, majority_position
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
-from everwrite.server.replication.leadership.takeover import Report
+from everwrite.server.replication.leadership.takeover import PositionReport
 from everwrite.server.replication.protocol.wire.messages import Tenure, TenureNews
 from tests.support.sampling import seed_range, sized
 
@@ -50,7 +50,7 @@ class Model:
         nodes = [RingNode(each.name) for each in self.replicas]
         self.sets = ReplicaSets(initial_ring("region", nodes, PARTITIONS_MIN, size))
         self.leader, self.reachable = self.replicas[0], self.replicas
-        self.reports: dict[str, Report] = {}
+        self.reports: dict[str, PositionReport] = {}
         self.clock = self.floor = 0
         self.in_flight: list[tuple[Replica, Replica, TenureNews]] = []
         self.writes: list[Write] = []
@@ -88,7 +88,7 @@ class Model:
     def report(self, replica: Replica) -> None:
         self._hear(replica, self.leader, replica.ledger.news(durable=True))
         replica.synced = replica.positions[replica.origin]
-        self.reports[replica.name] = Report(PARTITION, None, dict(replica.positions))
+        self.reports[replica.name] = PositionReport(PARTITION, None, dict(replica.positions))
 
     def lead(self, other: Replica) -> None:
         """The leader takes its next step. A deposed one may still be counting acceptances."""

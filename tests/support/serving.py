@@ -23,7 +23,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import Value, changed, check
 from everwrite.server.common.settings.policies import Policies
 from everwrite.server.control.eviction.service import Eviction
-from everwrite.server.control.region_health.endpoints import Place
+from everwrite.server.control.region_health.endpoints import ClientEndpoint
 from everwrite.server.replication.protocol.reply_log import ReplyLog
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.connections.client import Client
@@ -156,7 +156,7 @@ class Serving:
         self.journal = no_journal(store)
         self.resolvers = Resolvers(store, self.policies, reply=self.frontend.reply, names=dict, timeout_seconds=1.0)
         self.ring = FakeRing()
-        self.others: list[Place] = []
+        self.others: list[ClientEndpoint] = []
         info = RegionInfo(self, self.ring, self.places, lambda: self.coordination.buckets)
         self.control.info_fields["replication"].append(info.replication)
         self.control.info_fields["nodes"].append(info.nodes)
@@ -184,10 +184,10 @@ class Serving:
         self.settings = settings
         self.eviction.follow(settings)
 
-    def places(self) -> list[Place]:
+    def places(self) -> list[ClientEndpoint]:
         """Those that a client is told of."""
         address = f"127.0.0.1:{self.port}"
-        return [Place("local", "local-0", address, "healthy", None), *self.others]
+        return [ClientEndpoint("local", "local-0", address, "healthy", None), *self.others]
 
     def status(self) -> Mapping[str, Any]:
         return {"uptime_seconds": time.monotonic() - self._started, "peers": []}

@@ -18,7 +18,7 @@ from everwrite.replica.receiving.staging cimport Staging
 from everwrite.util.coding cimport Reader, Slice
 
 
-cdef class Receiver:
+cdef class BatchApplier:
     cdef Keyspace keys
     cdef Staging staging
     cdef Settler settler

@@ -63,7 +63,7 @@ cdef int admit_group(Keyspace keys, Slice body) noexcept nogil:
     return Status.OK
 
 
-cdef class Receiver:
+cdef class BatchApplier:
     """Applies the batches of other stores to a keyspace."""
 
     def __cinit__(self, Keyspace keys not None):

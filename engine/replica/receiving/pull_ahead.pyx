@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t
 from everwrite.crdt.batch cimport BATCH_CHANGES, BATCH_SELECTED, Batch, decode_batch
 from everwrite.crdt.change cimport Change, change_parse, is_edit
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.receiving.inbound cimport Receiver
+from everwrite.replica.receiving.inbound cimport BatchApplier
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, get_slice, reader_left, reader_of
 
@@ -22,7 +22,7 @@ cdef enum:
     ASSUMED_ELEMENT_BYTES = 128
 
 
-def needs_ahead(Receiver receiver not None, batches):
+def needs_ahead(BatchApplier receiver not None, batches):
     """As `Store.needs_ahead`."""
     cdef Keyspace keys = receiver.keys
     cdef Batch envelope

@@ -35,7 +35,7 @@ IDLE_MS = 600_000
 
 
 cdef class Staging:
-    """Received states that can't be joined yet: `Receiver` decides when they can."""
+    """Received states that can't be joined yet: `BatchApplier` decides when they can."""
 
     def __cinit__(self, Keyspace keys not None):
         self.keys = keys

@@ -14,18 +14,18 @@ Thread safety: these functions need the store's lock.
 """
 
 from everwrite.replica.receiving.decoded_batch cimport DecodedBatch
-from everwrite.replica.receiving.inbound cimport Receiver
+from everwrite.replica.receiving.inbound cimport BatchApplier
 from everwrite.replica.receiving.staging cimport Staging
 from everwrite.util.coding cimport Slice
 
 
 # Apply another replica's record. Returns None, or the `Dependency` or `Joining` that it waits for.
-cdef object apply_record(Receiver receiver, DecodedBatch decoded, waived)
+cdef object apply_record(BatchApplier receiver, DecodedBatch decoded, waived)
 # Apply a batch of a resync, and log it as a record. Returns None or a `Joining`.
-cdef object record_resync_batch(Receiver receiver, DecodedBatch decoded)
+cdef object record_resync_batch(BatchApplier receiver, DecodedBatch decoded)
 # Join whole, valid states that a repair has brought and no fence refuses, and log them as a record.
-cdef int record_repair(Receiver receiver, list states) except -1
+cdef int record_repair(BatchApplier receiver, list states) except -1
 # A `Joining` for the complete states that wait for their join; None if there are none.
-cdef object deferred_joins(Receiver receiver)
+cdef object deferred_joins(BatchApplier receiver)
 # Restore a resync's progress from the header of a record that a recovery replays.
 cdef int note_replayed_record(Staging staging, Slice header) except -1

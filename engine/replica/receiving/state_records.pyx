@@ -12,7 +12,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport apply_change
 from everwrite.replica.receiving.decoded_batch cimport DecodedBatch, is_claim_batch
 from everwrite.replica.receiving.dependencies cimport positions_of_transactions
-from everwrite.replica.receiving.inbound cimport Receiver, admit_group
+from everwrite.replica.receiving.inbound cimport BatchApplier, admit_group
 from everwrite.replica.receiving.staging cimport Staging
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -60,7 +60,7 @@ def join_deferred(Store store not None):
     return _step_deferred(store.receiver)
 
 
-def _step_deferred(Receiver receiver not None):
+def _step_deferred(BatchApplier receiver not None):
     cdef Staging staging = receiver.staging
     with nogil:
         receiver.keys.lock()
@@ -84,14 +84,14 @@ def _step_deferred(Receiver receiver not None):
         receiver.keys.unlock()
 
 
-cdef object deferred_joins(Receiver receiver):
+cdef object deferred_joins(BatchApplier receiver):
     return Joining((partial(_step_deferred, receiver),)) if receiver.staging.deferred else None
 
 
 # ---- at the author ----
 
 
-cdef object record_resync_batch(Receiver receiver, DecodedBatch decoded):
+cdef object record_resync_batch(BatchApplier receiver, DecodedBatch decoded):
     cdef Batch envelope = decoded.envelope
     if not is_claim_batch(envelope):
         return _take_recorded(receiver, envelope, Dot(0, 0), {}, DEFERRED_BY_AUTHOR)
@@ -102,7 +102,7 @@ cdef object record_resync_batch(Receiver receiver, DecodedBatch decoded):
     return None
 
 
-cdef int record_repair(Receiver receiver, list states) except -1:
+cdef int record_repair(BatchApplier receiver, list states) except -1:
     # This store has waited for the transactions in these states, and so must its replicas.
     header = RecordHeader(0, 0, 0, positions_of_transactions(receiver.keys, states), b"")
     body = as_body(states)
@@ -115,7 +115,7 @@ cdef int record_repair(Receiver receiver, list states) except -1:
 # ---- at a replica ----
 
 
-cdef object apply_record(Receiver receiver, DecodedBatch decoded, waived):
+cdef object apply_record(BatchApplier receiver, DecodedBatch decoded, waived):
     cdef Keyspace keys = receiver.keys
     cdef Batch envelope = decoded.envelope
     cdef Bounds span = envelope.bounds[0]
@@ -134,7 +134,7 @@ cdef object apply_record(Receiver receiver, DecodedBatch decoded, waived):
     return joining
 
 
-cdef object _replay_claim(Receiver receiver, bytes data, Dot marker, dict requires):
+cdef object _replay_claim(BatchApplier receiver, bytes data, Dot marker, dict requires):
     """A claim that this store cannot justify leaves only its marker. The sender then sees that, and resyncs."""
     cdef DecodedBatch decoded = DecodedBatch(data)
     cdef bint is_justified = True
@@ -158,7 +158,7 @@ cdef object _replay_claim(Receiver receiver, bytes data, Dot marker, dict requir
     return None
 
 
-def _settle_recorded(Receiver receiver not None, bytes claim not None):
+def _settle_recorded(BatchApplier receiver not None, bytes claim not None):
     try:
         return receiver.settle(claim)
     except GapError:
@@ -175,7 +175,7 @@ cdef int note_replayed_record(Staging staging, Slice header) except -1:
 # ---- at both ----
 
 
-cdef object _take_recorded(Receiver receiver, Batch envelope, Dot marker, dict requires, int deferred_max):
+cdef object _take_recorded(BatchApplier receiver, Batch envelope, Dot marker, dict requires, int deferred_max):
     """Join a batch of states, and log it. A large state is joined later, so that the stream goes on meanwhile."""
     cdef Staging staging = receiver.staging
     cdef bint is_usable = True
@@ -223,7 +223,7 @@ cdef int _reserve_record(Keyspace keys, header, bytes body) except -1:
     return keys.errors.check(keys.log.reserve(RECORD_HEAD_BYTES + len(header.encode()) + len(body)))
 
 
-cdef int _merge_recorded(Receiver receiver, bytes body) except -1:
+cdef int _merge_recorded(BatchApplier receiver, bytes body) except -1:
     """Merge whole states, which the caller logs next."""
     cdef Slice states = bytes_slice(body)
     cdef Reader r = reader_of(states)

@@ -28,7 +28,7 @@ from everwrite.util.quantities import plural
 __all__ = [
     "Change",
     "Move",
-    "Plan",
+    "RingPlan",
     "advance",
     "changed_nodes",
     "is_uniform",
@@ -69,7 +69,7 @@ class Move:
 
 
 @dataclass(frozen=True)
-class Plan:
+class RingPlan:
     """Every partition whose replicas change."""
 
     moves: tuple[Move, ...]
@@ -174,7 +174,7 @@ def _put(nodes: dict[str, RingNode], node: RingNode) -> None:
     nodes[node.name] = node
 
 
-def plan(ring: Ring, nodes: Iterable[RingNode]) -> Plan:
+def plan(ring: Ring, nodes: Iterable[RingNode]) -> RingPlan:
     """What moves when exactly `nodes` shall be left, from where the partitions are or can't help going."""
     goals = place(nodes, ring.partitions, ring.replication_factor)
     moves = []
@@ -183,7 +183,7 @@ def plan(ring: Ring, nodes: Iterable[RingNode]) -> Plan:
         if set(here) != set(goal):
             gains = tuple(name for name in goal if name not in here)
             moves.append(Move(partition, gains, tuple(name for name in here if name not in goal)))
-    return Plan(tuple(moves))
+    return RingPlan(tuple(moves))
 
 
 def splits_replica_sets(ring: Ring, nodes: Iterable[RingNode]) -> bool:

@@ -21,7 +21,7 @@ from everwrite.server.common.placement.region_paths import Paths, Topology
 __all__ = [
     "NO_PLAN",
     "Phase",
-    "Plan",
+    "ResidencyPlan",
     "Rule",
     "Rules",
     "excluded",
@@ -157,7 +157,7 @@ class Phase(enum.IntEnum):
     DONE = 8
 
 
-class Plan(msgspec.Struct, array_like=True, frozen=True):
+class ResidencyPlan(msgspec.Struct, array_like=True, frozen=True):
     """A change from the rules `old` to `new`, which come from the configuration document of the order `source`."""
 
     epoch: int = 0
@@ -191,13 +191,13 @@ class Plan(msgspec.Struct, array_like=True, frozen=True):
         """The rules by which regions form quorums."""
         return self.new if self.phase >= Phase.NARROW else self.old
 
-    def is_same_change(self, other: Plan) -> bool:
+    def is_same_change(self, other: ResidencyPlan) -> bool:
         """Whether two plans are phases of one change."""
         return (self.epoch, self.new) == (other.epoch, other.new)
 
-    def followed_by(self, rules: Rules, source: tuple[int, ...] = ()) -> Plan:
+    def followed_by(self, rules: Rules, source: tuple[int, ...] = ()) -> ResidencyPlan:
         """The first phase of the next change."""
-        return Plan(self.epoch + 1, Phase.PREPARE if self.new else Phase.WIDEN, source, self.new, rules)
+        return ResidencyPlan(self.epoch + 1, Phase.PREPARE if self.new else Phase.WIDEN, source, self.new, rules)
 
     def can_withdraw(self, done: int, regions: Iterable[str]) -> bool:
         """Whether no node can have acted on this change, judged by a data node that has finished the phase `done`.
@@ -209,9 +209,9 @@ class Plan(msgspec.Struct, array_like=True, frozen=True):
         is_preparing = self.phase is Phase.PREPARE and done < Phase.PREPARE
         return is_preparing or not any(excluded(self.old, each) - excluded(self.new, each) for each in regions)
 
-    def withdrawn(self, source: tuple[int, ...] = ()) -> Plan:
+    def withdrawn(self, source: tuple[int, ...] = ()) -> ResidencyPlan:
         """The plan that keeps the old rules. Its phases only renew the vectors that garbage collection relies on."""
-        return Plan(self.epoch + 1, Phase.PREPARE if self.old else Phase.DONE, source, self.old, self.old)
+        return ResidencyPlan(self.epoch + 1, Phase.PREPARE if self.old else Phase.DONE, source, self.old, self.old)
 
     def unsent(self, region: str) -> KeyFilter:
         """The keys that no link carries to or from a region."""
@@ -234,7 +234,7 @@ class Plan(msgspec.Struct, array_like=True, frozen=True):
         return ""
 
 
-NO_PLAN: Final = Plan()
+NO_PLAN: Final = ResidencyPlan()
 
 
 @lru_cache(maxsize=4096)

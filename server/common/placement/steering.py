@@ -11,9 +11,9 @@ __all__ = [
     "RAMP_SECONDS",
     "SERVING",
     "UNKNOWN",
+    "RegionStates",
     "Standing",
     "States",
-    "View",
     "is_drained",
     "most_say",
     "ramp",
@@ -37,7 +37,7 @@ def ramp(back_seconds: float) -> float:
     return min(1.0, max(RAMP_MIN, back_seconds / RAMP_SECONDS))
 
 
-class View(NamedTuple):
+class RegionStates(NamedTuple):
     """What somebody tells: of which region it is ("": that isn't known), how the regions are, and which are drained."""
 
     region: str
@@ -66,7 +66,7 @@ def serving(regions: Mapping[str, T]) -> dict[str, T]:
     return {name: region for name, region in there.items() if region.share > 0} or there
 
 
-def most_say(told: Iterable[View], name: str) -> str:
+def most_say(told: Iterable[RegionStates], name: str) -> str:
     """How a region is, by most of the regions whose nodes have told.
 
     Those of one have one vote together: what is cut off may have the most nodes, and takes itself for well.
@@ -79,7 +79,7 @@ def most_say(told: Iterable[View], name: str) -> str:
     return _most(Counter(votes.values()), doubtful=votes.get(name) not in SERVING) if votes else "healthy"
 
 
-def is_drained(told: Sequence[View], name: str) -> bool:
+def is_drained(told: Sequence[RegionStates], name: str) -> bool:
     """Whether a region is drained: its own nodes are the first to know. Others hear of it, and may be cut off since."""
     return any(name in view.drained for view in [view for view in told if view.region == name] or told)
 

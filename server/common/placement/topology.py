@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from everwrite.server.common.placement.region_paths import Paths
 
-__all__ = ["Place", "Selection", "Stalls", "View", "gateway_of"]
+__all__ = ["Place", "Selection", "Stalls", "TopologyView", "gateway_of"]
 
 
 class Place(NamedTuple):
@@ -56,7 +56,7 @@ def _weight(node: str, followed: Place) -> bytes:
     return hashlib.blake2b(f"{node}\0{followed.region}\0{followed.node}".encode(), digest_size=8).digest()
 
 
-class View(NamedTuple):
+class TopologyView(NamedTuple):
     """What a node knows when it decides: itself, which nodes of its region are alive (itself among them), and which
     node each store, by its id, belongs or belonged to. `whole`: the nodes of its region hold everything, each of them.
     `paths`: the ways between regions; `brought`: the stores whose updates come to the region by way of another one, and

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from everwrite.crdt.database_keys import DATABASES, database_prefix
 from everwrite.server.common.placement.region_paths import MESH, Topology
-from everwrite.server.common.placement.residency import NO_PLAN, Plan
+from everwrite.server.common.placement.residency import NO_PLAN, ResidencyPlan
 from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_settings import Settings, changed
 from everwrite.server.common.settings.instance_settings import Instance
@@ -66,7 +66,7 @@ class Conditions(NamedTuple):
         tunnelled: The regions that it reaches through Kafka.
     """
 
-    residency: Plan = NO_PLAN
+    residency: ResidencyPlan = NO_PLAN
     can_withdraw: bool = False
     stranded: Collection[str] = ()
     unreachable: Collection[str] = ()

@@ -10,13 +10,13 @@ from everwrite.server.common.planning.sizes import bytes_text
 from everwrite.server.common.settings.effective_rules import EffectiveRules, Range
 from everwrite.server.common.settings.memory_settings import MemoryLimit
 
-__all__ = ["Kind", "Step", "is_deleted", "limit_text", "steps_of"]
+__all__ = ["Kind", "PlannedEffect", "is_deleted", "limit_text", "steps_of"]
 
 Kind = Literal["scope", "copy", "remove", "hide", "delete", "writer", "policy", "limit", "evict"]
 _KEEPS_SIBLINGS: Final = ("siblings", "custom")
 
 
-class Step(NamedTuple):
+class PlannedEffect(NamedTuple):
     """One thing that happens to keys, in or to `regions`. `ends`: the guarantee that no longer holds."""
 
     kind: Kind
@@ -26,13 +26,13 @@ class Step(NamedTuple):
     irreversible: bool = False
 
 
-def steps_of(old: Range, new: Range | None, after: EffectiveRules) -> Iterator[Step]:
+def steps_of(old: Range, new: Range | None, after: EffectiveRules) -> Iterator[PlannedEffect]:
     """The steps from `old` to the range of the same stored keys, which is None if no client can name them."""
     if old.is_regional and (new is None or not new.is_regional):
-        yield Step("scope", "made global", ends="one region writes each key")
+        yield PlannedEffect("scope", "made global", ends="one region writes each key")
     elif new is None or new.instance != old.instance:
         kept = f", and kept by {new.instance}" if new else ""
-        yield Step("scope", f"made regional{kept}", ends="all regions share the keys")
+        yield PlannedEffect("scope", f"made regional{kept}", ends="all regions share the keys")
     if new is None:
         return
     yield from _storage(old, new, after)
@@ -42,12 +42,12 @@ def steps_of(old: Range, new: Range | None, after: EffectiveRules) -> Iterator[S
         ends = "a delete removes concurrent updates" * (old.policy == "delete-wins")
         if old.policy in _KEEPS_SIBLINGS and new.policy not in _KEEPS_SIBLINGS:
             ends = "concurrent values are kept"
-        yield Step("policy", f"merged by {new.policy} instead of {old.policy}", ends=ends)
+        yield PlannedEffect("policy", f"merged by {new.policy} instead of {old.policy}", ends=ends)
     if new.limit.size and (new.limit, new.pool) != (old.limit, old.pool):
         ends = "no key is evicted" * (new.limit.evicts and not old.limit.evicts)
-        yield Step("limit", f"under {limit_text(new.pool, new.limit)}", ends=ends)
+        yield PlannedEffect("limit", f"under {limit_text(new.pool, new.limit)}", ends=ends)
     elif old.limit.size and not new.limit.size:
-        yield Step("limit", "no longer limited")
+        yield PlannedEffect("limit", "no longer limited")
 
 
 def limit_text(pool: int | None, limit: MemoryLimit) -> str:
@@ -61,28 +61,28 @@ def is_deleted(old: Range, new: Range, after: EffectiveRules) -> bool:
     return bool(old.alias) and not new.alias and new.instance not in after.regions and is_regional_id(new.stored_id)
 
 
-def _storage(old: Range, new: Range, after: EffectiveRules) -> Iterator[Step]:
+def _storage(old: Range, new: Range, after: EffectiveRules) -> Iterator[PlannedEffect]:
     gained, lost = _without(new.stored_in, old.stored_in), _without(old.stored_in, new.stored_in)
     if is_deleted(old, new, after):
-        yield Step("delete", f"deleted, because {new.instance} was expelled", old.stored_in, irreversible=True)
+        yield PlannedEffect("delete", f"deleted, because {new.instance} was expelled", old.stored_in, irreversible=True)
     elif old.stored_in and not new.stored_in:
         if any(each in after.regions for each in lost):
-            yield Step("hide", "allowed in no region", lost, "clients can use the keys")
+            yield PlannedEffect("hide", "allowed in no region", lost, "clients can use the keys")
         else:
-            yield Step("delete", f"lost with {', '.join(lost)}", lost, irreversible=True)
+            yield PlannedEffect("delete", f"lost with {', '.join(lost)}", lost, irreversible=True)
         return
     elif old.readers and not new.readers:
         text = "served by no region" + " until `everwrite database take-over`" * new.is_regional
-        yield Step("hide", text, old.readers, "clients can use the keys")
+        yield PlannedEffect("hide", text, old.readers, "clients can use the keys")
     if gained:
         ends = f"stored only in {', '.join(old.stored_in)}" * bool(old.stored_in)
-        yield Step("copy", f"copied to {', '.join(gained)}", gained, ends, irreversible=bool(ends))
+        yield PlannedEffect("copy", f"copied to {', '.join(gained)}", gained, ends, irreversible=bool(ends))
     if lost:
         ends = "a second region has a copy" * (len(new.stored_in) == 1 < len(old.stored_in))
-        yield Step("remove", f"removed from {', '.join(lost)}", lost, ends, irreversible=True)
+        yield PlannedEffect("remove", f"removed from {', '.join(lost)}", lost, ends, irreversible=True)
 
 
-def _writers(old: Range, new: Range) -> Iterator[Step]:
+def _writers(old: Range, new: Range) -> Iterator[PlannedEffect]:
     # A region that gains or loses shared keys also begins or ceases to write them, which needs no line of its own.
     staying = {*old.readers} & {*new.readers}
     same = old.writers == new.writers if new.owner else staying & {*old.writers} == staying & {*new.writers}
@@ -98,7 +98,7 @@ def _writers(old: Range, new: Range) -> Iterator[Step]:
         ends = "every region can write during a partition"
     elif old.automatic and not new.automatic:
         ends = "the home fails over automatically"
-    yield Step("writer", text, new.writers, ends)
+    yield PlannedEffect("writer", text, new.writers, ends)
 
 
 def _without(regions: Iterable[str], others: tuple[str, ...]) -> tuple[str, ...]:

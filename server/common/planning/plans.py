@@ -13,7 +13,7 @@ import msgspec
 
 from everwrite.crdt.database_keys import DATABASES, client_key
 from everwrite.server.common.planning.changes import Change, Conditions
-from everwrite.server.common.planning.effects import Kind, Step, is_deleted, limit_text, steps_of
+from everwrite.server.common.planning.effects import Kind, PlannedEffect, is_deleted, limit_text, steps_of
 from everwrite.server.common.planning.invariants import violations
 from everwrite.server.common.planning.sizes import Size, Sizes, bytes_text, total
 from everwrite.server.common.settings.effective_rules import ClusterState, EffectiveRules, Range
@@ -99,8 +99,8 @@ class Draft:
             state = state._replace(residency=now.residency.serving)  # the withdrawn rules never took effect
         self._before = EffectiveRules(state)
         self.prefixes = sorted({*self._before.prefixes, *self._after.prefixes})
-        self._steps = defaultdict[tuple[Step, bytes, str], list[Range]](list)
-        self._roots: dict[tuple[Step, int], bytes] = {}
+        self._steps = defaultdict[tuple[PlannedEffect, bytes, str], list[Range]](list)
+        self._roots: dict[tuple[PlannedEffect, int], bytes] = {}
         self._hazards: list[_Hazard] = []
         self._settings = [
             SettingChange(*each) for each in differences(self._before.state.settings, self._after.state.settings)
@@ -277,7 +277,7 @@ class Draft:
                 f"{bytes_text(excess)}"
             )
             step, evicted = (
-                Step("evict", text, regions, irreversible=True),
+                PlannedEffect("evict", text, regions, irreversible=True),
                 Size(-(-excess * size.keys // size.bytes), excess),
             )
             is_requested = limit in self._requested_limits()
@@ -331,7 +331,7 @@ def _total(ranges: Sequence[Range], sizes: Sizes) -> Size | None:
     return total(known) if len(known) == len(ranges) else None
 
 
-def _effect(step: Step, subject: str, size: Size | None) -> Effect:
+def _effect(step: PlannedEffect, subject: str, size: Size | None) -> Effect:
     keys, keys_max, used = (None, None, None) if size is None else (size.keys, size.keys + size.uncounted, size.bytes)
     irreversible = step.irreversible and size != Size()
     return Effect(step.kind, subject, step.text, step.regions, keys, keys_max, used, step.ends or None, irreversible)

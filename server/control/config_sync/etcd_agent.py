@@ -19,7 +19,7 @@ from everwrite.errors import ConfigError, ConnectionLostError, ServerError, Unre
 from everwrite.server.common.placement.file import RingStorage
 from everwrite.server.common.settings.global_config import Document, Letter
 from everwrite.server.control.config_sync.config_agent import CHANGE_SECONDS, TICK_SECONDS, ConfigAgent, refused
-from everwrite.server.control.config_sync.etcd_view import Finds, Member, View, grounded, put
+from everwrite.server.control.config_sync.etcd_view import EtcdView, Finds, Member, grounded, put
 from everwrite.server.control.region_health.health import State
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class EtcdAgent(ConfigAgent):
         self._etcd = etcd
         self._seconds = lease_seconds
         self._left_out = left_out
-        self._view = View(prefix)
+        self._view = EtcdView(prefix)
         self._lease = 0
         self._stirred = trio.Event()
         self._trouble = ""
@@ -120,7 +120,7 @@ class EtcdAgent(ConfigAgent):
             self._see(self._view.after(result))
         return True
 
-    def _see(self, view: View, *, anew: bool = False) -> None:
+    def _see(self, view: EtcdView, *, anew: bool = False) -> None:
         """Go by a view. An older one is of answers that have crossed on the way, unless it was read `anew`: the watch
         goes on from there, and etcd may have been emptied."""
         if view.revision < self._view.revision and not anew:
@@ -139,7 +139,7 @@ class EtcdAgent(ConfigAgent):
             # Its log may get it only later, and neither etcd nor the others need be there after a restart.
             self._council.keep()
 
-    def _damage(self, view: View) -> str:
+    def _damage(self, view: EtcdView) -> str:
         return f"what etcd has as {view.prefix}document is not a valid configuration: {view.fault}"
 
     @contextmanager
@@ -205,7 +205,7 @@ class EtcdAgent(ConfigAgent):
 
     # -- how it is decided ------------------------------------------------------------------------
 
-    async def _commit(self, view: View, after: Document, leader: Member | None) -> bool:
+    async def _commit(self, view: EtcdView, after: Document, leader: Member | None) -> bool:
         """Have a document hold unless something has changed since the view; whether it does."""
         done, found = view.committed(await self._etcd.call("kv/txn", view.commit(after, leader)))
         if done:

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from everwrite.server.common.settings.global_config import IMPOSED_EPOCHS, Document
 
-__all__ = ["Finds", "Member", "View", "grounded", "put"]
+__all__ = ["EtcdView", "Finds", "Member", "grounded", "put"]
 
 Body = dict[str, Any]
 
@@ -77,7 +77,7 @@ def grounded(after: Document, before: Document, found: Document) -> Document:
     return replace(after, epoch=after.epoch + IMPOSED_EPOCHS, voters=())
 
 
-class View:
+class EtcdView:
     """The keys of a cluster as they were at a revision of etcd's. `prefix` ends with a slash."""
 
     def __init__(self, prefix: str, revision: int = 0, entries: Mapping[str, _Entry] | None = None) -> None:
@@ -92,7 +92,7 @@ class View:
         key = self.prefix.encode()
         return {"key": _text(key), "range_end": _text(key[:-1] + bytes((key[-1] + 1,)))}
 
-    def read(self, answer: Body) -> View:
+    def read(self, answer: Body) -> EtcdView:
         """What the answer to that says."""
         return self._with(int(answer["header"]["revision"]), {}, ((False, each) for each in answer.get("kvs", ())))
 
@@ -100,13 +100,13 @@ class View:
         """The body that asks for all that changes from here on."""
         return {"create_request": {**self.keys(), "start_revision": str(self.revision + 1)}}
 
-    def after(self, result: Body) -> View:
+    def after(self, result: Body) -> EtcdView:
         """What holds after some that has changed; what this view knows already changes nothing."""
         new = [each for each in result.get("events", ()) if int(each["kv"]["mod_revision"]) > self.revision]
         revision = max([self.revision, *(int(each["kv"]["mod_revision"]) for each in new)])
         return self._with(revision, self._entries, ((each.get("type") == "DELETE", each["kv"]) for each in new))
 
-    def _with(self, revision: int, entries: Mapping[str, _Entry], changes: Iterable[tuple[bool, Body]]) -> View:
+    def _with(self, revision: int, entries: Mapping[str, _Entry], changes: Iterable[tuple[bool, Body]]) -> EtcdView:
         found = dict(entries)
         for deleted, each in changes:
             name = b64decode(each["key"]).decode(errors="replace").removeprefix(self.prefix)
@@ -115,7 +115,7 @@ class View:
             else:
                 value = b64decode(each.get("value", ""))
                 found[name] = _Entry(value, int(each["mod_revision"]), int(each.get("lease", 0)))
-        return View(self.prefix, revision, found)
+        return EtcdView(self.prefix, revision, found)
 
     # -- what they say ----------------------------------------------------------------------------
 
@@ -224,7 +224,7 @@ class View:
         key = _text(f"{self.prefix}{name}".encode())
         return {"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": str(revision)}
 
-    def committed(self, answer: Body) -> tuple[bool, View]:
+    def committed(self, answer: Body) -> tuple[bool, EtcdView]:
         """Whether a transaction was carried out, and what holds now."""
         found = answer["responses"][-1]["response_range"]
         return bool(answer.get("succeeded")), self.read({**found, "header": answer["header"]})

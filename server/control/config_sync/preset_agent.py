@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.errors import ConfigError, EverwriteError
-from everwrite.server.common.settings.presets.catalog import Plan, plan, select
+from everwrite.server.common.settings.presets.catalog import PresetPlan, plan, select
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish
 
 if TYPE_CHECKING:
@@ -64,12 +64,12 @@ class PresetAgent:
                 self._error, pause = f" ({error})", min(1.5 * pause, RETRY_SECONDS_MAX)
             await trio.sleep(pause)
 
-    def _plan(self) -> Plan:
+    def _plan(self) -> PresetPlan:
         homed = [each["prefix"] for each in self._homes.shown() if each["region"]]
         keeper = "" if self._regions() else self._region
         return plan(select(self._names).values(), self._configuration.document.settings, homed, keeper)
 
-    async def _apply(self, missing: Plan) -> None:
+    async def _apply(self, missing: PresetPlan) -> None:
         document, regions = self._configuration.document, {self._region, *self._regions()}
         # One node acts, so that there is one choice of a home.
         if self._region != (document.leader or min(regions)) or self._node != min([self._node, *self._neighbours()]):

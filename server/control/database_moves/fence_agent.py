@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.database_moves.early_states import EarlyStates
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
     from everwrite.server.control.database_moves.late_sets import LateSets
-    from everwrite.server.control.database_moves.transfers import Transfers
+    from everwrite.server.control.database_moves.transfers import InstanceMoves
     from everwrite.server.requests.homes.fence_guard import FenceGuard
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.regional_databases import RegionalDatabases
@@ -60,7 +60,7 @@ class FenceAgent(Runner):
         homes: Homes,
         guard: FenceGuard,
         databases: RegionalDatabases,
-        transfers: Transfers,
+        transfers: InstanceMoves,
         jobs: KeyJobs,
         early: EarlyStates,
         late_sets: LateSets,

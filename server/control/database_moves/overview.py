@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from everwrite.server.common.settings.policies import Policies
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
     from everwrite.server.control.database_moves.late_sets import LateSets
-    from everwrite.server.control.database_moves.transfers import Transfers
+    from everwrite.server.control.database_moves.transfers import InstanceMoves
     from everwrite.server.requests.homes.home_table import HomeTable
 
 __all__ = ["Overview"]
@@ -35,7 +35,7 @@ class Overview:
     """Lists the rows of `table`, with the sizes that this region stores."""
 
     def __init__(
-        self, table: HomeTable, transfers: Transfers, jobs: KeyJobs, late_sets: LateSets, policies: Policies
+        self, table: HomeTable, transfers: InstanceMoves, jobs: KeyJobs, late_sets: LateSets, policies: Policies
     ) -> None:
         self._table, self._transfers, self._jobs, self._late_sets = table, transfers, jobs, late_sets
         self._policies = policies

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.database_moves.fence_agent import FenceAgent
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
     from everwrite.server.control.database_moves.late_sets import LateSets
-    from everwrite.server.control.database_moves.transfers import Transfers
+    from everwrite.server.control.database_moves.transfers import InstanceMoves
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.rpc.remote import Remote
 
@@ -85,7 +85,7 @@ class Standby:
         self,
         configuration: ConfigAgent,
         remote: Remote,
-        transfers: Transfers,
+        transfers: InstanceMoves,
         jobs: KeyJobs,
         late_sets: LateSets,
         early: EarlyStates,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
     from everwrite.server.control.database_moves.intents import Intents
     from everwrite.server.control.database_moves.service import Standby
-    from everwrite.server.control.database_moves.transfers import Transfers
+    from everwrite.server.control.database_moves.transfers import InstanceMoves
     from everwrite.server.requests.homes.homes import Homes
 
 __all__ = ["Takeovers"]
@@ -38,7 +38,7 @@ class Takeovers(Runner):
         configuration: ConfigAgent,
         homes: Homes,
         standby: Standby,
-        transfers: Transfers,
+        transfers: InstanceMoves,
         intents: Intents,
         living: Callable[[], Collection[str]],
     ) -> None:

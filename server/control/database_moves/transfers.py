@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.regional_databases import Findings, RegionalDatabases
 
-__all__ = ["Transfers"]
+__all__ = ["InstanceMoves"]
 
 logger = logging.getLogger("everwrite.standby")
 
@@ -47,7 +47,7 @@ RETRY_SECONDS: Final = 0.05
 _NO_DATABASE: Final = DATABASE_ID_MAX
 
 
-class Transfers:
+class InstanceMoves:
     """Carries out orders whose instance and regions exist.
 
     `regions()` gives the other regions with their reachable nodes, without the `expelled()` ones. Methods raise

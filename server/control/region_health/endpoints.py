@@ -11,13 +11,13 @@ from everwrite.server.common.util.addresses import ANY_HOST, split_address
 from everwrite.server.control.region_health.listeners import Listeners, listeners_of
 from everwrite.server.replication.protocol.ring.ring_setup import own_address
 
-__all__ = ["Place", "RoundTrips", "client_address", "own_listeners", "place_lines"]
+__all__ = ["ClientEndpoint", "RoundTrips", "client_address", "own_listeners", "place_lines"]
 
 # One is slow now and then: the fastest of the last few tells how far a region is.
 ASKS: Final = 20
 
 
-class Place(NamedTuple):
+class ClientEndpoint(NamedTuple):
     """A node that clients can ask. `state`: its region's; `seconds`: a round trip there from this node, if known."""
 
     region: str
@@ -67,7 +67,7 @@ def own_listeners(config: NodeConfig, ports: Mapping[str, int]) -> Listeners:
     )
 
 
-def place_lines(region: str, node: str, places: Iterable[Place]) -> Mapping[str, object]:
+def place_lines(region: str, node: str, places: Iterable[ClientEndpoint]) -> Mapping[str, object]:
     """The section of INFO: the node that is asked, and a line for each that is known."""
     lines: dict[str, object] = {"region": region, "node": node}
     for number, place in enumerate(places):

@@ -23,12 +23,12 @@ from everwrite.server.replication.protocol.failure_detector import SILENT_SECOND
 __all__ = [
     "LOOK_SECONDS",
     "TABLE",
+    "Escalation",
     "Finding",
     "Health",
-    "Report",
+    "HealthReport",
     "Signal",
     "State",
-    "Step",
     "Transition",
 ]
 
@@ -88,25 +88,25 @@ class Signal(enum.Enum):
     LEFT = "it was given up for good"
 
 
-class Step(NamedTuple):
+class Escalation(NamedTuple):
     """To which state a signal leads once it has lasted for so many seconds."""
 
     to: State
     seconds: float
 
 
-_ENDS: Final = {Signal.DOWN: Step(State.UNHEALTHY, 0.0), Signal.BY_HAND: Step(State.UNHEALTHY, 0.0)}
-TABLE: Final[Mapping[State, Mapping[Signal, Step]]] = {
-    State.HEALTHY: {Signal.PARTIAL: Step(State.DEGRADED, 3.0), **_ENDS},
-    State.DEGRADED: {Signal.WELL: Step(State.HEALTHY, 10.0), **_ENDS},
-    State.UNHEALTHY: {Signal.BACK: Step(State.RECOVERING, 1.0)},
-    State.RECOVERING: {Signal.CAUGHT_UP: Step(State.HEALTHY, 5.0), **_ENDS},
+_ENDS: Final = {Signal.DOWN: Escalation(State.UNHEALTHY, 0.0), Signal.BY_HAND: Escalation(State.UNHEALTHY, 0.0)}
+TABLE: Final[Mapping[State, Mapping[Signal, Escalation]]] = {
+    State.HEALTHY: {Signal.PARTIAL: Escalation(State.DEGRADED, 3.0), **_ENDS},
+    State.DEGRADED: {Signal.WELL: Escalation(State.HEALTHY, 10.0), **_ENDS},
+    State.UNHEALTHY: {Signal.BACK: Escalation(State.RECOVERING, 1.0)},
+    State.RECOVERING: {Signal.CAUGHT_UP: Escalation(State.HEALTHY, 5.0), **_ENDS},
 }
 _AWAY: Final = (State.UNHEALTHY, State.RECOVERING)
 _WORSE: Final = (State.DEGRADED, State.UNHEALTHY)
 
 
-class Report(msgspec.Struct, array_like=True, frozen=True):
+class HealthReport(msgspec.Struct, array_like=True, frozen=True):
     """What a node tells: whether it holds data, how it is and why, and how many seconds it is behind others. `regions`:
     how it finds other regions itself; `verdicts`: how they are by all that it has heard. `listeners`: where it takes
     clients; `behind`: by how many seconds and changes it is behind each region; `away`: the nodes of its own region
@@ -184,7 +184,7 @@ class _Heard:
 
     __slots__ = ("at", "delayed", "detector", "lasts", "report", "traffic_at")
 
-    def __init__(self, now: float, report: Report, *, far: bool) -> None:
+    def __init__(self, now: float, report: HealthReport, *, far: bool) -> None:
         self.at, self.report, self.lasts = now, report, SILENT_SECONDS
         self.traffic_at = now
         self.delayed = False  # the next report is overdue, but other bytes arrive
@@ -194,7 +194,7 @@ class _Heard:
                 now, LOOK_SECONDS, threshold=SILENT_PHI, deviation_min=DEVIATION_SECONDS_MIN, assumed=WINDOW
             )
 
-    def renew(self, now: float, report: Report) -> None:
+    def renew(self, now: float, report: HealthReport) -> None:
         """Another report has come."""
         if self.detector is not None and self.lasts < math.inf:
             if self.delayed or now - self.at >= SILENT_SECONDS:
@@ -239,7 +239,7 @@ class Health:
         self._tally: dict[str, dict[str, Finding]] = {}
         self._tallied_at: float | None = None
 
-    def heard(self, now: float, report: Report) -> None:
+    def heard(self, now: float, report: HealthReport) -> None:
         """A node has told how it is; this one, too."""
         self._notice_pause(now)
         nodes = self._reports.get(report.region, {})
@@ -257,7 +257,7 @@ class Health:
         elif (standing := self._standings.get(region)) is not None:
             standing.traffic_at = max(standing.traffic_at, at)
 
-    def last_report(self, region: str, node: str) -> tuple[Report | None, float]:
+    def last_report(self, region: str, node: str) -> tuple[HealthReport | None, float]:
         """A node's last report, and since when it has been silent."""
         heard = self._reports.get(region, {}).get(node)
         return (None, -math.inf) if heard is None else (heard.report, heard.at)
@@ -410,7 +410,7 @@ class Health:
         """Since when it counts as that."""
         return self._standings[region].since
 
-    def fresh(self, now: float, region: str) -> list[Report]:
+    def fresh(self, now: float, region: str) -> list[HealthReport]:
         """What nodes of a region have told lately, by their names."""
         heard, multiplier = self._reports.get(region, {}).values(), self.multiplier
         return [each.report for each in heard if now - each.at < each.lasts * multiplier]

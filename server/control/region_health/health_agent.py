@@ -28,7 +28,7 @@ from everwrite.errors import EverwriteError
 from everwrite.server.common.util.cadence import Lull, beat_after, next_beat
 from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.alerting import Notices, RegionAlerts
-from everwrite.server.control.region_health.endpoints import Place, RoundTrips
+from everwrite.server.control.region_health.endpoints import ClientEndpoint, RoundTrips
 from everwrite.server.control.region_health.failed_regions import Failure, counting
 from everwrite.server.control.region_health.health import (
     BEHIND_SECONDS,
@@ -39,7 +39,7 @@ from everwrite.server.control.region_health.health import (
     PAUSE_SECONDS,
     Finding,
     Health,
-    Report,
+    HealthReport,
     Signal,
     State,
     Transition,
@@ -288,7 +288,7 @@ class HealthAgent:
         self._met = False  # whether this node has seen a quorum of its region since its start
         self._late = set[str]()  # the regions that it is far behind
         self._down_at: dict[str, float] = {}  # when it last found each down
-        self._lacks: tuple[str, ...] = ()  # see `Report`
+        self._lacks: tuple[str, ...] = ()  # see `HealthReport`
         self._comparing = False
         self.region_alerts = RegionAlerts(cluster, (region, node), self.health, alerts, notices)
         self._nursery: trio.Nursery | None = None
@@ -296,9 +296,9 @@ class HealthAgent:
         self._local, self._beat_at = LocalHealth(), -math.inf
         self._polling = Polling((region, node), self.health)
         # This node's last report with its time; its digest and encoding, by whether they are for this region.
-        self._made: tuple[float, Report | None] = -math.inf, None
+        self._made: tuple[float, HealthReport | None] = -math.inf, None
         self._answers: dict[bool, tuple[bytes, bytes]] = {}
-        self._known: dict[tuple[str, str], tuple[bytes, Report]] = {}  # each node's last report, after its digest
+        self._known: dict[tuple[str, str], tuple[bytes, HealthReport]] = {}  # each node's last report, after its digest
         self._published: object = None  # the parts of this node's report whose changes others need at once
         # As of the last look.
         self._idle = False
@@ -386,7 +386,7 @@ class HealthAgent:
         for name in self._polling.due(now) if self._nursery is not None else ():
             self._ask(now, name)
 
-    def _plan(self, now: float, regions: Mapping[str, Sequence[str]], report: Report) -> None:
+    def _plan(self, now: float, regions: Mapping[str, Sequence[str]], report: HealthReport) -> None:
         polling, states = self._polling, self.health.states()
         lag = max([report.lag_seconds, *(seconds for seconds, _ in report.behind.values())])
         # The reasons of a node that is not well have changing figures, and it is watched anyway.
@@ -416,7 +416,7 @@ class HealthAgent:
         others = [region for region in self.health.regions() if region != self._region]
         return {region: self.health.addresses(now, region) for region in others}
 
-    def _report(self, now: float) -> Report:
+    def _report(self, now: float) -> HealthReport:
         finding, reason = self._disk.finding()
         reasons = [reason] if reason else []
         replicas, alive, quorum = self._evidence.replicas()
@@ -434,7 +434,7 @@ class HealthAgent:
         behind = self._evidence.behind()
         if self._evidence.stores:
             reasons += self._far(now, behind)
-        return Report(
+        return HealthReport(
             self._region, self._node, self._evidence.stores,
             max(finding, Finding.PARTIAL if reasons else Finding.WELL), tuple(reasons), self._evidence.lag_seconds(),
             self.health.sees(now), self.health.verdicts(now), self.addresses.own, behind,
@@ -478,7 +478,7 @@ class HealthAgent:
         self._call(called, HEALTH, question, seconds, partial(self._answered, name, now, known))
 
     def _answered(
-        self, name: tuple[str, str], asked_at: float, known: tuple[bytes, Report] | None, outcome: Outcome
+        self, name: tuple[str, str], asked_at: float, known: tuple[bytes, HealthReport] | None, outcome: Outcome
     ) -> None:
         """Take a node's report. One that names another node is ignored."""
         if outcome.data is None:
@@ -487,7 +487,7 @@ class HealthAgent:
         self._round_trips.add(name[0], now - asked_at)
         if known is None or outcome.data != UNCHANGED:
             try:
-                known = _digest(outcome.data), msgspec.msgpack.decode(outcome.data, type=Report)
+                known = _digest(outcome.data), msgspec.msgpack.decode(outcome.data, type=HealthReport)
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
                 logger.warning("%s/%s sent a malformed health report: %s [event=bad_report]", *name, error)
                 return
@@ -539,11 +539,11 @@ class HealthAgent:
         """Seconds to a region and back, 0 to this node's own; None: it has never answered."""
         return 0.0 if region == self._region else self._round_trips.seconds(region)
 
-    def places(self) -> list[Place]:
+    def places(self) -> list[ClientEndpoint]:
         """The nodes that clients can ask, by region and name, as far as they are known."""
         now, states = trio.current_time(), self.health.states()
         return [
-            Place(
+            ClientEndpoint(
                 region,
                 node,
                 address,
@@ -650,7 +650,7 @@ class HealthAgent:
         return {"region": self._region, "node": self._node, "regions": regions, "events": list(self.events)}
 
 
-def _findings(report: Report) -> Report:
+def _findings(report: HealthReport) -> HealthReport:
     return replace(report, lag_seconds=0.0, behind={}, fsync_seconds=None, overload=1)
 
 

@@ -16,11 +16,19 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
 from typing import Any, Final, NamedTuple
 
-from everwrite.server.common.placement.steering import SERVING, UNKNOWN, States, View, is_drained, most_say, serving
-from everwrite.server.control.region_health.health import FIRST_SECONDS, Finding, Health, Report, State
+from everwrite.server.common.placement.steering import (
+    SERVING,
+    UNKNOWN,
+    RegionStates,
+    States,
+    is_drained,
+    most_say,
+    serving,
+)
+from everwrite.server.control.region_health.health import FIRST_SECONDS, Finding, Health, HealthReport, State
 from everwrite.server.control.traffic.weights import ToldWeights, newest, told_weights
 
-__all__ = ["Anycast", "Dialogue", "Level", "Path", "Route", "Told", "Verdict", "told_of"]
+__all__ = ["Anycast", "Dialogue", "Level", "Path", "Route", "RouteDecision", "Told", "told_of"]
 
 # ExaBGP gives a neighbour that was added to its configuration only what is announced after that. What its neighbours
 # know already it doesn't send again.
@@ -37,7 +45,7 @@ class Level(enum.Enum):
     FULL = "announced"
 
 
-class Verdict(NamedTuple):
+class RouteDecision(NamedTuple):
     """What follows from all that is known, and why, in words."""
 
     level: Level
@@ -49,7 +57,7 @@ class Told(NamedTuple):
     declared that failed (empty: nobody), how all regions are, which are drained, which others it hears, and what their
     weights are."""
 
-    report: Report
+    report: HealthReport
     state: str
     declared: str
     regions: States
@@ -71,7 +79,7 @@ def told_of(ready: Any, health: Any, config: Any) -> Told:
             finding, reasons = Finding.DOWN, (*map(str, ready["reasons"]), *reasons)
         declared = regions[region]["declared"]
         return Told(
-            Report(
+            HealthReport(
                 region,
                 name,
                 True,
@@ -128,18 +136,18 @@ class Anycast:
         self._told[told.report.node] = told
         self._health.heard(now, told.report)
 
-    def look(self, now: float) -> Verdict | None:
+    def look(self, now: float) -> RouteDecision | None:
         """What follows at this moment; None: that can't be told yet, and nothing is to change."""
         if self._health is None:
             silent = now - self._began >= FIRST_SECONDS
-            return Verdict(Level.WITHDRAWN, "no node of the region has answered") if silent else None
+            return RouteDecision(Level.WITHDRAWN, "no node of the region has answered") if silent else None
         fresh = [self._told[report.node] for report in self._health.fresh(now, self._region)]
         # One that doesn't count, as when all regions were declared failed, leaves the region as it is.
         by_hand = next((told.declared for told in fresh if told.declared and told.state == State.UNHEALTHY.value), "")
         self._health.look(now, [self._region], {self._region: by_hand} if by_hand else {})
         state = self._health.states().get(self._region, State.HEALTHY)
         if not fresh:
-            return Verdict(Level.WITHDRAWN, "no node of the region answers")
+            return RouteDecision(Level.WITHDRAWN, "no node of the region answers")
         # After a cut its nodes are well, and only they hear from other regions that it has yet to catch up.
         if state.value in SERVING and 2 * sum(told.state == State.RECOVERING.value for told in fresh) > len(fresh):
             state = State.RECOVERING
@@ -150,17 +158,17 @@ class Anycast:
         others = regions.keys() - {self._region}
         if all(told.report.finding is Finding.DOWN for told in fresh) and others and not any(t.heard for t in fresh):
             # As if the others were down, too: but they may well serve, and clients should get there.
-            return Verdict(Level.WITHDRAWN, f"{why}; and it reaches no other region")
+            return RouteDecision(Level.WITHDRAWN, f"{why}; and it reaches no other region")
         if self._region not in (there := serving(regions)):
             if regions[self._region].state in SERVING:
                 why += ", and is to get no clients"
-            return Verdict(Level.WITHDRAWN, f"{why}; clients go to {', '.join(sorted(there))}")
-        return Verdict(Level.FULL if state is State.HEALTHY else Level.DEGRADED, why)
+            return RouteDecision(Level.WITHDRAWN, f"{why}; clients go to {', '.join(sorted(there))}")
+        return RouteDecision(Level.FULL if state is State.HEALTHY else Level.DEGRADED, why)
 
     def _standings(self, fresh: Sequence[Told], own: State) -> Mapping[str, _Standing]:
         """How all regions are: this one by its own nodes' findings, the others by what most of these nodes say."""
         weights = newest(told.weights for told in fresh)
-        views = [View(self._region, told.regions, told.drained) for told in fresh]
+        views = [RegionStates(self._region, told.regions, told.drained) for told in fresh]
         states = {name: most_say(views, name) for view in views for name in view.states}
         # Of those that it hasn't heard a node knows nothing when it has just started: they may well serve.
         states = {name: State.HEALTHY.value if state == UNKNOWN else state for name, state in states.items()}

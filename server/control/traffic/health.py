@@ -9,12 +9,12 @@ from typing import Any, Final
 import trio
 
 from everwrite.server.common.dns.zone import Zone
-from everwrite.server.common.placement.steering import RAMP_SECONDS, States, View, is_drained, most_say, ramp
+from everwrite.server.common.placement.steering import RAMP_SECONDS, RegionStates, States, is_drained, most_say, ramp
 from everwrite.server.common.util.http_client import Node, TlsError
 from everwrite.server.control.region_health.endpoints import RoundTrips
 from everwrite.server.control.traffic.polling import ANSWER_SECONDS, ask
 
-__all__ = ["UNHEARD", "Hearing", "Source", "View", "told_by", "view_of"]
+__all__ = ["UNHEARD", "Hearing", "RegionStates", "Source", "told_by", "view_of"]
 
 logger = logging.getLogger("everwrite.dns")
 
@@ -29,7 +29,7 @@ RAMP_STEP: Final = 0.05
 FASTER_PART: Final = 0.2
 FASTER_SECONDS: Final = 0.002
 
-Source = Callable[[], Awaitable[View]]
+Source = Callable[[], Awaitable[RegionStates]]
 
 
 class Hearing:
@@ -46,7 +46,7 @@ class Hearing:
         self._round_trip = round_trip or self._took.seconds
         self._zone = zone
         self._sources = sources
-        self._told: dict[int, tuple[float, View]] = {}
+        self._told: dict[int, tuple[float, RegionStates]] = {}
 
     async def run(self, pause: Callable[[float], Awaitable[None]] = trio.sleep) -> None:
         """Ask until cancelled. `pause` waits between two questions to a source, given the usual seconds."""
@@ -75,7 +75,7 @@ class Hearing:
             logger.debug("a health source failed: %s", error)
         self.note(trio.current_time())
 
-    def heard(self, now: float, number: int, view: View) -> None:
+    def heard(self, now: float, number: int, view: RegionStates) -> None:
         """A source, by its number, has told how the regions are. Times are seconds of the caller's clock."""
         self._told[number] = now, view
 
@@ -139,13 +139,13 @@ def _state_of(region: Mapping[str, Any]) -> str:
     return UNHEARD if region.get("unheard") and region["state"] != "recovering" else str(region["state"])
 
 
-def view_of(status: Mapping[str, Any]) -> View:
+def view_of(status: Mapping[str, Any]) -> RegionStates:
     """What /v1/health shows, as a source tells it. Raises ValueError when it isn't that."""
     try:
         regions = {each["region"]: (_state_of(each), float(each["seconds"])) for each in status["regions"]}
         own = str(status["region"])
         drained = frozenset(each["region"] for each in status["regions"] if each.get("drained_to"))
-        return View(own, regions, drained)
+        return RegionStates(own, regions, drained)
     except (KeyError, TypeError) as error:
         raise ValueError(f"malformed region health: {error!r}") from error
 
@@ -154,7 +154,7 @@ def told_by(node: Node) -> Source:
     """A node, asked at its HTTP port. A refused login or certificate is logged once, since it needs an operator."""
     complaint = ""
 
-    async def source() -> View:
+    async def source() -> RegionStates:
         nonlocal complaint
         try:
             [status] = await ask(node, "/v1/health")

@@ -11,7 +11,7 @@ from everwrite.server.common.util.fair_shares import OnOveruse
 from everwrite.server.control.config_sync.config_agent import ConfigAgent
 from everwrite.server.control.region_health.health_agent import HealthAgent
 from everwrite.server.control.traffic.geoip import GeoFile
-from everwrite.server.control.traffic.health import Hearing, View, view_of
+from everwrite.server.control.traffic.health import Hearing, RegionStates, view_of
 from everwrite.server.control.traffic.nameserver import NameServer
 from everwrite.server.control.traffic.weights import Weights, weights_in
 
@@ -58,5 +58,5 @@ class NodeNames:
     def _weigh(self, settings: Settings) -> None:
         self._weights.go_by(weights_in(nested(settings)))
 
-    async def _view(self) -> View:
+    async def _view(self) -> RegionStates:
         return view_of(self._health.status())

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from everwrite.server.replication.leadership.replica_sets import Group, Members, ReplicaSets, majority
+from everwrite.server.replication.leadership.replica_sets import CandidateOrder, Members, ReplicaSets, majority
 
 __all__ = ["Election"]
 
@@ -48,9 +48,9 @@ class Election:
         self._eligible: dict[str, _Eligible] = {}  # by node
         # For each group with vacant partitions, the time from which this node waits its turn. In the future after a
         # withdrawal.
-        self._vacant_since: dict[Group, float] = {}
+        self._vacant_since: dict[CandidateOrder, float] = {}
         # For each group in which this node stands, when it withdraws.
-        self._give_up_at: dict[Group, float] = {}
+        self._give_up_at: dict[CandidateOrder, float] = {}
         # When this node's next turn to stand comes; infinite if it awaits none.
         self._stand_at = math.inf
         # The vacant partitions that were handed over. They use `HANDOVER_STAGGER`.
@@ -177,14 +177,14 @@ class Election:
         """When `stand` has to be called again; infinite if never."""
         return min((self._stand_at, *self._give_up_at.values()))
 
-    def _ahead(self, group: Group, *, willing: bool) -> Members:
+    def _ahead(self, group: CandidateOrder, *, willing: bool) -> Members:
         """The candidates that are preferred to this node; all candidates if it is not `willing`."""
         candidates, led = group.candidates, self._incumbents
         if led:
             candidates = tuple(sorted(candidates, key=lambda node: -(led.get(node, 0) & group.partitions).bit_count()))
         return candidates[: candidates.index(self._node)] if willing else candidates
 
-    def _withdraw(self, group: Group, now: float) -> None:
+    def _withdraw(self, group: CandidateOrder, now: float) -> None:
         self.standing &= ~group.partitions
         self._vacant_since[group] = now + self._back_off()
         self._give_up_at.pop(group, None)
@@ -192,7 +192,7 @@ class Election:
     def _back_off(self) -> float:
         return self._duration * self._rng.uniform(*BACK_OFF)
 
-    def _declines(self, now: float, node: str, group: Group) -> bool:
+    def _declines(self, now: float, node: str, group: CandidateOrder) -> bool:
         """Whether `node` has recently reported that it will lead none of the group's partitions."""
         known = self._eligible.get(node)
         return known is not None and now - known.heard_at < self._duration and not known.partitions & group.partitions

@@ -44,7 +44,7 @@ from everwrite.server.replication.leadership.replica_sets import (
     unanimous,
 )
 from everwrite.server.replication.leadership.tails import Tail, readers
-from everwrite.server.replication.leadership.takeover import Report, Takeover
+from everwrite.server.replication.leadership.takeover import PositionReport, Takeover
 from everwrite.server.replication.leadership.tenures import Tenures
 from everwrite.server.replication.protocol.effects import Effect, LeadersChanged, Log, SendFrame
 from everwrite.server.replication.protocol.peer import Peer
@@ -137,7 +137,7 @@ class Leases:
         self._requested = 0, 0  # the partitions that it wanted, and those with a valid lease then
         self._changed_at = -math.inf  # when this node last requested further partitions, or began a tenure
         self._grant_reports: dict[
-            str, Report
+            str, PositionReport
         ] = {}  # by node: the positions in its last grant; see `Holder.was_decided_by`
         self._tails: list[Tail] = []  # the sealed writes that this node lacks, and a majority may lack
         # This node has restarted while its old lease may last. It is unwilling until its probation ends.
@@ -370,7 +370,7 @@ class Leases:
             prefixes = grant.prefixes or []
             # `forgotten` is the grantor's clock at its start, plus the allowed drift and one duration.
             started = max(grant.forgotten - (int(self._duration * 1000) << 16), 0)
-            report = Report(decode_mask(grant.able), grant.known, grant.committed, prefixes, started)
+            report = PositionReport(decode_mask(grant.able), grant.known, grant.committed, prefixes, started)
             if self._holder.requested(grant.round):
                 self._grant_reports[node] = replace(report)
             self._takeover.count(node, grant.round, report)

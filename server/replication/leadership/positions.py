@@ -1,4 +1,4 @@
-"""The log positions that a replica reports to a new leader; `takeover.Report` describes their use.
+"""The log positions that a replica reports to a new leader; `PositionReport` describes their use.
 
 A replica can hold writes ahead of its log, because key states also arrive in quorum writes and bootstraps. These
 positions are stored, since the applied vector does not show them.

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from everwrite.server.common.placement.ring import Ring, quorum_of
 
-__all__ = ["Group", "ReplicaSets", "decode_mask", "encode_mask", "majority", "mask_of", "unanimous"]
+__all__ = ["CandidateOrder", "ReplicaSets", "decode_mask", "encode_mask", "majority", "mask_of", "unanimous"]
 
 # How far above the average a node may lead partitions for the sake of a shared follower.
 LOAD_SLACK: Final = 1.1
@@ -21,7 +21,7 @@ Members = tuple[str, ...]  # the sorted names of a replica set's nodes
 Sets = Mapping[Members, int]
 
 
-class Group(NamedTuple):
+class CandidateOrder(NamedTuple):
     """The partitions of one replica set, and its members in the order in which they stand for election."""
 
     partitions: int
@@ -54,7 +54,7 @@ class ReplicaSets:
         return sum(partitions for members, partitions in self.reads.items() if node in members)
 
 
-def _spread(reads: Sets, racks: Mapping[str, str]) -> list[Group]:
+def _spread(reads: Sets, racks: Mapping[str, str]) -> list[CandidateOrder]:
     """Order each set's candidates so that all nodes lead about the same number of partitions.
 
     Sets are assigned largest first. A leader whose sets share a follower needs only that follower for its quorums. So,
@@ -76,7 +76,7 @@ def _spread(reads: Sets, racks: Mapping[str, str]) -> list[Group]:
         candidates = tuple(name for *_, name in sorted(ranks))
         load[candidates[0]] += partitions.bit_count()
         rack_load[racks.get(candidates[0], "")] += partitions.bit_count()
-        groups.append(Group(partitions, candidates))
+        groups.append(CandidateOrder(partitions, candidates))
     return groups
 
 

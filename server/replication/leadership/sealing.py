@@ -11,7 +11,7 @@ from collections.abc import Container, Mapping
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.ledger import Ledger, cut_bounds
 from everwrite.server.replication.leadership.replica_sets import Members, ReplicaSets, decode_mask, majority
-from everwrite.server.replication.leadership.takeover import Report, split_by_position
+from everwrite.server.replication.leadership.takeover import PositionReport, split_by_position
 from everwrite.server.replication.protocol.wire.messages import Seal, Tenure, TenureNews, Voters
 
 __all__ = ["Sealing"]
@@ -45,7 +45,7 @@ class Sealing:
     def propose(
         self,
         sets: ReplicaSets,
-        reports: Mapping[str, Report],
+        reports: Mapping[str, PositionReport],
         partitions: int,
         floor: int,
         start: int,
@@ -105,7 +105,7 @@ class Sealing:
         self,
         sets: ReplicaSets,
         members: Members,
-        reports: Mapping[str, Report],
+        reports: Mapping[str, PositionReport],
         previous: Tenure | None,
         partitions: int,
         floor: int,
@@ -131,7 +131,7 @@ class Sealing:
         self,
         sets: ReplicaSets,
         members: Members,
-        reports: Mapping[str, Report],
+        reports: Mapping[str, PositionReport],
         previous: Tenure | None,
         cut: int,
         partitions: int,
@@ -161,7 +161,7 @@ class Sealing:
         return waivers if found else None
 
 
-def _voters(reports: Mapping[str, Report], previous: Tenure, partitions: int, end: int) -> Voters:
+def _voters(reports: Mapping[str, PositionReport], previous: Tenure, partitions: int, end: int) -> Voters:
     """The facts about the `reports` that decided the seal of `previous`, for `Ledger.voters`."""
     started = max((report.started for node, report in reports.items() if node != previous.node), default=0)
     author = reports.get(previous.node)
@@ -175,11 +175,11 @@ def _waiver(seal: Seal) -> Seal:
 
 
 def _by_reports(
-    members: Members, reports: Mapping[str, Report], partitions: int, previous: Tenure | None
-) -> list[tuple[int, dict[str, Report]]]:
+    members: Members, reports: Mapping[str, PositionReport], partitions: int, previous: Tenure | None
+) -> list[tuple[int, dict[str, PositionReport]]]:
     """Split `partitions` into parts in which the same reports count and each has one position, with those reports."""
     groups = split_by_position(partitions, reports.values(), previous.origin if previous else 0)
-    parts: list[tuple[int, dict[str, Report]]] = [(group, {}) for group in groups]
+    parts: list[tuple[int, dict[str, PositionReport]]] = [(group, {}) for group in groups]
     for node in members:
         if (report := reports.get(node)) is not None:
             counted = [(mask & report.able, {**able, node: report}) for mask, able in parts]

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.replica_sets import Members, ReplicaSets
-from everwrite.server.replication.leadership.takeover import Report, split_by_position
+from everwrite.server.replication.leadership.takeover import PositionReport, split_by_position
 from everwrite.server.replication.protocol.wire.messages import Seal
 
 __all__ = ["Tail", "minority_tails", "readers"]
@@ -28,7 +28,7 @@ class Tail(NamedTuple):
 def minority_tails(
     sets: ReplicaSets,
     seals: Mapping[Seal, int],
-    reports: Mapping[str, Report],
+    reports: Mapping[str, PositionReport],
     partitions: int,
     applied: Mapping[int, int],
     nodes: Mapping[int, str],

@@ -17,13 +17,13 @@ from everwrite.crdt.clock import covers
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets, decode_mask, majority
 from everwrite.server.replication.protocol.wire.messages import LogPrefixes
 
-__all__ = ["Report", "Takeover", "split_by_position"]
+__all__ = ["PositionReport", "Takeover", "split_by_position"]
 
 Vector = Mapping[int, int]
 
 
 @dataclass(slots=True)
-class Report:
+class PositionReport:
     """A replica's log positions, from a `LeaseGrant`."""
 
     # The partitions of which the replica has every write that it acknowledged. Its report counts only for these.
@@ -47,7 +47,7 @@ class Report:
         return max([self.committed.get(origin, 0), *reached])
 
 
-def split_by_position(partitions: int, reports: Iterable[Report], origin: int) -> list[int]:
+def split_by_position(partitions: int, reports: Iterable[PositionReport], origin: int) -> list[int]:
     """Divide `partitions` into groups in which each report has one position for `origin`."""
     groups = [partitions] if partitions else []
     for mask in {decode_mask(bitmap) for report in reports for each, _, bitmap in report.prefixes if each == origin}:
@@ -66,9 +66,9 @@ class Takeover:
         # Answers to earlier rounds predate the newest tenure, and are ignored.
         self._first_round = 0
         # The reports since the newest tenure began, by node.
-        self._reports: dict[str, Report] = {}
+        self._reports: dict[str, PositionReport] = {}
         # For each election, its partitions and the reports since it. The last entry has `_reports`.
-        self._elections: list[tuple[int, dict[str, Report]]] = []
+        self._elections: list[tuple[int, dict[str, PositionReport]]] = []
         # The partitions that have passed the first step of `catch_up`, and this node's positions when the last one did.
         self._applied = 0
         self._mark: Vector = {}
@@ -91,7 +91,7 @@ class Takeover:
         self.unconfirmed &= partitions
         self.behind &= partitions
 
-    def count(self, node: str, number: int, report: Report) -> None:
+    def count(self, node: str, number: int, report: PositionReport) -> None:
         """Record the positions with which `node` has answered round `number`."""
         if number < self._first_round:
             return
@@ -105,11 +105,11 @@ class Takeover:
             reports[node] = report
 
     @property
-    def reports(self) -> Mapping[str, Report]:
+    def reports(self) -> Mapping[str, PositionReport]:
         """The reports since the last tenure began, by node."""
         return self._reports
 
-    def reports_by_election(self) -> list[tuple[int, dict[str, Report]]]:
+    def reports_by_election(self) -> list[tuple[int, dict[str, PositionReport]]]:
         """The partitions `behind`, grouped by election, each group with the reports since its own tenure began.
 
         Partitions that already serve keep their reports when this node wins others, since they cannot wait for new

@@ -29,7 +29,7 @@ from everwrite.server.replication.leadership.remote_losses import RemoteLosses
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.tails import Tail, minority_tails
-from everwrite.server.replication.leadership.takeover import Report
+from everwrite.server.replication.leadership.takeover import PositionReport
 from everwrite.server.replication.leadership.void_writes import KeepVoid, VoidWrites
 from everwrite.server.replication.protocol.catchup.committed_states import REBALANCE_REPLAY_BYTES, CommittedStates
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
@@ -259,7 +259,7 @@ class Tenures:
         self,
         now: float,
         sets: ReplicaSets,
-        reports: Mapping[str, Report],
+        reports: Mapping[str, PositionReport],
         partitions: int,
         floor: int,
         start: int,
@@ -282,7 +282,7 @@ class Tenures:
             text = "committed writes of an earlier leader are only on a replica that is down: restart or replace it"
             self._emit(Log(logging.WARNING, "committed_log_missing", text))
 
-    def tails(self, sets: ReplicaSets, reports: Mapping[str, Report], partitions: int) -> list[Tail]:
+    def tails(self, sets: ReplicaSets, reports: Mapping[str, PositionReport], partitions: int) -> list[Tail]:
         """The ends of sealed logs in `partitions` that this node and a majority may lack."""
         if not partitions or not (sets.ring.sharded or sets.ring.target is not None):
             return []

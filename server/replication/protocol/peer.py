@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from everwrite.errors import PeerError
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.util.addresses import split_address
-from everwrite.server.replication.protocol.catchup.transfers import Transfers
+from everwrite.server.replication.protocol.catchup.transfers import PeerTransfers
 from everwrite.server.replication.protocol.causes import refusal_kind
 from everwrite.server.replication.protocol.cursor_waits import region_positions
 from everwrite.server.replication.protocol.protocol import Identity
@@ -71,7 +71,7 @@ class Peer:
         self.retry_soon = True
         self.receiver: Receiver | None = None
         self.sender: Sender | None = None
-        self.transfers = Transfers()
+        self.transfers = PeerTransfers()
         # The high watermark is the entry of this node's origin.
         self.acked: dict[int, int] = {}
         self.origin: int | None = None

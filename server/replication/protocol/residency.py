@@ -20,7 +20,7 @@ from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import PeerError
 from everwrite.replica.sending.withholding import mark_unheld, unheld_keys, withhold
 from everwrite.server.common.placement.region_paths import MESH, Topology
-from everwrite.server.common.placement.residency import NO_PLAN, Phase, Plan, excluded, left_out, unshared
+from everwrite.server.common.placement.residency import NO_PLAN, Phase, ResidencyPlan, excluded, left_out, unshared
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.sender import Sender
@@ -41,7 +41,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
 
     node: str
     at_ms: int = 0
-    plan: Plan = NO_PLAN
+    plan: ResidencyPlan = NO_PLAN
     done: int = 0  # the last phase that it has finished
     applied: dict[int, int] = {}  # its vector at the start of PREPARE, or at the end of SWITCH or NARROW
     scopes: dict[bytes, dict[int, int]] = {}  # of its horizon, until SWITCH
@@ -63,7 +63,7 @@ def awaits_survey(store: Database, store_id: int) -> bool:
     return progress is not None and progress.surveys
 
 
-def plan_in(store: Database) -> Plan:
+def plan_in(store: Database) -> ResidencyPlan:
     """The newest plan in a store's log."""
     return max((each.plan for each in _entries(store).values()), key=lambda plan: plan.order, default=NO_PLAN)
 
@@ -106,7 +106,7 @@ class Residency:
 
     # -- the plan
 
-    def adopt(self, plan: Plan) -> None:
+    def adopt(self, plan: ResidencyPlan) -> None:
         """Follow a plan if it is newer. Raises StorageError, and then keeps the former one."""
         if plan.order <= self.plan.order or self._database is None:
             return
@@ -198,7 +198,7 @@ class Residency:
 
     def _learn(self, encoded: bytes) -> None:
         try:
-            self.adopt(msgspec.msgpack.decode(encoded, type=Plan) if encoded else NO_PLAN)
+            self.adopt(msgspec.msgpack.decode(encoded, type=ResidencyPlan) if encoded else NO_PLAN)
         except msgspec.DecodeError as error:
             raise PeerError(f"the peer's residency plan is malformed: {error}", cause="illegal_message") from None
 

@@ -156,7 +156,7 @@ cdef class Sender:
     # -- what the replicator drives ---------------------------------------------------------------
 
     def greeted(self, hello, transfers):
-        """The peer's hello was accepted. `transfers` are the `Transfers` to that peer."""
+        """The peer's hello was accepted. `transfers` are the `PeerTransfers` to that peer."""
         self._transfers = transfers
         transfers.connected(hello.transfers)
         self._pulls, self._asks, self._substituted = LargeAnswers(), LargeAnswers(), LargeAnswers()
@@ -258,7 +258,7 @@ cdef class Sender:
             self._plan_parts(now)
 
     def suspend(self, double now):
-        """The connection is lost: leave what can resume to the `Transfers`."""
+        """The connection is lost: leave what can resume to the `PeerTransfers`."""
         if self._pulls is None:
             return  # it was refused before it began to send
         self._transfers.disconnected(now, self._substituted.unconfirmed or self._pulls.unconfirmed)

@@ -26,7 +26,7 @@ from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import Answer, Ask
-from everwrite.server.replication.replicator.replica_reads import RegionAsks, Step
+from everwrite.server.replication.replicator.replica_reads import ReadActions, RegionAsks
 
 __all__ = ["Completeness", "Region"]
 
@@ -361,7 +361,7 @@ class Region:
             return None
         return None if receiver.session.state is State.CLOSED else receiver.failure.suspected_at()
 
-    def _take(self, step: Step) -> None:
+    def _take(self, step: ReadActions) -> None:
         for token, replica in step.sends:
             self._send(token, replica)
         for token, received in step.over:

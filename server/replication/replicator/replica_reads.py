@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from everwrite.server.common.util.deadlines import Deadlines
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 
-__all__ = ["AnswerTimes", "RegionAsks", "Step"]
+__all__ = ["AnswerTimes", "ReadActions", "RegionAsks"]
 
 # Of the moving average, the part that the newest answer makes up.
 WEIGHT: Final = 0.2
@@ -58,7 +58,7 @@ class AnswerTimes:
         return self._sorted[len(self._sorted) * 95 // 100]
 
 
-class Step(NamedTuple):
+class ReadActions(NamedTuple):
     """What follows from an event: questions to send, as (number, replica), and those that are over, as (token,
     answers received)."""
 
@@ -131,7 +131,7 @@ class RegionAsks:
         deadline: float,
         available: Collection[int],
         among: Collection[int] | None = None,
-    ) -> tuple[int, Step]:
+    ) -> tuple[int, ReadActions]:
         """Ask `wanted` of the `available` replicas, of those `among` them alone if that is given; its token.
 
         Over at once when there are too few.
@@ -146,14 +146,14 @@ class RegionAsks:
         ask.size += len(question)
         self._tokens[token] = ask
         self._deadlines.add(deadline, token)
-        return token, self._start(now, ask, available) if at_once else Step([], [])
+        return token, self._start(now, ask, available) if at_once else ReadActions([], [])
 
     @property
     def fillable(self) -> bool:
         """Whether `fill` may have something to do."""
         return bool(self._fillable)
 
-    def fill(self, now: float, available: Collection[int]) -> Step:
+    def fill(self, now: float, available: Collection[int]) -> ReadActions:
         """Ask what has waited for a place that is free by now."""
         sends: list[tuple[int, int]] = []
         over: list[tuple[int, int]] = []
@@ -163,7 +163,7 @@ class RegionAsks:
                 step = self._start(now, whom.queue.popleft(), available)
                 sends += step.sends
                 over += step.over
-        return Step(sends, over)
+        return ReadActions(sends, over)
 
     def cancel(self, token: int) -> None:
         """Forget a question; nothing happens when it is over already."""
@@ -173,24 +173,24 @@ class RegionAsks:
             if not ask.questions:
                 self._forget(ask)
 
-    def answered(self, now: float, number: int, replica: int) -> Step:
+    def answered(self, now: float, number: int, replica: int) -> ReadActions:
         """A replica has answered as a whole. Answers to what is over are ignored."""
         ask = self._asks.get(number)
         asked_at = ask.waiting.pop(replica, None) if ask is not None else None
         if ask is None or asked_at is None:
-            return Step([], [])
+            return ReadActions([], [])
         self._note_time(replica, now - asked_at)
         self._times.note(now - asked_at)
         self.answers += 1
         ask.received += 1
-        return Step([], self._end(now, ask) if ask.received >= ask.whom.wanted else [])
+        return ReadActions([], self._end(now, ask) if ask.received >= ask.whom.wanted else [])
 
     def waits_for(self, number: int, replica: int) -> bool:
         """Whether this replica's answer still counts."""
         ask = self._asks.get(number)
         return ask is not None and replica in ask.waiting
 
-    def lost(self, now: float, replica: int, available: Collection[int]) -> Step:
+    def lost(self, now: float, replica: int, available: Collection[int]) -> ReadActions:
         """A replica answers nothing any more of what it was asked so far."""
         sends: list[tuple[int, int]] = []
         over: list[tuple[int, int]] = []
@@ -199,24 +199,24 @@ class RegionAsks:
                 step = self._pursue(now, ask, available)
                 sends += step.sends
                 over += step.over
-        return Step(sends, over)
+        return ReadActions(sends, over)
 
-    def suspected(self, now: float, replica: int, available: Collection[int]) -> Step:
+    def suspected(self, now: float, replica: int, available: Collection[int]) -> ReadActions:
         """A replica may have died: one more is asked, if there is one, of what that one has yet to answer."""
         sends: list[tuple[int, int]] = []
         for ask in self._asks.values():
             if replica in ask.waiting:
                 sends += [self._send(now, ask, other) for other in self._fastest(ask, available)[:1]]
-        return Step(sends, [])
+        return ReadActions(sends, [])
 
-    def refused(self, now: float, number: int, replica: int, available: Collection[int]) -> Step:
+    def refused(self, now: float, number: int, replica: int, available: Collection[int]) -> ReadActions:
         """What a replica has answered was of no use."""
         ask = self._asks.get(number)
         if ask is None or ask.waiting.pop(replica, None) is None:
-            return Step([], [])
+            return ReadActions([], [])
         return self._pursue(now, ask, available)
 
-    def tick(self, now: float, available: Collection[int]) -> Step:
+    def tick(self, now: float, available: Collection[int]) -> ReadActions:
         """End those whose deadline has come; ask one more replica where answers take long."""
         sends: list[tuple[int, int]] = []
         over: list[tuple[int, int]] = []
@@ -231,7 +231,7 @@ class RegionAsks:
             for replica in self._fastest(ask, available)[:1]:
                 self.speculative += 1
                 sends.append(self._send(now, ask, replica))
-        return Step(sends, over)
+        return ReadActions(sends, over)
 
     def next_time(self) -> float | None:
         """When `tick` has something to do; None: not before something happens."""
@@ -249,24 +249,24 @@ class RegionAsks:
             whom.queue.append(_Ask(token, whom))
         return whom.queue[-1]
 
-    def _start(self, now: float, ask: _Ask, available: Collection[int]) -> Step:
+    def _start(self, now: float, ask: _Ask, available: Collection[int]) -> ReadActions:
         self._asks[ask.number] = ask
         ask.whom.under_way += 1
         speculate_at = now + max(self._settings.speculation_min, self._times.percentile_95())
         self._speculations.add(speculate_at, ask.number)
         return self._pursue(now, ask, available)
 
-    def _pursue(self, now: float, ask: _Ask, available: Iterable[int]) -> Step:
+    def _pursue(self, now: float, ask: _Ask, available: Iterable[int]) -> ReadActions:
         """Ask as many replicas as are still needed, or give up."""
         lacking = ask.whom.wanted - ask.received - len(ask.waiting)
         others = self._fastest(ask, available)
         if ask.received >= ask.whom.wanted or lacking > len(others):
-            return Step([], self._end(now, ask))
+            return ReadActions([], self._end(now, ask))
         chosen, left = others[: max(0, lacking)], others[max(0, lacking) :]
         for replica in left:
             if replica in self._average:
                 self._average[replica] *= FORGIVENESS
-        return Step([self._send(now, ask, replica) for replica in chosen], [])
+        return ReadActions([self._send(now, ask, replica) for replica in chosen], [])
 
     def _fastest(self, ask: _Ask, available: Iterable[int]) -> list[int]:
         """Who wasn't asked yet, by how fast they have answered of late."""

@@ -16,7 +16,7 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.common.planning.preconditions import VOTERS_MIN, failover_obstacle
 from everwrite.server.common.util.cadence import beat_after, next_poll
 from everwrite.server.requests.homes.broadcast import LEASES, Broadcast
-from everwrite.server.requests.homes.lease_grantor import HomeGrantor, LeaseRequest, Vote
+from everwrite.server.requests.homes.lease_grantor import HomeGrantor, HomeLeaseRequest, HomeVote
 from everwrite.server.requests.homes.lease_holder import (
     ROUND_SECONDS,
     TICK_SECONDS,
@@ -193,13 +193,13 @@ class LeaseAgent:
         if (answers := await self._broadcast.ask(region, LEASES, payload, ROUND_SECONDS)) is None:
             return
         try:
-            votes = {node: msgspec.msgpack.decode(data, type=Vote) for node, data in answers.by_node.items()}
+            votes = {node: msgspec.msgpack.decode(data, type=HomeVote) for node, data in answers.by_node.items()}
             self._holder.receive(trio.current_time(), sent, region, votes)
         except (EverwriteError, msgspec.MsgspecError) as error:
             logger.warning("the votes of region %s were not counted: %s [event=home_votes_failed]", region, error)
 
     def _vote(self, payload: bytes) -> bytes:
-        request = msgspec.msgpack.decode(payload, type=LeaseRequest)
+        request = msgspec.msgpack.decode(payload, type=HomeLeaseRequest)
         members = sorted(self._data_nodes())
         return msgspec.msgpack.encode(self._grantor.answer(trio.current_time(), request, members))
 

@@ -19,7 +19,7 @@ from everwrite.server.replication.protocol.replicated_store import ReplicatedSto
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move, Order
 
-__all__ = ["LEASE_SECONDS", "HomeGrantor", "LeaseRequest", "Vote"]
+__all__ = ["LEASE_SECONDS", "HomeGrantor", "HomeLeaseRequest", "HomeVote"]
 
 LEASE_SECONDS: Final = 5.0
 # A home that has waited for an earlier promise to expire gets this long to take its lease.
@@ -27,7 +27,7 @@ FIRST_GRANT_SECONDS: Final = 2.0
 _PROMISES: Final = b"home-lease/"
 
 
-class LeaseRequest(msgspec.Struct, array_like=True, frozen=True):
+class HomeLeaseRequest(msgspec.Struct, array_like=True, frozen=True):
     """`wanted`: the moves to the sender's region; one without a cut is a candidacy, which gets no promise.
 
     `polled`: the moves whose home the sender would replace.
@@ -37,7 +37,7 @@ class LeaseRequest(msgspec.Struct, array_like=True, frozen=True):
     polled: list[Move]
 
 
-class Vote(msgspec.Struct, array_like=True, frozen=True):
+class HomeVote(msgspec.Struct, array_like=True, frozen=True):
     """The prefixes that a voter agrees to, and the moves that have superseded others.
 
     `members`: the data nodes of its region. `applied`: its applied vector, if the request has a candidacy.
@@ -69,7 +69,7 @@ class HomeGrantor:
         # By prefix: its newest move, and since when it is known.
         self._seen: dict[bytes, tuple[Order, float]] = {}
 
-    def answer(self, now: float, request: LeaseRequest, members: Sequence[str]) -> Vote:
+    def answer(self, now: float, request: HomeLeaseRequest, members: Sequence[str]) -> HomeVote:
         """Vote on a request. Raises what writing to the store raises."""
         granted, newer = [], []
         for move in (*request.wanted, *request.polled):
@@ -81,7 +81,7 @@ class HomeGrantor:
             if vacant if move in request.polled else self._grant(now, move):
                 granted.append(move.prefix)
         has_candidacy = any(move.cut is None for move in request.wanted)
-        return Vote(list(members), granted, newer, dict(self._store.applied) if has_candidacy else {})
+        return HomeVote(list(members), granted, newer, dict(self._store.applied) if has_candidacy else {})
 
     def adopt(self, move: Move) -> None:
         """Store the newest move of a prefix durably. Raises what writing to the store raises."""

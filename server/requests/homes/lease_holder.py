@@ -20,7 +20,7 @@ from everwrite.crdt.clock import merge
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes
 from everwrite.server.requests.homes.home_table import HomeTable
-from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS, HomeGrantor, LeaseRequest, Vote
+from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS, HomeGrantor, HomeLeaseRequest, HomeVote
 from everwrite.server.requests.homes.moves import Move, complete
 
 __all__ = ["ROUND_SECONDS", "TICK_SECONDS", "HomeHolder", "Round", "Standing", "with_next_voters"]
@@ -54,7 +54,7 @@ class Round:
     """A request for all nodes of `regions`, with the votes so far."""
 
     sent_at: float
-    request: LeaseRequest
+    request: HomeLeaseRequest
     regions: list[str]
     agreed: defaultdict[bytes, set[str]] = field(default_factory=lambda: defaultdict(set))
     applied: dict[int, int] = field(default_factory=dict)
@@ -79,7 +79,7 @@ class HomeHolder:
     ) -> None:
         self._store, self._table, self._grantor, self._region = store, table, grantor, region
         self._timestamp, self._changed, self._elected = timestamp, changed, elected
-        self._last = Round(-math.inf, LeaseRequest([], []), [])
+        self._last = Round(-math.inf, HomeLeaseRequest([], []), [])
         # By prefix: since when a majority is reachable; what its cut lacks, and since when.
         self._quorate_since: dict[bytes, float] = {}
         self._lacks: dict[bytes, tuple[object, float]] = {}
@@ -88,7 +88,7 @@ class HomeHolder:
 
     def tick(self, now: float, standing: Standing) -> Round | None:
         """The round to send now, if any. Call it every TICK_SECONDS, and after the table has changed."""
-        request, probed = LeaseRequest([], []), list[Move]()
+        request, probed = HomeLeaseRequest([], []), list[Move]()
         self._unanswered = {region: at for region, at in self._unanswered.items() if region in standing.reachable}
         heard = [region for region in standing.reachable if now < self._unanswered.get(region, now) + ROUND_SECONDS]
         for move in self._table.automatic():
@@ -112,7 +112,7 @@ class HomeHolder:
         self._unanswered = dict.fromkeys(self._last.regions, now) | self._unanswered
         return self._last
 
-    def receive(self, now: float, sent: Round, region: str, votes: Mapping[str, Vote]) -> None:
+    def receive(self, now: float, sent: Round, region: str, votes: Mapping[str, HomeVote]) -> None:
         """Count the votes of a region, by node. Raises what writing to the store raises."""
         self._unanswered.pop(region, None)
         if newer := [move for vote in votes.values() for move in vote.newer]:
@@ -191,7 +191,7 @@ def _is_majority(present: Collection[str], members: Collection[str]) -> bool:
     return 2 * sum(member in present for member in members) > len(members)
 
 
-def _region_agrees(votes: Mapping[str, Vote], prefix: bytes) -> bool:
+def _region_agrees(votes: Mapping[str, HomeVote], prefix: bytes) -> bool:
     """Whether a majority of a region's data nodes agrees, by every view of them: its ring may be changing."""
     agreeing = {node for node, vote in votes.items() if prefix in vote.granted}
     views = [vote.members for vote in votes.values() if vote.members]

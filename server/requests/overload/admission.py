@@ -29,7 +29,7 @@ from collections import Counter, deque
 from dataclasses import dataclass
 from typing import Final
 
-__all__ = ["Admission", "Entry", "Place"]
+__all__ = ["Disposition", "Entry", "LoadShedder"]
 
 # What a turn of the loop may take: with a few steps for each request, it adds some tens of milliseconds.
 TURN_SECONDS: Final = 0.005
@@ -57,7 +57,7 @@ LATE: Final = 5
 SLOW_SECONDS: Final = 2.0
 
 
-class Place(enum.Enum):
+class Disposition(enum.Enum):
     """What has become of a request."""
 
     WAITS = "waits"
@@ -75,10 +75,10 @@ class Entry:
     low: bool
     host: str = ""
     sparse: bool = False
-    place: Place = Place.WAITS
+    place: Disposition = Disposition.WAITS
 
 
-class Admission:
+class LoadShedder:
     """See the module. Times are seconds of one clock, which never goes back.
 
     `low_seconds`: how long a request of low priority may wait.
@@ -160,7 +160,7 @@ class Admission:
         if not self.waiting and self.running < math.floor(self.limit):
             self._begin(entry)
         elif (low or not expected) and self.turns_away(now, low=low, host=host):
-            entry.place = Place.REFUSED
+            entry.place = Disposition.REFUSED
         else:
             self._queue_of(entry).append(entry)
             self._backlogs[host] += 1
@@ -248,13 +248,13 @@ class Admission:
         return (entry.low or self.waiting > self.limit) and now - entry.came > LATE * self._bound(now, low=entry.low)
 
     def _begin(self, entry: Entry) -> None:
-        entry.place = Place.BEGUN
+        entry.place = Disposition.BEGUN
         self.running += 1
 
-    def _turn_down(self, entry: Entry, place: Place) -> None:
+    def _turn_down(self, entry: Entry, place: Disposition) -> None:
         entry.place = place
-        self.refused += place is Place.REFUSED
-        self.expired += place is Place.EXPIRED
+        self.refused += place is Disposition.REFUSED
+        self.expired += place is Disposition.EXPIRED
 
     def _go_on(self, now: float) -> list[Entry]:
         """Begin what the limit has room for, and turn down what has waited for too long."""
@@ -263,9 +263,9 @@ class Admission:
             while queue:
                 entry = queue[0]
                 if entry.until <= now:
-                    self._turn_down(entry, Place.EXPIRED)
+                    self._turn_down(entry, Disposition.EXPIRED)
                 elif self._is_late(now, entry):
-                    self._turn_down(entry, Place.REFUSED)
+                    self._turn_down(entry, Disposition.REFUSED)
                 elif self.running < math.floor(self.limit):
                     self._begin(entry)
                 else:

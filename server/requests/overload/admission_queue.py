@@ -1,6 +1,6 @@
 """Where requests wait that Python carries out: over HTTP, and commands of sessions and at levels of regions.
 
-`Admission` decides; this brings it the time and the turns of the loop, and lets tasks wait. While nobody is inside, it
+`LoadShedder` decides; this gives it the time and the turns of the loop, and lets tasks wait. While nobody is inside, it
 does nothing. What other nodes ask doesn't come through here: one request waiting for another could last for ever.
 """
 
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import trio
 
 from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
-from everwrite.server.requests.overload.admission import ASIDE_MAX, IDLE_TURNS, Admission, Entry, Place
+from everwrite.server.requests.overload.admission import ASIDE_MAX, IDLE_TURNS, Disposition, Entry, LoadShedder
 
 if TYPE_CHECKING:
     from everwrite.server.requests.reactor.shedding import Shedding
@@ -44,7 +44,7 @@ async def turn_seconds() -> float:
 @dataclass(slots=True, eq=False)
 class _Inside:
     """A request that has entered. `task`: the one that did; None once it has left. `ready`: the last turn in which that
-    task, or one that it has begun, became ready to run. `aside`: it is among those of `Admission.aside`."""
+    task, or one that it has begun, became ready to run. `aside`: it is among those of `LoadShedder.aside`."""
 
     task: trio.lowlevel.Task | None
     ready: int
@@ -98,7 +98,7 @@ class Gate:
     def __init__(self, shedding: Shedding, on_overuse: OnOveruse = ignore_overuse) -> None:
         self.open = False
         self._shedding, self._on_overuse = shedding, on_overuse
-        self._admission = Admission()
+        self._admission = LoadShedder()
         self._turns: _Turns | None = None  # while somebody is inside
         self._waiting: dict[Entry, trio.Event] = {}
         self._holding: set[_Inside] = set()  # who is inside and isn't set aside
@@ -166,7 +166,7 @@ class Gate:
         return True
 
     def expect(self) -> None:
-        """See `Admission.expect`."""
+        """See `LoadShedder.expect`."""
         self._admission.expect(trio.current_time())
 
     async def enter(
@@ -184,7 +184,7 @@ class Gate:
         entry = self._admission.enter(now, low=self._is_low(keys), until=now + seconds, host=host)
         if self._admission.running:
             self._entered.set()
-        waits = entry.place is Place.WAITS
+        waits = entry.place is Disposition.WAITS
         if waits:
             self._waiting[entry] = trio.Event()
             try:
@@ -194,15 +194,15 @@ class Gate:
                 raise
             finally:
                 del self._waiting[entry]
-        if waits and entry.place is Place.BEGUN and gone():
+        if waits and entry.place is Disposition.BEGUN and gone():
             self.leave()
             self._admission.expired += 1
             return GONE
-        if entry.place is Place.BEGUN:
+        if entry.place is Disposition.BEGUN:
             self._hold()
-        elif entry.place is Place.REFUSED:
+        elif entry.place is Disposition.REFUSED:
             self._on_overuse(_OVERUSE, host)
-        return {Place.REFUSED: BUSY, Place.EXPIRED: EXPIRED}.get(entry.place, "")
+        return {Disposition.REFUSED: BUSY, Disposition.EXPIRED: EXPIRED}.get(entry.place, "")
 
     def leave(self) -> None:
         """A request that has entered is over."""
@@ -241,9 +241,9 @@ class Gate:
 
     def _give_up(self, entry: Entry) -> None:
         """Whoever waits for an entry has gone; its turn may have come at the same moment."""
-        if entry.place is Place.WAITS:
+        if entry.place is Disposition.WAITS:
             self._admission.give_up(entry)
-        elif entry.place is Place.BEGUN:
+        elif entry.place is Disposition.BEGUN:
             self.leave()
 
     def _is_low(self, keys: Sequence[bytes]) -> bool:

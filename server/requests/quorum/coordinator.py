@@ -23,7 +23,7 @@ from everwrite.server.replication.protocol.effects import (
     RingChanged,
 )
 from everwrite.server.requests.overload.admission_queue import Gate
-from everwrite.server.requests.quorum.leadership import Leadership
+from everwrite.server.requests.quorum.leadership import ReactorLeaders
 from everwrite.server.requests.routing.hot_cache import HotCache
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Coordination:
         self.ring_watchers: list[Callable[[frozenset[int] | None], object]] = []
         # Of a node that takes part in leases.
         self.leases = leases
-        self.leadership = Leadership(frontend)
+        self.leadership = ReactorLeaders(frontend)
         self._store = store
         self._frontend = frontend
         self._transport = outbound.transport

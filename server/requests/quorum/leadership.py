@@ -13,10 +13,10 @@ from everwrite.server.requests.connections.connection import get_monotonic_ns
 if TYPE_CHECKING:
     from everwrite.server.requests.reactor.frontend import Frontend
 
-__all__ = ["Leadership"]
+__all__ = ["ReactorLeaders"]
 
 
-class Leadership:
+class ReactorLeaders:
     """The leaders as `frontend` knows them. `shown` is the last `LeadersChanged`."""
 
     def __init__(self, frontend: Frontend) -> None:

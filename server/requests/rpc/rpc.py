@@ -21,12 +21,12 @@ __all__ = [
     "Hedge",
     "Hedged",
     "InTurn",
+    "NextCalls",
     "Outcome",
     "Quorum",
     "Replies",
     "Request",
     "Server",
-    "Step",
     "Strategy",
     "Threshold",
     "call_one",
@@ -121,7 +121,7 @@ class Replies(Generic[T]):
         return any(failure.sent for failure in self.failures.values())
 
 
-class Step(NamedTuple):
+class NextCalls(NamedTuple):
     """The nodes to call now, and when to consult the strategy again if no call ends earlier."""
 
     nodes: Sequence[str] = ()
@@ -131,7 +131,7 @@ class Step(NamedTuple):
 class Strategy(Protocol):
     """Decides which nodes a request goes to."""
 
-    def step(self, replies: Replies[Any], now: float, /) -> Step | None:
+    def step(self, replies: Replies[Any], now: float, /) -> NextCalls | None:
         """The next step; None when the request is finished. Never names a node whose call is pending."""
         ...
 
@@ -182,20 +182,20 @@ class InTurn:
         self._retry = retry
         self._tried: set[str] = set()
 
-    def step(self, replies: Replies[Any], now: float) -> Step | None:
+    def step(self, replies: Replies[Any], now: float) -> NextCalls | None:
         """See `Strategy`."""
         if replies.answers or (replies.maybe_executed and not self._idempotent):
             return None
         nodes = self._nodes()
         recheck_at = now + RECHECK_SECONDS if self._retry and self._idempotent else math.inf
         if not replies.pending.isdisjoint(nodes):
-            return Step(wake_at=recheck_at)
+            return NextCalls(wake_at=recheck_at)
         node = next((name for name in nodes if name not in self._tried), None)
         if node is not None:
             self._tried.add(node)
-            return Step([node], recheck_at)
+            return NextCalls([node], recheck_at)
         self._tried.clear()
-        return Step(wake_at=now + RETRY_SECONDS) if self._retry and nodes else None
+        return NextCalls(wake_at=now + RETRY_SECONDS) if self._retry and nodes else None
 
 
 class Hedge(NamedTuple):
@@ -216,7 +216,7 @@ class Hedged:
         self._hedges = deque(hedges)
         self._concurrency = 1
 
-    def step(self, replies: Replies[Any], now: float) -> Step | None:
+    def step(self, replies: Replies[Any], now: float) -> NextCalls | None:
         """See `Strategy`."""
         if replies.answers or not (self._untried or replies.pending):
             return None
@@ -224,7 +224,7 @@ class Hedged:
             self._concurrency += not self._hedges.popleft().skip()
         count = min(len(self._untried), self._concurrency - len(replies.pending))
         nodes = [self._untried.popleft() for _ in range(count)]
-        return Step(nodes, self._hedges[0].at if self._hedges and self._untried else math.inf)
+        return NextCalls(nodes, self._hedges[0].at if self._hedges and self._untried else math.inf)
 
 
 class Threshold(NamedTuple):
@@ -257,7 +257,7 @@ class Quorum:
         """Whether the answers meet every threshold."""
         return all(each.is_met(replies.answers) for each in self._thresholds())
 
-    def step(self, replies: Replies[Any], now: float) -> Step | None:
+    def step(self, replies: Replies[Any], now: float) -> NextCalls | None:
         """See `Strategy`."""
         unmet = [each for each in self._thresholds() if not each.is_met(replies.answers)]
         if not unmet:
@@ -272,7 +272,7 @@ class Quorum:
             self._retry_at, failed = math.inf, set()
         elif failed:
             self._retry_at = min(self._retry_at, now + RETRY_SECONDS)
-        return Step(sorted(idle - failed), self._retry_at)
+        return NextCalls(sorted(idle - failed), self._retry_at)
 
 
 def everybody(nodes: Collection[str]) -> Quorum:

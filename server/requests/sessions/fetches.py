@@ -22,7 +22,7 @@ from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.wire.request_kinds import FETCH
 from everwrite.server.requests.quorum.repair_waits import read_repaired
 from everwrite.server.requests.rpc.region_calls import StatesReply
-from everwrite.server.requests.rpc.rpc import InTurn, Replies, Request, Step, call_peers
+from everwrite.server.requests.rpc.rpc import InTurn, NextCalls, Replies, Request, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -65,16 +65,16 @@ class _Waves:
         self._left: list[str] = []
         self._size, self._pause, self._next_at = NODES_FIRST, PAUSE_SECONDS, -math.inf
 
-    def step(self, replies: Replies[Any], now: float) -> Step | None:
+    def step(self, replies: Replies[Any], now: float) -> NextCalls | None:
         if replies.answers:
             return None
         if now < self._next_at:
-            return Step(wake_at=self._next_at)
+            return NextCalls(wake_at=self._next_at)
         if not self._left:
             self._left, self._size = self._nodes(), NODES_FIRST
         nodes, self._left, self._size = self._left[: self._size], self._left[self._size :], 2 * self._size
         self._next_at, self._pause = now + self._pause, min(2 * self._pause, PAUSE_SECONDS_MAX)
-        return Step([node for node in nodes if node not in replies.pending], self._next_at)
+        return NextCalls([node for node in nodes if node not in replies.pending], self._next_at)
 
 
 class Fetches:

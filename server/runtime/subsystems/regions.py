@@ -22,7 +22,7 @@ from everwrite.server.control.database_moves.late_sets import LateSets
 from everwrite.server.control.database_moves.scope_changes import ScopeChanges
 from everwrite.server.control.database_moves.service import Standby
 from everwrite.server.control.database_moves.takeovers import Takeovers
-from everwrite.server.control.database_moves.transfers import Transfers
+from everwrite.server.control.database_moves.transfers import InstanceMoves
 from everwrite.server.control.erasure.agent import ErasureAgent
 from everwrite.server.control.erasure.service import Erasures
 from everwrite.server.control.healing.shredding import Shredding
@@ -255,7 +255,7 @@ class Regions:
         configuration, databases, coordination = self.configuration, self.databases, routing.coordination
         early = EarlyStates(store, coordination, homes, routing.forwarder, routing.remote.ask)
         intents = Intents(store, (region, core.config.node), messaging.transport.local_write)
-        transfers = Transfers(
+        transfers = InstanceMoves(
             configuration, homes, databases, jobs, late_sets, region=region, regions=core.reachable_members,
             expelled=lambda: membership.left_out, now_ms=store.now_ms, check_change=self.planner.check, intents=intents,
         )  # fmt: skip

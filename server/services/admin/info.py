@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from everwrite.crdt.placement import PlacementRule
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import REDIS_VERSION, software_version
-from everwrite.server.control.region_health.endpoints import Place, place_lines
+from everwrite.server.control.region_health.endpoints import ClientEndpoint, place_lines
 from everwrite.server.replication.leadership.leadership import Leadership
 from everwrite.util.resources import private_memory
 
@@ -211,7 +211,7 @@ class RegionInfo:
         self,
         host: InfoHost,
         ring: _Ring,
-        places: Callable[[], Sequence[Place]],
+        places: Callable[[], Sequence[ClientEndpoint]],
         levels: Callable[[], Mapping[bytes, Level]],
     ) -> None:
         self._host, self._ring, self._places, self._levels = host, ring, places, levels
@@ -240,7 +240,7 @@ class RegionInfo:
         config, places = self._host.config, self._places()
         return {**place_lines(config.region, config.node, places), **self._routes(places)}
 
-    def _routes(self, places: Sequence[Place]) -> Lines:
+    def _routes(self, places: Sequence[ClientEndpoint]) -> Lines:
         """What a client needs to send commands straight to their leaders."""
         config, leadership = self._host.config, self._ring.leadership()
         stores = leadership.stores

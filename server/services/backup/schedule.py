@@ -21,7 +21,7 @@ from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Archive, Backup, Entry, Repository
 from everwrite.server.services.backup.retention import Retention, prune
 
-__all__ = ["Observer", "Outcome", "Plan", "back_up", "keep_backing_up", "preview_retention"]
+__all__ = ["BackupPlan", "Observer", "Outcome", "back_up", "keep_backing_up", "preview_retention"]
 
 RETRY_SECONDS: Final = 5.0
 RETRY_SECONDS_MAX: Final = 300.0
@@ -32,7 +32,7 @@ IDLE_RECORD_MS_MAX: Final = 60_000
 
 
 @dataclass(frozen=True)
-class Plan:
+class BackupPlan:
     """How to back up. `archive_seconds` is the interval of log archiving, or None without it."""
 
     bytes_per_second: int = 0
@@ -61,7 +61,7 @@ class Observer(Protocol):
     def backed_up(self, outcome: Outcome, /) -> None: ...
 
 
-def back_up(nodes: Nodes, repository: Repository, plan: Plan, observer: Observer) -> Outcome:
+def back_up(nodes: Nodes, repository: Repository, plan: BackupPlan, observer: Observer) -> Outcome:
     """Take one backup, verify it if the plan says so, and then apply the retention. Raises an `EverwriteError`."""
     layout = nodes.layout()
     repository.prepare(layout.cluster)
@@ -84,7 +84,7 @@ def preview_retention(nodes: Nodes, repository: Repository, retention: Retention
 
 
 def keep_backing_up(
-    nodes: Nodes, repository: Repository, plan: Plan, observer: Observer, stop: threading.Event
+    nodes: Nodes, repository: Repository, plan: BackupPlan, observer: Observer, stop: threading.Event
 ) -> None:
     """Follow the plan until `stop` is set or an exception interrupts it, and continue where an earlier call ended.
 
@@ -132,7 +132,7 @@ def _back_up(
     nodes: Nodes,
     repository: Repository,
     lock: Lock,
-    plan: Plan,
+    plan: BackupPlan,
     observer: Observer,
     archiver: _Archiver | None,
     *,

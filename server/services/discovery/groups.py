@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from everwrite.server.control.region_health.health import Report, State
+from everwrite.server.control.region_health.health import HealthReport, State
 from everwrite.server.control.region_health.listeners import Roster
 
 __all__ = ["Group", "Member", "redis_id", "reported_roster", "serving_region"]
@@ -64,7 +64,7 @@ class Group:
         return cls(primary, tuple(sorted(replicas, key=lambda each: each.address)), epoch)
 
 
-def reported_roster(region: str, reports: Iterable[Report]) -> Roster | None:
+def reported_roster(region: str, reports: Iterable[HealthReport]) -> Roster | None:
     """The roster of `region` with the leader that most health reports name; None if no report has one for it."""
     rosters = [report.rosters[region] for report in reports if report.stores and region in report.rosters]
     votes = Counter(roster.leader for roster in rosters if roster.leader in roster.nodes)

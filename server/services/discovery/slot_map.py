@@ -13,7 +13,7 @@ from everwrite.server.services.discovery.shards import Shard, primaries_by_node,
 if TYPE_CHECKING:
     from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.connections.client import Client
-    from everwrite.server.requests.quorum.leadership import Leadership
+    from everwrite.server.requests.quorum.leadership import ReactorLeaders
     from everwrite.server.requests.reactor.redirects import Redirects
     from everwrite.server.services.discovery.groups import Member
     from everwrite.server.services.discovery.locator import Locator
@@ -29,7 +29,9 @@ class SlotMap:
     shown one shard on the Redis ports, and are never redirected.
     """
 
-    def __init__(self, membership: Membership, leadership: Leadership, locator: Locator, redirects: Redirects) -> None:
+    def __init__(
+        self, membership: Membership, leadership: ReactorLeaders, locator: Locator, redirects: Redirects
+    ) -> None:
         self._membership, self._leadership, self._locator, self._redirects = membership, leadership, locator, redirects
         self._node = membership.identity.node
         self._seen: object = None

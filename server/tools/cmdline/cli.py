@@ -505,9 +505,9 @@ def lab(
     ctx.obj = data
     if ctx.invoked_subcommand is not None:
         return
-    from everwrite.server.tools.labs.plan import Plan
+    from everwrite.server.tools.labs.plan import LabPlan
 
-    plan = Plan(base_port=base_port, nodes=nodes, wan=wan, regions=regions, topology=topology)
+    plan = LabPlan(base_port=base_port, nodes=nodes, wan=wan, regions=regions, topology=topology)
     import trio
 
     from everwrite.server.tools.labs.lab import Lab, LabOptions

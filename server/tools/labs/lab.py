@@ -29,13 +29,13 @@ from everwrite.server.tools.labs import control as lab_control
 from everwrite.server.tools.labs.control import Answer, LabStatus, LinkStatus, NodeStatus, Request, ways
 from everwrite.server.tools.labs.demo_load import DemoLoad
 from everwrite.server.tools.labs.pace import SMALL_LAB_NODES, Pace
-from everwrite.server.tools.labs.plan import CLUSTER, Place, Plan
+from everwrite.server.tools.labs.plan import CLUSTER, LabPlan, NodePlace
 from everwrite.server.tools.labs.process import Child, get_json
 from everwrite.server.tools.labs.proxy import Link
 from everwrite.server.tools.labs.regions import LabRegions
 from everwrite.util.quantities import plural
 
-__all__ = ["Lab", "LabOptions", "View"]
+__all__ = ["Lab", "LabDisplay", "LabOptions"]
 
 POLL_SECONDS = 0.5
 STARTING_POLL_SECONDS = 0.05
@@ -55,13 +55,13 @@ class LabOptions(msgspec.Struct, frozen=True):
     `settings`: environment variables that all nodes get. `watched`: the view shows every status."""
 
     data: Path
-    plan: Plan
+    plan: LabPlan
     command: tuple[str, ...] = ()
     settings: dict[str, str] = {}
     watched: bool = True
 
 
-class View(Protocol):
+class LabDisplay(Protocol):
     """Where a lab shows what it does."""
 
     def event(self, text: str) -> None:
@@ -77,7 +77,7 @@ class View(Protocol):
 class LabNode:
     """One node. Invariant: `child` is None exactly when no process of it runs."""
 
-    def __init__(self, place: Place, folder: Path) -> None:
+    def __init__(self, place: NodePlace, folder: Path) -> None:
         self.place = place
         self.folder = folder
         self.state = "stopped"
@@ -133,7 +133,7 @@ class LabNode:
 class Lab:
     """A running lab. `run` is its whole life."""
 
-    def __init__(self, options: LabOptions, view: View) -> None:
+    def __init__(self, options: LabOptions, view: LabDisplay) -> None:
         self._folder = options.data
         self._plan = options.plan
         self._command = options.command or (sys.executable, "-P", "-m", "everwrite", "serve")
@@ -387,7 +387,7 @@ class Lab:
         nodes = (node for node in self._nodes.values() if node.place.region == region)
         return next((node.place.http_port for node in nodes if node.state in ("ready", "not ready")), None)
 
-    def _link_status(self, source: Place, target: Place) -> LinkStatus:
+    def _link_status(self, source: NodePlace, target: NodePlace) -> LinkStatus:
         peers = self._nodes[source.node].report.get("peers")
         known = [
             peer
@@ -491,7 +491,7 @@ class Lab:
         self._view.event(text)
         return Answer(text)
 
-    async def _kill(self, places: list[Place]) -> Answer:
+    async def _kill(self, places: list[NodePlace]) -> Answer:
         # A node that ends before the lab has seen it ready counts as a failed start, which would end the lab.
         await self._started.wait()
         names, ended = [], []
@@ -509,7 +509,7 @@ class Lab:
         self._view.event(f"{', '.join(names)} killed")
         return Answer(f"{', '.join(names)} killed")
 
-    async def _start(self, places: list[Place], nursery: trio.Nursery) -> Answer:
+    async def _start(self, places: list[NodePlace], nursery: trio.Nursery) -> Answer:
         down = [self._nodes[place.node] for place in places if self._nodes[place.node].child is None]
         for node in down:
             self._spawn(node, nursery)
@@ -544,5 +544,5 @@ def _make_folder(folder: Path) -> None:
         raise ConfigError(f"{folder}: can't be used as the lab's directory: {error.strerror or error}") from error
 
 
-def _list(places: list[Place]) -> str:
+def _list(places: list[NodePlace]) -> str:
     return ", ".join(place.node for place in places)

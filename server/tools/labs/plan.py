@@ -11,7 +11,7 @@ from everwrite.errors import ConfigError, LabError
 from everwrite.server.common.settings.config import Certs, NodeConfig, Peer
 from everwrite.util.choices import parse_choice
 
-__all__ = ["CLUSTER", "NODES_MAX", "REGIONS", "REGIONS_USUAL", "TOPOLOGIES", "Place", "Plan", "round_trip_ms"]
+__all__ = ["CLUSTER", "NODES_MAX", "REGIONS", "REGIONS_USUAL", "TOPOLOGIES", "LabPlan", "NodePlace", "round_trip_ms"]
 
 CLUSTER = "everwrite-lab"
 REGIONS = (
@@ -66,7 +66,7 @@ def _topology(kind: str, regions: tuple[str, ...]) -> str:
     return kind
 
 
-class Place(msgspec.Struct, frozen=True):
+class NodePlace(msgspec.Struct, frozen=True):
     """One node of a lab: region and number in it, and its ports on loopback."""
 
     region: str
@@ -81,7 +81,7 @@ class Place(msgspec.Struct, frozen=True):
         return f"{self.region}-{self.number}"
 
 
-class Plan:
+class LabPlan:
     """The nodes of a lab, by id, and the round trip between each two.
 
     `regions`: how many of REGIONS there are, `nodes`: in each of them, `topology`: one of TOPOLOGIES. Raises
@@ -118,24 +118,24 @@ class Plan:
             place.node: place
             for i, region in enumerate(self.regions)
             for j in range(nodes)
-            for place in [Place(region, j, *(base_port + 100 * i + 10 * j + k for k in (1, 2, 3)))]
+            for place in [NodePlace(region, j, *(base_port + 100 * i + 10 * j + k for k in (1, 2, 3)))]
         }
 
-    def round_trip_ms(self, one: Place, other: Place) -> int:
+    def round_trip_ms(self, one: NodePlace, other: NodePlace) -> int:
         """The round trip between two nodes; 0 within a region, and everywhere without `wan`."""
         return round_trip_ms(one.region, other.region) if self.wan else 0
 
-    def linked(self) -> list[tuple[Place, Place]]:
+    def linked(self) -> list[tuple[NodePlace, NodePlace]]:
         """The ordered pairs of nodes in different regions."""
         places = self.places.values()
         return [(one, other) for one in places for other in places if one.region != other.region]
 
-    def neighbours(self) -> list[tuple[Place, Place]]:
+    def neighbours(self) -> list[tuple[NodePlace, NodePlace]]:
         """The ordered pairs of nodes in the same region; these reach each other directly."""
         places = self.places.values()
         return [(one, other) for one in places for other in places if one.region == other.region and one != other]
 
-    def find(self, name: str) -> list[Place]:
+    def find(self, name: str) -> list[NodePlace]:
         """The nodes that REGION or REGION/NUMBER means. Raises `LabError` that lists what there is."""
         region, slash, number = name.partition("/")
         self.region_of(region)
@@ -152,7 +152,7 @@ class Plan:
             raise LabError(f"there is no region {name}: the regions are {', '.join(self.regions)}")
         return name
 
-    def config(self, place: Place, link_ports: Mapping[str, int], *, join: bool = False) -> NodeConfig:
+    def config(self, place: NodePlace, link_ports: Mapping[str, int], *, join: bool = False) -> NodeConfig:
         """The configuration of a node; it reaches the node n of another region at loopback port `link_ports[n]`.
 
         `join`: its region has a ring without it.

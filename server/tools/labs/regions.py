@@ -17,7 +17,7 @@ import trio
 
 from everwrite.server.common.dns.zone import Region, Zone
 from everwrite.server.common.placement.steering import UNKNOWN
-from everwrite.server.control.traffic.health import STALE_SECONDS, Hearing, View, view_of
+from everwrite.server.control.traffic.health import STALE_SECONDS, Hearing, RegionStates, view_of
 from everwrite.server.control.traffic.weights import ToldWeights, Weights, newest, told_weights
 from everwrite.server.tools.labs.control import RegionStatus
 from everwrite.server.tools.labs.process import get_json
@@ -44,7 +44,7 @@ class LabRegions:
         self._told: dict[str, tuple[float, Any]] = {}
         self._configured: dict[str, ToldWeights] = {}
 
-    async def _ask(self, region: str) -> View:
+    async def _ask(self, region: str) -> RegionStates:
         port = self._port_of(region)
         health, config = (
             (None, None) if port is None else [await get_json(port, path) for path in ("/v1/health", "/v1/config")]
@@ -55,7 +55,7 @@ class LabRegions:
         self._weights.go_by(newest(self._configured.values()))
         return self.heard(trio.current_time(), region, health[1])
 
-    def heard(self, now: float, region: str, health: Any) -> View:
+    def heard(self, now: float, region: str, health: Any) -> RegionStates:
         """A node of a region has told how all are (/v1/health). Raises ValueError when it isn't that."""
         view = view_of(health)
         self._told[region] = now, health

@@ -11,7 +11,7 @@ from typing import Final
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.config import SETTINGS, load
 from everwrite.server.common.settings.writer import to_toml
-from everwrite.server.tools.labs.plan import Plan
+from everwrite.server.tools.labs.plan import LabPlan
 
 __all__ = ["settings_for"]
 
@@ -22,7 +22,7 @@ _OWN: Final = {
 }  # fmt: skip
 
 
-def settings_for(plan: Plan, given: Iterable[str]) -> dict[str, str]:
+def settings_for(plan: LabPlan, given: Iterable[str]) -> dict[str, str]:
     """The environment variables by which the nodes of a lab get settings like `link_bytes_per_second=100000`.
 
     Raises `ConfigError` when a node would refuse them.

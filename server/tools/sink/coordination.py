@@ -12,7 +12,7 @@ from everwrite.errors import ConfigError, EverwriteError, UnreachableError
 from everwrite.server.common.util.versioned_json import decode_versioned
 from everwrite.server.replication.replicator.network.kafka_client import kafka_library
 
-__all__ = ["TIMEOUT_SECONDS", "Checkpoint", "Election", "Topics"]
+__all__ = ["TIMEOUT_SECONDS", "Checkpoint", "SinkElection", "Topics"]
 
 TIMEOUT_SECONDS: Final = 15.0
 VERSION: Final = 1
@@ -96,7 +96,7 @@ def _last_value(consumer: Any) -> bytes | None:
     raise kafka.KafkaException(kafka.KafkaError(kafka.KafkaError._TIMED_OUT))
 
 
-class Election:
+class SinkElection:
     """The active instance is the member of a consumer group that has the first partition of the checkpoints.
 
     It is only for liveness: the transactional id fences an instance that wrongly believes itself active.

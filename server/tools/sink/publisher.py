@@ -22,7 +22,7 @@ from everwrite.feed.cursor import SnapshotMode, decode_cursor
 from everwrite.feed.events import CONTROL, Change
 from everwrite.server.common.settings.version import software_version
 from everwrite.server.replication.replicator.network.kafka_client import kafka_library
-from everwrite.server.tools.sink.coordination import TIMEOUT_SECONDS, Checkpoint, Election, Topics
+from everwrite.server.tools.sink.coordination import TIMEOUT_SECONDS, Checkpoint, SinkElection, Topics
 from everwrite.server.tools.sink.records import FORMATS
 
 __all__ = ["PRODUCER_DEFAULTS", "Options", "Sink"]
@@ -93,7 +93,7 @@ class Sink:
             # A standby, too, should report a wrong address or login at once.
             client.watch(self._options.prefix, full_state=self._options.full_state)
         self._topics.create()
-        with closing(Election(self._topics)) as election:
+        with closing(SinkElection(self._topics)) as election:
             logger.info("waiting to become the active sink of %s [event=standby]", self._topics.events)
             while not self.stop.is_set():
                 try:
@@ -106,7 +106,7 @@ class Sink:
                     logger.warning("Kafka: %s; resuming from the last checkpoint [event=kafka_failed]", cause.str())
                     self.stop.wait(RETRY_SECONDS)
 
-    def _publish(self, election: Election, on_commit: Callable[[], object]) -> None:
+    def _publish(self, election: SinkElection, on_commit: Callable[[], object]) -> None:
         topics, options = self._topics, self._options
         producer = kafka_library().Producer(PRODUCER_DEFAULTS | topics.settings | {"transactional.id": topics.sink_id})
         try:

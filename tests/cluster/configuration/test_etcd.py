@@ -14,7 +14,7 @@ import trio
 
 from everwrite.server.common.settings.node_config import Etcd as Settings
 from everwrite.server.control.config_sync.etcd_client import EtcdClient
-from everwrite.server.control.config_sync.etcd_view import View
+from everwrite.server.control.config_sync.etcd_view import EtcdView
 from tests.cluster.configuration.test_configuration import post_to
 from tests.cluster.etcd import Etcd
 from tests.cluster.processes import HOST, Node, Region, everwrite, http_get
@@ -161,7 +161,7 @@ def test_etcd_is_told_of_an_expelled_region(world: World) -> None:
     eventually(lambda: "expelled" in expel(), what="it is expelled")
 
     async def found() -> dict[str, tuple[str, ...]]:
-        client, view = EtcdClient(Settings((world.etcd.endpoint,))), View("/everwrite/everwrite/")
+        client, view = EtcdClient(Settings((world.etcd.endpoint,))), EtcdView("/everwrite/everwrite/")
         members = view.read(await client.call("kv/range", view.keys())).members
         await client.close()
         return {member.region: member.finds.expelled for member in members}

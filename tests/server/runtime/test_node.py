@@ -27,7 +27,7 @@ from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.config import NodeConfig, Peer
 from everwrite.server.common.settings.node_config import Bucket
 from everwrite.server.runtime.node import Node, run_node
-from everwrite.server.services.web.transport.connection_slots import Places
+from everwrite.server.services.web.transport.connection_slots import ConnectionSlots
 from tests.support import eventually, eventually_async, free_port
 from tests.support.http import read_response
 from tests.support.sampling import sized
@@ -360,7 +360,7 @@ def test_who_looks_after_a_node_gets_in_when_its_http_connections_are_used_up(tm
 
     async def test() -> None:
         async with serving(config(tmp_path)) as [node]:
-            node.web.http.places = Places(0)
+            node.web.http.places = ConnectionSlots(0)
             for path in ("/livez", "/readyz", "/metrics", "/v1/status", "/v1/keys/k/why"):
                 assert await status(node, path) == 200
             assert await status(node, "/v1/keys/k") == 503

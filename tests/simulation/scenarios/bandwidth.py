@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from everwrite.server.common.placement.region_paths import Topology
-from everwrite.server.control.region_health.health import LOOK_SECONDS, Finding, Health, Report, State
+from everwrite.server.control.region_health.health import LOOK_SECONDS, Finding, Health, HealthReport, State
 from everwrite.server.control.region_health.health_agent import ANSWER_SECONDS
 from everwrite.server.control.region_health.health_signals import arrivals
 from everwrite.server.replication.protocol.effects import (
@@ -76,9 +76,9 @@ class BandwidthNode(Node):
                 while piece := outbox.take(self.world.now):
                     self.connections[effect.connection].send(self, bytes(piece))
 
-    def report(self) -> Report:
+    def report(self) -> HealthReport:
         now, identity = self.world.now, self.identity
-        return Report(identity.region, identity.node, True, Finding.WELL, (), 0.0, self.health.sees(now), {})
+        return HealthReport(identity.region, identity.node, True, Finding.WELL, (), 0.0, self.health.sees(now), {})
 
     def look(self) -> None:
         """Do what `HealthAgent.look` does, and check the result."""
@@ -109,7 +109,7 @@ class BandwidthNode(Node):
                 )
             case ForwardAnswered(_, reply):
                 if self.world.now - self.asked.pop(reply.number)[0] <= ANSWER_SECONDS and not reply.refused:
-                    self.health.heard(self.world.now, msgspec.msgpack.decode(reply.replies, type=Report))
+                    self.health.heard(self.world.now, msgspec.msgpack.decode(reply.replies, type=HealthReport))
                 else:
                     self.world.count("late reports")
             case ForwardLost(number):

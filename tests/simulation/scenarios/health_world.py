@@ -9,7 +9,7 @@ from typing import Final
 from everwrite.server.common.dns.zone import Region, Zone
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.common.placement.steering import UNKNOWN
-from everwrite.server.control.region_health.health import LOOK_SECONDS, Finding, Health, Report, State, Transition
+from everwrite.server.control.region_health.health import LOOK_SECONDS, Finding, Health, HealthReport, State, Transition
 from everwrite.server.control.traffic.health import Hearing, view_of
 
 __all__ = ["Cluster", "storm"]
@@ -54,7 +54,7 @@ class Cluster:
         self.stood = 0.0
         self.lonely: dict[str, float] = {}  # and when it last reached too few others to know of all
         self.fell: dict[str, float] = {}  # and when it last had a node that was down, or so ill that it couldn't
-        self.told: dict[Place, tuple[float, Report]] = {}
+        self.told: dict[Place, tuple[float, HealthReport]] = {}
         self.run(5.0)
 
     def joined(self, one: str, other: str) -> bool:
@@ -80,13 +80,13 @@ class Cluster:
         alone = place not in self.empty and bool(self.nodes[place].unheard(self.now))
         return max(self.findings[place], Finding.PARTIAL if alone or alive < len(region) else Finding.WELL)
 
-    def report(self, place: Place) -> Report:
+    def report(self, place: Place) -> HealthReport:
         """What a node tells; what it has just told is still on its way to some."""
         at, report = self.told.get(place, (-DELAY_SECONDS, None))
         if report is None or self.now - at >= DELAY_SECONDS:
             health = self.nodes[place]
             finding = self.finding(place)
-            report = Report(
+            report = HealthReport(
                 *place, place not in self.empty, finding, ("a disk is slow",) if self.findings[place] else (),
                 self.lags[place], health.sees(self.now), health.verdicts(self.now) if self.empty else {},
                 returning=health.returning(self.now),

@@ -17,7 +17,7 @@ from typing import Any, Final
 from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of
 from everwrite.server.requests.homes.home_table import HomeTable
-from everwrite.server.requests.homes.lease_grantor import HomeGrantor, Vote
+from everwrite.server.requests.homes.lease_grantor import HomeGrantor, HomeVote
 from everwrite.server.requests.homes.lease_holder import TICK_SECONDS, HomeHolder, Round, Standing
 from everwrite.server.requests.homes.moves import Move, Order
 
@@ -118,11 +118,11 @@ class Node:
             reachable.remove(self.region)
         if (sent := self.holder.tick(self.clock(), Standing(reachable, rank=near.index(self)))) is not None:
             for region in sent.regions:
-                votes: dict[str, Vote] = {}
+                votes: dict[str, HomeVote] = {}
                 for voter in world.regions[region]:
                     world.send(self, voter, partial(self._ask, voter, sent, votes, self.run))
 
-    def _ask(self, voter: Node, sent: Round, votes: dict[str, Vote], run: int) -> None:
+    def _ask(self, voter: Node, sent: Round, votes: dict[str, HomeVote], run: int) -> None:
         vote = voter.grantor.answer(voter.clock(), sent.request, [n.name for n in self.world.regions[voter.region]])
 
         def count_vote() -> None:

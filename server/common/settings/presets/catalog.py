@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from everwrite.errors import ConfigError
 from everwrite.server.common.settings.global_settings import Settings, Value, taken
 
-__all__ = ["Plan", "Preset", "Rule", "catalog", "find", "plan", "select"]
+__all__ = ["Preset", "PresetPlan", "Rule", "catalog", "find", "plan", "select"]
 
 
 class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -46,7 +46,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(prefix for rule in self.rules for prefix in rule.prefixes)
 
 
-class Plan(NamedTuple):
+class PresetPlan(NamedTuple):
     """The settings to add, the prefixes that need a home, and existing settings that differ from a preset's."""
 
     changes: dict[str, Value]
@@ -98,12 +98,12 @@ def _with_prefixes(preset: Preset, prefixes: list[str]) -> Preset:
     return replace(preset, rules=(replace(first, prefixes=tuple(dict.fromkeys(prefixes))), *others))
 
 
-def plan(presets: Iterable[Preset], settings: Settings, homed: Collection[str], keeper: str = "") -> Plan:
+def plan(presets: Iterable[Preset], settings: Settings, homed: Collection[str], keeper: str = "") -> PresetPlan:
     """What a cluster with these `settings` and `homed` prefixes lacks. No existing setting is overwritten.
 
     `keeper` is the region that keeps the keys of prefixes that become regional; without one they must have none.
     """
-    found = Plan({}, [], {})
+    found = PresetPlan({}, [], {})
     rules = [(prefix, rule) for preset in presets for rule in preset.rules for prefix in rule.prefixes]
     own = {(f"buckets.{prefix}.{name}", value) for prefix, rule in rules for name, value in rule.settings.items()}
     # Shorter prefixes come first, since their settings cover the longer ones.

@@ -13,10 +13,10 @@ from everwrite.server.replication.protocol.catchup.large_answers import LargeAns
 from everwrite.server.replication.protocol.catchup.saved_resyncs import SUSPENDED_SECONDS_MAX, SavedResyncs
 from everwrite.server.replication.protocol.wire.messages import Pull
 
-__all__ = ["Transfers"]
+__all__ = ["PeerTransfers"]
 
 
-class Transfers:
+class PeerTransfers:
     """The transfers to one peer.
 
     Attributes:

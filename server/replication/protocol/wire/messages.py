@@ -627,7 +627,7 @@ class Refetched(msgspec.Struct, array_like=True, frozen=True, tag=42):
 
 
 class ResidencyNews(msgspec.Struct, array_like=True, frozen=True, tag=60):
-    """The speaker's residency `Plan` in msgpack. Its later batches are filtered by that plan or a newer one."""
+    """The speaker's `ResidencyPlan` in msgpack. Its later batches are filtered by that plan or a newer one."""
 
     plan: bytes
 

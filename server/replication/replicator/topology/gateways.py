@@ -14,7 +14,7 @@ from typing import Final
 from everwrite.errors import PeerError
 from everwrite.server.common.placement.region_paths import MESH, Paths, Topology
 from everwrite.server.common.placement.ring import Ring, bitmap_of, partitions_in
-from everwrite.server.common.placement.topology import Place, Selection, View, gateway_of
+from everwrite.server.common.placement.topology import Place, Selection, TopologyView, gateway_of
 from everwrite.server.replication.protocol.identity.expulsions import (
     expelled_stores,
     places_of_stores,
@@ -77,7 +77,7 @@ class Gateways:
         self._region = region
         self._named: frozenset[int] = frozenset()
         self._names: dict[int, Place] = {}
-        self._view = View(self._own, store.store_id, frozenset({self._own.node}), {}, self.whole)
+        self._view = TopologyView(self._own, store.store_id, frozenset({self._own.node}), {}, self.whole)
         # The region from which changes have come last, and the applied vector as of the last look.
         self._brings: str | None = None
         self._positions: dict[int, int] = {}
@@ -214,7 +214,7 @@ class Gateways:
         if made_of != self._made_of:
             self._made_of, places = made_of, {**self._names, **self._told(), before.own_store: self._own}
         paths = self._paths()
-        view = View(self._own, before.own_store, alive, places, self.whole, paths, brought)
+        view = TopologyView(self._own, before.own_store, alive, places, self.whole, paths, brought)
         if view == before and there == self._there:
             return False
         self._view, self._there = view, there

@@ -24,7 +24,7 @@ from starlette.types import ASGIApp
 from everwrite.server.common.util.accepting import accept, backlog
 from everwrite.server.common.util.fair_shares import ByteBudget, OnOveruse, ignore_overuse
 from everwrite.server.services.web.transport.connection import DRAIN_GRACE_SECONDS, Connection
-from everwrite.server.services.web.transport.connection_slots import Places
+from everwrite.server.services.web.transport.connection_slots import ConnectionSlots
 from everwrite.server.services.web.transport.exchange import CERTIFIED_KEY, GONE_KEY
 from everwrite.server.services.web.transport.limits import Limits
 from everwrite.server.services.web.transport.lobby import Lobby
@@ -101,7 +101,7 @@ class HttpServer:
         self.fast_path = fast_path or _NoFastPath()
         self.always = always
         self.limits = limits or Limits()
-        self.places = Places(self.limits.connections_max, on_overuse)
+        self.places = ConnectionSlots(self.limits.connections_max, on_overuse)
         self.lobby = Lobby(self.fast_path.flush)
         self.draining = trio.Event()
         self.closing = False  # `draining` is set; cheaper to ask for each request

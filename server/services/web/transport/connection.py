@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from everwrite.server.services.web.transport.connection_slots import Place, Standing
+from everwrite.server.services.web.transport.connection_slots import ConnectionSlot, Standing
 from everwrite.server.services.web.transport.exchange import Exchange
 from everwrite.server.services.web.transport.fast_lane import FastLane
 from everwrite.server.services.web.transport.limits import Refused
@@ -37,7 +37,7 @@ class Connection:
 
     def __init__(self, server: HttpServer, stream: trio.abc.Stream) -> None:
         self.wire = Wire(stream, server.limits, server.buffers)
-        self.place = Place(
+        self.place = ConnectionSlot(
             self.wire.descriptor, self.wire.client[0] if self.wire.client else "unknown", self.wire.hang_up
         )
         self._server = server

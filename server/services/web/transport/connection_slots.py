@@ -13,7 +13,7 @@ import trio
 
 from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse, larger_holder
 
-__all__ = ["EXTRA_MAX", "IDLE_SECONDS", "Place", "Places", "Standing"]
+__all__ = ["EXTRA_MAX", "IDLE_SECONDS", "ConnectionSlot", "ConnectionSlots", "Standing"]
 
 # Connections over the limit whose requests are looked at.
 EXTRA_MAX: Final = 32
@@ -33,8 +33,8 @@ class Standing(enum.Enum):
     CLOSED = "had to make room for others"
 
 
-class Place:
-    """One connection, as `Places` knows it.
+class ConnectionSlot:
+    """One connection, as `ConnectionSlots` knows it.
 
     `scope` is around all that it does, `waiting` around its wait for a request, while there is one. `descriptor` is its
     socket's, if it has one. `hang_up` ends the connection as if the client at `host` had left.
@@ -52,7 +52,7 @@ class Place:
         self.refused = False  # it has come over the limit, and not been served since
 
 
-class Places:
+class ConnectionSlots:
     """The connections by their standing, each kind in the order in which they came to it.
 
     Invariant: at most `most` are idle or busy, as many have been left by their clients, and EXTRA_MAX are over the
@@ -63,9 +63,9 @@ class Places:
 
     def __init__(self, most: int, on_overuse: OnOveruse = ignore_overuse) -> None:
         self._most, self._on_overuse = most, on_overuse
-        self._by: dict[Standing, dict[Place, None]] = {standing: {} for standing in Standing}
+        self._by: dict[Standing, dict[ConnectionSlot, None]] = {standing: {} for standing in Standing}
         self._poller = select.poll()
-        self._descriptors: dict[int, Place] = {}
+        self._descriptors: dict[int, ConnectionSlot] = {}
 
     @property
     def busy(self) -> bool:
@@ -73,7 +73,7 @@ class Places:
         busy = any(self._by[each] for each in (Standing.BUSY, Standing.LEFT, Standing.FAVOURED))
         return busy or any(place.serving for place in self._by[Standing.IDLE])
 
-    def enter(self, place: Place) -> bool:
+    def enter(self, place: ConnectionSlot) -> bool:
         """Take in a connection that is new, or was closed and has a request all the same; False: there is no room."""
         if place.descriptor is not None and place.descriptor not in self._descriptors:
             self._descriptors[place.descriptor] = place
@@ -91,21 +91,21 @@ class Places:
         self._move(place, Standing.EXTRA)
         return True
 
-    def leave(self, place: Place) -> None:
+    def leave(self, place: ConnectionSlot) -> None:
         """Forget a connection; to be called before its socket is closed."""
         self._by[place.standing].pop(place, None)
         self._forget_descriptor(place)
         if place.refused:
             self._on_overuse(_OVERUSE, place.host)
 
-    def rest(self, place: Place) -> None:
+    def rest(self, place: ConnectionSlot) -> None:
         """The connection has no request now; from now on it counts as idle."""
         if place.standing in (Standing.IDLE, Standing.BUSY):
             self._move(place, Standing.IDLE)
         elif place.standing is Standing.FAVOURED:
             self._move(place, Standing.EXTRA)
 
-    def begin(self, place: Place) -> bool:
+    def begin(self, place: ConnectionSlot) -> bool:
         """Something of a request has come; False: the connection had to make room, and finds none itself."""
         if place.standing is Standing.CLOSED and not self.enter(place):
             return False
@@ -113,7 +113,7 @@ class Places:
             self._move(place, Standing.BUSY)
         return True
 
-    def admit(self, place: Place, *, always: bool) -> bool:
+    def admit(self, place: ConnectionSlot, *, always: bool) -> bool:
         """Whether a request is served, now that its head is known; `always`: it is one that is never refused."""
         if place.standing is Standing.CLOSED:
             return False
@@ -179,15 +179,15 @@ class Places:
             return True
         return False
 
-    def _close(self, place: Place) -> None:
+    def _close(self, place: ConnectionSlot) -> None:
         self._move(place, Standing.CLOSED)
         (place.waiting or place.scope).cancel()
 
-    def _move(self, place: Place, standing: Standing) -> None:
+    def _move(self, place: ConnectionSlot, standing: Standing) -> None:
         self._by[place.standing].pop(place, None)
         place.standing, place.since = standing, trio.current_time()
         self._by[standing][place] = None
 
-    def _forget_descriptor(self, place: Place) -> None:
+    def _forget_descriptor(self, place: ConnectionSlot) -> None:
         if place.descriptor is not None and self._descriptors.pop(place.descriptor, None) is not None:
             self._poller.unregister(place.descriptor)

@@ -271,12 +271,12 @@ def backup(
             _tell_offline(db.backup(ctx.params["to"]), to, output)
         return
     from everwrite.server.services.backup.nodes import Nodes
-    from everwrite.server.services.backup.schedule import Plan, back_up, keep_backing_up, preview_retention
+    from everwrite.server.services.backup.schedule import BackupPlan, back_up, keep_backing_up, preview_retention
 
     if not archive_log and ctx.get_parameter_source("archive_interval") is ParameterSource.COMMANDLINE:
         raise click.UsageError("--archive-interval needs --archive-log")
     seconds = every or (DAY_SECONDS if archive_log else math.inf)
-    plan = Plan(rate, full, verify, scratch, keep, seconds, archive_interval if archive_log else None)
+    plan = BackupPlan(rate, full, verify, scratch, keep, seconds, archive_interval if archive_log else None)
     reporter = _Reporter(output)
     repository = _open(path, key_file, reporter)
     try:

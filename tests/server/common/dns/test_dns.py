@@ -27,7 +27,7 @@ from everwrite.server.common.dns.cache import KeptReplies
 from everwrite.server.common.dns.setup import ZoneError, default_server_addresses, zone_of
 from everwrite.server.common.dns.zone import Region, Zone
 from everwrite.server.common.placement.steering import ramp
-from everwrite.server.control.traffic.health import Hearing, View, told_by, view_of
+from everwrite.server.control.traffic.health import Hearing, RegionStates, told_by, view_of
 from everwrite.server.control.traffic.nameserver import NameServer
 from everwrite.server.tools.cmdline import cli
 from tests.support import eventually_async
@@ -423,9 +423,9 @@ async def _goes_by_latency() -> None:
     zone.by_latency = True
     states, kept = dict.fromkeys(took, ("healthy", 100.0)), KeptReplies(zone, Random(1))
 
-    async def source(region: str) -> View:
+    async def source(region: str) -> RegionStates:
         await trio.sleep(took[region])
-        return View(region, dict(states))
+        return RegionStates(region, dict(states))
 
     async def sent_to(client: str = str(CLIENT)) -> set[str]:
         await trio.sleep(20)
@@ -451,10 +451,10 @@ def test_clients_of_no_known_place_go_to_the_region_that_answers_soonest() -> No
 
 
 def test_a_region_has_one_vote_however_many_nodes_it_has() -> None:
-    def told(region: str, nodes: int, **states: str) -> list[View]:
-        return [View(region, {name: (state, 5.0) for name, state in states.items()})] * nodes
+    def told(region: str, nodes: int, **states: str) -> list[RegionStates]:
+        return [RegionStates(region, {name: (state, 5.0) for name, state in states.items()})] * nodes
 
-    def states(*views: list[View]) -> dict[str, str]:
+    def states(*views: list[RegionStates]) -> dict[str, str]:
         zone = make_zone()
         hearing = Hearing(zone, [])
         for number, view in enumerate(view for group in views for view in group):
@@ -501,7 +501,7 @@ def test_a_drained_region_gets_clients_only_when_no_other_serves() -> None:
     assert shares(2.0, apac="apac", eu="eu", us="us") == {"apac": 1.0}
     # What a region that isn't asked doesn't tell others have heard.
     del hearing._told[2]
-    hearing.heard(9.0, 1, View("eu", dict.fromkeys(zone.regions, ("healthy", 90.0)), frozenset({"apac"})))
+    hearing.heard(9.0, 1, RegionStates("eu", dict.fromkeys(zone.regions, ("healthy", 90.0)), frozenset({"apac"})))
     hearing.note(9.0)
     assert zone.shares(near) == {"eu": 1.0}
 
@@ -511,7 +511,7 @@ def test_a_region_that_comes_back_changes_the_answers_now_and_then() -> None:
     zone = make_zone(eu="recovering")
     hearing, region = Hearing(zone, []), zone.regions["eu"]
     for quarter in range(4 * 70):
-        hearing.heard(quarter / 4, quarter % 5, View("us", {"eu": ("healthy", quarter / 4)}))
+        hearing.heard(quarter / 4, quarter % 5, RegionStates("us", {"eu": ("healthy", quarter / 4)}))
         hearing.note(quarter / 4)
         assert abs(region.ramp - ramp(quarter / 4)) < 0.05
     assert region.ramp == 1.0

@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from everwrite.server.common.placement.plan import (
     Change,
-    Plan,
+    RingPlan,
     advance,
     changed_nodes,
     left_to_move,
@@ -370,7 +370,7 @@ def test_a_plan_says_what_moves() -> None:
     assert found.lost() == {"c": 16}
     assert found.received(dict.fromkeys(range(16), 10)) == {"d": 160}
     assert found.received({3: 5}) == {"d": 5}
-    assert plan(ring, ring.nodes.values()) == Plan(())
+    assert plan(ring, ring.nodes.values()) == RingPlan(())
 
 
 def test_what_is_left_of_a_change_shrinks_to_nothing() -> None:

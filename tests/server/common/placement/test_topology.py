@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everwrite.server.common.placement.topology import Place, Stalls, View, gateway_of
+from everwrite.server.common.placement.topology import Place, Stalls, TopologyView, gateway_of
 
 REGIONS = ("us", "eu", "ap")
 Cluster = dict[Place, int]  # each node's store id
@@ -33,12 +33,12 @@ def clusters_and_dead(draw: st.DrawFn) -> tuple[Cluster, set[Place]]:
     return cluster, dead
 
 
-def view(cluster: Cluster, own: Place, alive: set[Place]) -> View:
+def view(cluster: Cluster, own: Place, alive: set[Place]) -> TopologyView:
     names = frozenset(place.node for place in alive | {own} if place.region == own.region)
-    return View(own, cluster[own], names, {store: place for place, store in cluster.items()})
+    return TopologyView(own, cluster[own], names, {store: place for place, store in cluster.items()})
 
 
-def links(cluster: Cluster, views: Mapping[Place, View]) -> Iterator[tuple[Place, Place, frozenset[int]]]:
+def links(cluster: Cluster, views: Mapping[Place, TopologyView]) -> Iterator[tuple[Place, Place, frozenset[int]]]:
     """The links between the nodes that have views: from, to, and the stores carried."""
     for source in views:
         for target in views:
@@ -148,21 +148,23 @@ def test_the_work_is_spread() -> None:
 
 
 def test_a_store_that_nobody_has_named_goes_to_neighbours_only() -> None:
-    own = View(Place("us", "us-0"), 1, frozenset({"us-0", "us-1"}), {1: Place("us", "us-0"), 2: Place("us", "us-1")})
+    own = TopologyView(
+        Place("us", "us-0"), 1, frozenset({"us-0", "us-1"}), {1: Place("us", "us-0"), 2: Place("us", "us-1")}
+    )
     assert 99 in own.carried(Place("us", "us-1"), 2, [1, 2, 99])
     assert 99 not in own.carried(Place("eu", "eu-0"), 3, [1, 2, 99])
 
 
 def test_an_earlier_store_of_a_node_is_carried_with_its_present_one() -> None:
     places = {1: Place("us", "us-0"), 7: Place("us", "us-0"), 2: Place("us", "us-1")}
-    own = View(Place("us", "us-0"), 1, frozenset({"us-0", "us-1"}), places)
+    own = TopologyView(Place("us", "us-0"), 1, frozenset({"us-0", "us-1"}), places)
     assert own.carried(Place("us", "us-1"), 2, places) == {1, 7, 2}
     assert own.carried(Place("eu", "eu-0"), 3, places) == {1, 7, 3}
 
 
 def test_only_a_node_with_every_key_relays_the_stalled_logs_of_others() -> None:
     places = {1: Place("us", "us-0"), 2: Place("us", "us-1"), 3: Place("eu", "eu-0"), 4: Place("ap", "ap-0")}
-    own = View(Place("us", "us-0"), 1, frozenset({"us-0", "us-1"}), places)
+    own = TopologyView(Place("us", "us-0"), 1, frozenset({"us-0", "us-1"}), places)
     assert [store for store in places if own.may_help(store)] == [1, 2, 3, 4]
     assert [store for store in places if own._replace(whole=False).may_help(store)] == [1]
 

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from everwrite.crdt.database_keys import client_key, database_of, database_prefix
-from everwrite.server.common.placement.residency import Plan, excluded
+from everwrite.server.common.placement.residency import ResidencyPlan, excluded
 from everwrite.server.common.planning.changes import Change, Conditions
 from everwrite.server.common.planning.plans import Draft
 from everwrite.server.common.planning.sizes import Size
@@ -34,7 +34,7 @@ class Model:
             check(change.settings, self.state.settings, resolvers=())
         stranded = {at for key, regions in self.copies.items() for at in regions - self.allowed(key)}
         now = Conditions(
-            Plan(new=self._rules), False, stranded, [*self.silent], region="a", tunnelled=[*self.tunnelled]
+            ResidencyPlan(new=self._rules), False, stranded, [*self.silent], region="a", tunnelled=[*self.tunnelled]
         )
         draft = Draft(self.state, change, now)
         for prefix in draft.prefixes:

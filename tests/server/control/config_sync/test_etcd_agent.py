@@ -17,7 +17,7 @@ from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionEr
 from everwrite.server.common.settings.global_config import Document
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish, newest_in
 from everwrite.server.control.config_sync.etcd_agent import EtcdAgent
-from everwrite.server.control.config_sync.etcd_view import View
+from everwrite.server.control.config_sync.etcd_view import EtcdView
 from everwrite.server.control.region_health.health import State
 from tests.server.control.config_sync.test_config_agent import PLACES, World, weight
 from tests.support import eventually_async
@@ -43,9 +43,9 @@ class EtcdWorld(World):
             left_out=lambda: self.left_out.get(place[:2], ()),
         )  # fmt: skip
 
-    def view(self) -> View:
+    def view(self) -> EtcdView:
         """What etcd holds."""
-        view = View(PREFIX)
+        view = EtcdView(PREFIX)
         return view.read(self.etcd.answer("kv/range", view.keys()))
 
     def leader(self) -> str:
@@ -134,7 +134,7 @@ def test_what_a_node_decides_follows_what_it_has_seen() -> None:
         document = await world.agents["eu/b"].change(Wish(leader="eu"))
         view = world.view()
 
-        def done(view: View, weight: float) -> bool:
+        def done(view: EtcdView, weight: float) -> bool:
             after = document.with_settings({"regions.ap.weight": weight}, 1, "eu/b")
             return view.committed(world.etcd.answer("kv/txn", view.commit(after)))[0]
 

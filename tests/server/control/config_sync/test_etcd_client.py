@@ -18,7 +18,7 @@ import trustme
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
 from everwrite.server.common.settings.config import Etcd as Settings
 from everwrite.server.control.config_sync.etcd_client import EtcdClient, check_etcd
-from everwrite.server.control.config_sync.etcd_view import View, put
+from everwrite.server.control.config_sync.etcd_view import EtcdView, put
 from tests.cluster.etcd import Etcd
 from tests.cluster.processes import HOST
 from tests.support import free_port
@@ -26,7 +26,7 @@ from tests.support.openssl import plain_certificates, verify_strictly_by_default
 
 pytestmark = pytest.mark.slow
 
-VIEW = View("/everwrite/shop/")
+VIEW = EtcdView("/everwrite/shop/")
 
 
 @pytest.fixture(scope="module")

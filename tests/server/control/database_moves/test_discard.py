@@ -21,7 +21,7 @@ from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.database_moves.late_sets import LateSet, LateSets
 from everwrite.server.control.database_moves.messages import Clear, Discard
-from everwrite.server.control.database_moves.transfers import Transfers
+from everwrite.server.control.database_moves.transfers import InstanceMoves
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move
@@ -49,7 +49,7 @@ class Node:
             survey=AsyncMock(return_value=Findings()),
         )  # fmt: skip
         self._jobs = KeyJobs(self.store, others, node, Arrivals(self.store))
-        self.transfers = Transfers(
+        self.transfers = InstanceMoves(
             node, others, others, self._jobs, self.late_sets, region="b", regions=lambda: {"a": ["a/a0"]},
             expelled=list, check_change=AsyncMock(), intents=Mock(), now_ms=int,
         )  # fmt: skip

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 
 from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.alerting import Notice, RegionAlerts
-from everwrite.server.control.region_health.health import Finding, Health, Report
+from everwrite.server.control.region_health.health import Finding, Health, HealthReport
 from tests.support import free_port
 from tests.support.doubles.health_agents import FakeEvidence, agent
 
@@ -70,7 +70,7 @@ class Ledger:
         self.told[region] = notice
 
 
-def telling(alerts: Alerts, ledger: Ledger, seconds: Sequence[tuple[float, Report | None]]) -> None:
+def telling(alerts: Alerts, ledger: Ledger, seconds: Sequence[tuple[float, HealthReport | None]]) -> None:
     """A node of `us`, which has just started, hears these reports of `eu`, each for so many seconds."""
 
     async def run() -> None:
@@ -80,7 +80,7 @@ def telling(alerts: Alerts, ledger: Ledger, seconds: Sequence[tuple[float, Repor
             for lasts, report in seconds:
                 end = trio.current_time() + lasts
                 while (now := trio.current_time()) < end:
-                    health.heard(now, Report("us", "us-0", True, Finding.WELL, (), 0.0, health.sees(now), {}))
+                    health.heard(now, HealthReport("us", "us-0", True, Finding.WELL, (), 0.0, health.sees(now), {}))
                     if report is not None:
                         health.heard(now, report)
                     for change in health.look(now, ["us", "eu"]):
@@ -92,8 +92,8 @@ def telling(alerts: Alerts, ledger: Ledger, seconds: Sequence[tuple[float, Repor
     trio.run(run, clock=MockClock(autojump_threshold=0))
 
 
-WELL = Report("eu", "eu-0", True, Finding.WELL, (), 0.0, {}, {})
-ILL = Report("eu", "eu-0", True, Finding.PARTIAL, ("the disk is slow",), 0.0, {}, {})
+WELL = HealthReport("eu", "eu-0", True, Finding.WELL, (), 0.0, {}, {})
+ILL = HealthReport("eu", "eu-0", True, Finding.PARTIAL, ("the disk is slow",), 0.0, {}, {})
 
 
 def test_what_a_node_has_told_another_one_takes_back() -> None:

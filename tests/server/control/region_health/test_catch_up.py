@@ -15,7 +15,7 @@ from everwrite.server.control.region_health.catch_up import (
     Agreement,
     Arrears,
 )
-from everwrite.server.control.region_health.health import Finding, Health, Report, State
+from everwrite.server.control.region_health.health import Finding, Health, HealthReport, State
 
 OWN, US, EU = 1 << 16 | 1, 2 << 16 | 1, 3 << 16 | 1
 
@@ -168,12 +168,12 @@ def test_a_comparison_is_waited_for_as_long_as_it_gets_on() -> None:
     assert not node.look(5 * PATIENCE_SECONDS, awaited=True, level=True)
 
 
-def report(region: str, **said: Any) -> Report:
+def report(region: str, **said: Any) -> HealthReport:
     finds = {"eu" if region == "us" else "us": said.pop("finds", Finding.WELL)}
-    return Report(region, f"{region}-0", True, Finding.WELL, (), 0.0, finds, {}, **said)
+    return HealthReport(region, f"{region}-0", True, Finding.WELL, (), 0.0, finds, {}, **said)
 
 
-def hear(health: Health, seconds: range, *reports: Report) -> None:
+def hear(health: Health, seconds: range, *reports: HealthReport) -> None:
     for now in seconds:
         for each in reports:
             health.heard(now, each)

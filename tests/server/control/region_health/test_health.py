@@ -15,9 +15,9 @@ import trio
 from trio.testing import MockClock
 
 from everwrite.server.common.dns.zone import Region, Zone
-from everwrite.server.common.placement.steering import View
+from everwrite.server.common.placement.steering import RegionStates
 from everwrite.server.control.region_health.alert_delivery import Alerts
-from everwrite.server.control.region_health.health import Finding, Health, Report, State
+from everwrite.server.control.region_health.health import Finding, Health, HealthReport, State
 from everwrite.server.control.region_health.health_agent import DiskProbe
 from everwrite.server.control.region_health.health_signals import LocalEvidence
 from everwrite.server.control.region_health.listeners import Listeners, Question
@@ -81,9 +81,9 @@ def test_who_stands_still_condemns_nobody() -> None:
 def test_a_region_that_is_new_is_given_time() -> None:
     one = Health("r0", "0", 0.0)
     for moment in range(100):
-        one.heard(moment / 2, Report("r0", "0", True, Finding.WELL, (), 0.0, {}, {}))
+        one.heard(moment / 2, HealthReport("r0", "0", True, Finding.WELL, (), 0.0, {}, {}))
         assert one.look(moment / 2, ["r0"]) == []
-    one.heard(50.0, Report("r0", "0", True, Finding.WELL, (), 0.0, one.sees(50.0), {}))
+    one.heard(50.0, HealthReport("r0", "0", True, Finding.WELL, (), 0.0, one.sees(50.0), {}))
     assert one.look(50.0, ["r0", "r1"]) == []
     assert one.states() == {"r0": State.HEALTHY}
 
@@ -175,9 +175,9 @@ def test_a_region_that_lacks_what_others_had_isnt_back() -> None:
     one, changes, why = Health("r0", "0", 0.0), [], ()
     for step in range(120):
         now, lacks = step / 2, ("r2",) if step < 80 else ()
-        one.heard(now, Report("r0", "0", True, Finding.WELL, (), 0.0, one.sees(now), {}))
+        one.heard(now, HealthReport("r0", "0", True, Finding.WELL, (), 0.0, one.sees(now), {}))
         if not 10 <= step < 20:
-            one.heard(now, Report("r1", "0", True, Finding.WELL, (), 0.0, {}, {}, lacks=lacks))
+            one.heard(now, HealthReport("r1", "0", True, Finding.WELL, (), 0.0, {}, {}, lacks=lacks))
         changes += [(now, change.after) for change in one.look(now, ["r0", "r1"])]
         why = one.reasons(now, "r1") if step == 79 else why
     assert [after for _, after in changes] == [State.UNHEALTHY, State.RECOVERING, State.HEALTHY]
@@ -222,10 +222,10 @@ def test_a_region_that_answers_the_name_server_is_served_though_nodes_that_are_c
     hearing = Hearing(zone, [])
     alone = {"r0": ("degraded", 9.0), "r1": (UNHEARD, 9.0), "r2": (UNHEARD, 9.0)}
     for second in range(20):
-        hearing.heard(float(second), 0, View("r0", alone))
-        hearing.heard(float(second), 1, View("r1", {"r1": ("healthy", 9.0)}))
+        hearing.heard(float(second), 0, RegionStates("r0", alone))
+        hearing.heard(float(second), 1, RegionStates("r1", {"r1": ("healthy", 9.0)}))
         if second < 5:
-            hearing.heard(float(second), 2, View("r2", {"r2": ("healthy", 9.0)}))
+            hearing.heard(float(second), 2, RegionStates("r2", {"r2": ("healthy", 9.0)}))
         hearing.note(float(second))
         assert {*zone.serving(4)} == ({"r0", "r1", "r2"} if second < 6 else {"r0", "r1"}), second
 
@@ -288,7 +288,7 @@ def test_how_long_a_region_may_be_silent_follows_how_it_was_heard(
 
     for interval in (0.5, *intervals):
         after(interval)
-        one.heard(now, Report("r1", "0", True, Finding.WELL, (), 0.0, {}, {}))
+        one.heard(now, HealthReport("r1", "0", True, Finding.WELL, (), 0.0, {}, {}))
     assert after(heard_at) is Finding.WELL
     assert one.phi(now, "r1") < 8.0 < one.phi(now + 60.0, "r1")
     assert after(silent_at - heard_at) is Finding.DOWN
@@ -317,7 +317,7 @@ def test_a_node_tells_what_is_wrong_with_it(tmp_path: Path) -> None:
         evidence.alive, evidence.told, evidence.is_stalled = 3, ["the region cannot commit writes"], True
         node.look()
         assert node.found == (Finding.DOWN, ("the region cannot commit writes",))
-        assert msgspec.msgpack.decode(node.serve(b""), type=Report).finding is Finding.DOWN
+        assert msgspec.msgpack.decode(node.serve(b""), type=HealthReport).finding is Finding.DOWN
 
     trio.run(run)
 
@@ -334,7 +334,7 @@ def test_nodes_that_ask_at_once_are_told_the_same(tmp_path: Path) -> None:
         await trio.sleep(0.05)
         assert node.serve(b"") is first
         await trio.sleep(0.1)
-        assert msgspec.msgpack.decode(node.serve(b""), type=Report).finding is Finding.DOWN
+        assert msgspec.msgpack.decode(node.serve(b""), type=HealthReport).finding is Finding.DOWN
 
     trio.run(run, clock=MockClock(autojump_threshold=0))
 
@@ -344,7 +344,9 @@ def test_a_neighbour_that_lost_a_region_doesnt_say_where_its_nodes_are_now() -> 
     health = Health("us", "api-0", 0.0)
 
     def hear(node: str, sight: Finding, address: str) -> None:
-        told = Report("us", node, True, Finding.WELL, (), 0.0, {"eu": sight}, {}, elsewhere={"eu": {"eu-0": address}})
+        told = HealthReport(
+            "us", node, True, Finding.WELL, (), 0.0, {"eu": sight}, {}, elsewhere={"eu": {"eu-0": address}}
+        )
         health.heard(0.0, told)
 
     for node, sight in (("us-0", Finding.DOWN), ("us-1", Finding.PARTIAL), ("us-2", Finding.DOWN)):
@@ -390,11 +392,11 @@ def test_a_node_without_data_hears_of_other_regions_from_its_neighbours(tmp_path
         near = agent(tmp_path, evidence, {}, Alerts("", ""))
         near.health.heard(
             trio.current_time(),
-            msgspec.msgpack.decode(report_of("eu", "eu-0", Listeners(clients="db2:7379")), type=Report),
+            msgspec.msgpack.decode(report_of("eu", "eu-0", Listeners(clients="db2:7379")), type=HealthReport),
         )
         near.look()
         asks = msgspec.msgpack.encode(Question("us", "api-0", Listeners(), stores=False))
-        short, long = [msgspec.msgpack.decode(near.serve(each), type=Report) for each in (b"", asks)]
+        short, long = [msgspec.msgpack.decode(near.serve(each), type=HealthReport) for each in (b"", asks)]
         assert near.serve(b"\x93\x01\x02\x03") == near.serve(b"")
         assert (short.elsewhere, long.elsewhere) == ({}, {"eu": {"eu-0": "db2:7379"}})
         far = Health("us", "us-1", trio.current_time())
@@ -439,7 +441,7 @@ def test_a_node_tells_how_far_it_is_behind(tmp_path: Path) -> None:
         node = agent(tmp_path, evidence, {}, Alerts("", ""))
         node.look()
         for seconds, late in ((0.0, False), (20.0, False), (60.0, True), (20.0, True), (10.0, False), (20.0, False)):
-            node.health.heard(trio.current_time(), Report("eu", "eu-0", True, Finding.WELL, (), 0.0, {}, {}))
+            node.health.heard(trio.current_time(), HealthReport("eu", "eu-0", True, Finding.WELL, (), 0.0, {}, {}))
             evidence.seconds = seconds
             node.look()
             why = f"writes made in eu in the last {seconds:.0f} s, 198000 changes or more, may be missing"
@@ -447,7 +449,7 @@ def test_a_node_tells_how_far_it_is_behind(tmp_path: Path) -> None:
             assert node.found == (Finding.PARTIAL if late else Finding.WELL, reasons)
         evidence.seconds = 600.0
         for finding in (Finding.DOWN, Finding.WELL):
-            node.health.heard(trio.current_time(), Report("eu", "eu-0", True, finding, (), 0.0, {}, {}))
+            node.health.heard(trio.current_time(), HealthReport("eu", "eu-0", True, finding, (), 0.0, {}, {}))
             node.look()
             assert node.found == (Finding.WELL, ()), "a region that comes back degrades no other one"
 
@@ -527,10 +529,10 @@ def test_a_node_that_stalls_is_ill_between_its_words_too() -> None:
     changes = []
     for step in range(240):
         now = step / 2
-        one.heard(now, Report("r0", "0", True, Finding.WELL, (), 0.0, one.sees(now), {}))
-        one.heard(now, Report("r1", "0", True, Finding.WELL, (), 0.0, {}, {}))
+        one.heard(now, HealthReport("r0", "0", True, Finding.WELL, (), 0.0, one.sees(now), {}))
+        one.heard(now, HealthReport("r1", "0", True, Finding.WELL, (), 0.0, {}, {}))
         if step % 12 == 0:
-            one.heard(now, Report("r1", "1", True, Finding.DOWN, ("the disk is slow",), 0.0, {}, {}))
+            one.heard(now, HealthReport("r1", "1", True, Finding.DOWN, ("the disk is slow",), 0.0, {}, {}))
         changes += one.look(now, ["r0", "r1"])
     assert [(change.region, change.after) for change in changes] == [("r1", State.DEGRADED)]
 
@@ -560,7 +562,7 @@ def test_whose_clock_is_wrong_is_what_most_say(others: tuple[int, int], wrong: i
 )
 def test_traffic_stands_in_for_reports_only_without_a_long_silence(arrivals: tuple[float, ...], found: Finding) -> None:
     health = Health("near", "a", 0.0)
-    health.heard(0.0, Report("far", "b", True, Finding.WELL, (), 0.0, {}, {}))
+    health.heard(0.0, HealthReport("far", "b", True, Finding.WELL, (), 0.0, {}, {}))
     for tenth in range(1, 20):
         for at in arrivals:
             if at <= tenth / 10:

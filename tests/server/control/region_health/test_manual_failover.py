@@ -15,7 +15,7 @@ from trio.testing import MockClock
 
 from everwrite.server.control.region_health.alerting import Notice
 from everwrite.server.control.region_health.failed_regions import Failure, counting, end_failure, failures, note_failure
-from everwrite.server.control.region_health.health import Finding, Health, Report, Signal, State
+from everwrite.server.control.region_health.health import Finding, Health, HealthReport, Signal, State
 from everwrite.server.control.region_health.manual_failover import Failing
 from everwrite.server.control.region_health.plan import Action, Situation, failing_obstacles, plan
 from everwrite.server.control.region_health.rpo import Missed
@@ -65,7 +65,7 @@ def look(health: Health, now: float, seconds: float, failed: Mapping[str, str]) 
         at = now + step / 2
         for region in REGIONS:
             others = {other: Finding.WELL for other in REGIONS if other != region}
-            health.heard(at, Report(region, "0", True, Finding.WELL, (), 0.0, others, {}))
+            health.heard(at, HealthReport(region, "0", True, Finding.WELL, (), 0.0, others, {}))
         changes += [(each.after, each.signal) for each in health.look(at, REGIONS, failed) if each.region == "ap"]
     return changes
 

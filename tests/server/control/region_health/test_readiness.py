@@ -15,7 +15,7 @@ from everwrite.server.common.placement.plan import retarget
 from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.region_health.catch_up import STUCK_SECONDS
-from everwrite.server.control.region_health.health import Finding, Health, Report, State
+from everwrite.server.control.region_health.health import Finding, Health, HealthReport, State
 from everwrite.server.control.region_health.initial_sync import GRACE_SECONDS, SURVEY_PATIENCE_SECONDS, InitialSync
 from everwrite.server.control.region_health.readiness import Readiness, ReplicaCheck
 from everwrite.server.replication.protocol.effects import RegionChanged
@@ -68,8 +68,8 @@ def test_all_reasons_are_listed() -> None:
     assert readiness.reasons() == ["one", "two"]
 
 
-def report(region: str, node: str, **fields: Any) -> Report:
-    return Report(region, node, True, Finding.WELL, (), 0.0, {}, {}, **fields)
+def report(region: str, node: str, **fields: Any) -> HealthReport:
+    return HealthReport(region, node, True, Finding.WELL, (), 0.0, {}, {}, **fields)
 
 
 class NewNode:
@@ -290,6 +290,6 @@ def test_a_region_counts_as_recovering_until_one_of_its_nodes_has_bootstrapped()
     for now, second, state in ((0.0, True, State.RECOVERING), (0.5, False, State.HEALTHY)):
         health.heard(now, report("eu", "a", bootstrapping=True))
         health.heard(now, report("eu", "b", bootstrapping=second))
-        health.heard(now, Report("us", "us-0", True, Finding.WELL, (), 0.0, {"eu": Finding.WELL}, {}))
+        health.heard(now, HealthReport("us", "us-0", True, Finding.WELL, (), 0.0, {"eu": Finding.WELL}, {}))
         assert health.look(now, ["us", "eu"]) == [], "nobody is alerted"
         assert (health.states()["eu"], health.since("eu")) == (state, now)

@@ -13,7 +13,7 @@ from everwrite.server.replication.leadership.election import Election
 from everwrite.server.replication.leadership.grantor import Grantor
 from everwrite.server.replication.leadership.holder import Holder, Vote
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
-from everwrite.server.replication.leadership.takeover import Report, Takeover
+from everwrite.server.replication.leadership.takeover import PositionReport, Takeover
 
 SETS = ReplicaSets(initial_ring("eu", map(RingNode, "abc"), PARTITIONS_MIN, 3))
 ALL = SETS.all
@@ -75,26 +75,26 @@ def test_a_request_that_was_overtaken_releases_nothing() -> None:
 def test_only_a_majority_of_reports_shows_that_a_write_is_replicated() -> None:
     takeover = Takeover()
     takeover.begin(ALL, 1)
-    takeover.count("a", 1, Report(ALL, {}, {9: 5}))
-    takeover.count("b", 1, Report(ALL, {}, {9: 4}))
+    takeover.count("a", 1, PositionReport(ALL, {}, {9: 5}))
+    takeover.count("b", 1, PositionReport(ALL, {}, {9: 4}))
     assert not takeover.is_replicated(SETS, {9: 5})
-    takeover.count("c", 1, Report(ALL, {}, {9: 5}))
+    takeover.count("c", 1, PositionReport(ALL, {}, {9: 5}))
     assert takeover.is_replicated(SETS, {9: 5})
     takeover.begin(1, 2)
-    takeover.count("a", 2, Report(ALL, {}, {9: 5}))
+    takeover.count("a", 2, PositionReport(ALL, {}, {9: 5}))
     assert not takeover.is_replicated(SETS, {9: 5})
 
 
 def test_a_leader_catches_up_with_the_writes_that_arrive_until_the_seal() -> None:
     takeover = Takeover()
     takeover.begin(ALL, 1)
-    takeover.count("a", 1, Report(ALL, {9: 1}, {9: 1}))
-    takeover.count("b", 1, Report(ALL, {9: 1}, {9: 1}))
-    takeover.count("b", 2, Report(ALL, {9: 5}, {9: 5}))
+    takeover.count("a", 1, PositionReport(ALL, {9: 1}, {9: 1}))
+    takeover.count("b", 1, PositionReport(ALL, {9: 1}, {9: 1}))
+    takeover.count("b", 2, PositionReport(ALL, {9: 5}, {9: 5}))
     takeover.confirm(SETS)
     takeover.catch_up(SETS, {9: 1}, dict)
     assert takeover.behind == ALL
-    takeover.count("b", 3, Report(ALL, {9: 8}, {9: 8}))
+    takeover.count("b", 3, PositionReport(ALL, {9: 8}, {9: 8}))
     takeover.catch_up(SETS, {9: 5}, dict)
     assert takeover.behind == 0
 
@@ -102,9 +102,9 @@ def test_a_leader_catches_up_with_the_writes_that_arrive_until_the_seal() -> Non
 def test_positions_that_a_replica_reported_before_it_had_recovered_do_not_count() -> None:
     takeover = Takeover()
     takeover.begin(ALL, 1)
-    takeover.count("a", 1, Report(ALL, {}, {}))
-    takeover.count("b", 1, Report(0, {}, {}))
-    takeover.count("b", 2, Report(ALL, {9: 5}, {9: 5}))
+    takeover.count("a", 1, PositionReport(ALL, {}, {}))
+    takeover.count("b", 1, PositionReport(0, {}, {}))
+    takeover.count("b", 2, PositionReport(ALL, {9: 5}, {9: 5}))
     takeover.confirm(SETS)
     takeover.catch_up(SETS, {}, dict)
     assert (takeover.unconfirmed, takeover.behind) == (0, ALL)

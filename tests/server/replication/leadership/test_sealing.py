@@ -8,7 +8,7 @@ from everwrite.server.replication.leadership.ledger import Ledger
 from everwrite.server.replication.leadership.positions import Positions
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
-from everwrite.server.replication.leadership.takeover import Report
+from everwrite.server.replication.leadership.takeover import PositionReport
 
 SETS = ReplicaSets(initial_ring("region", [RingNode(name) for name in "abc"], PARTITIONS_MIN, 3))
 A, B, C = (store << 16 for store in (1, 2, 3))
@@ -32,7 +32,7 @@ def sealing(ledger):
 
 
 def proposes(sealing, durable_stores=(1, 2, 3), **positions):
-    reports = {node: Report(SETS.all, None, {A: at}) for node, at in positions.items()}
+    reports = {node: PositionReport(SETS.all, None, {A: at}) for node, at in positions.items()}
     return sealing.propose(SETS, reports, SETS.all, 150, 200, late=True, durable_stores=durable_stores)
 
 
@@ -50,7 +50,7 @@ def test_after_the_holder_is_replaced_by_an_empty_node_a_majority_elects_again(s
     if chosen:
         ledger.choose(next(iter(ledger.tenures)), SETS.all)
         assert {each[:3] for each in ledger.void() if each.origin == A} == {(A, CUT, 100)}
-    reports = {node: Report(SETS.all, None, {A: 40}) for node in "ab"}
+    reports = {node: PositionReport(SETS.all, None, {A: 40}) for node in "ab"}
     assert Sealing(ledger, "a", A).propose(SETS, reports, SETS.all, 250, 300, late=True, durable_stores=(1, 2, 3))
 
 
@@ -63,8 +63,8 @@ def test_a_fill_raises_the_cut_of_its_own_partitions_and_a_key_state_raises_none
         Positions(store, "region", dict).note_joined({A: 90})
         Positions(store, "region", dict).note_filled([(A, 70, b""), (A, 80, b"\6")], b"\3")
         restarted = Positions(store, "region", dict)
-        reports = {"b": Report(SETS.all, restarted.known(), {A: 40}, restarted.prefixes())}
-    reports["c"] = Report(SETS.all, {}, {A: 40})
+        reports = {"b": PositionReport(SETS.all, restarted.known(), {A: 40}, restarted.prefixes())}
+    reports["c"] = PositionReport(SETS.all, {}, {A: 40})
     ledger = Ledger()
     ledger.propose(10, A, "a", None, 0, SETS.all)
     assert Sealing(ledger, "b", B).propose(SETS, reports, SETS.all, 150, 200, late=True)

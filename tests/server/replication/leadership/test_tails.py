@@ -3,7 +3,7 @@
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.tails import minority_tails, readers
-from everwrite.server.replication.leadership.takeover import Report, Takeover
+from everwrite.server.replication.leadership.takeover import PositionReport, Takeover
 from everwrite.server.replication.protocol.wire.messages import Seal
 
 NODES = dict(enumerate("xyhpq", 1))
@@ -13,7 +13,7 @@ X, CUT = 1 << 16, 50
 
 def asked(alive, nodes=NODES, **positions):
     """Whom `p` asks after the tenure of `x` was sealed."""
-    reports = {node: Report(SETS.all, None, {X: at}) for node, at in positions.items()}
+    reports = {node: PositionReport(SETS.all, None, {X: at}) for node, at in positions.items()}
     tails = minority_tails(SETS, {Seal(X, 10, CUT, 100): SETS.all}, reports, SETS.all, {X: positions["p"]}, nodes)
     return set(readers(tails, tuple(NODES.values()), alive, 2))
 
@@ -37,7 +37,11 @@ def test_any_majority_does_once_the_tail_is_safe():
 
 
 def test_partitions_that_serve_keep_their_reports_when_others_are_won():
-    takeover, holder, other = Takeover(), Report(SETS.all, None, {X: CUT}), Report(SETS.all, None, {X: 40})
+    takeover, holder, other = (
+        Takeover(),
+        PositionReport(SETS.all, None, {X: CUT}),
+        PositionReport(SETS.all, None, {X: 40}),
+    )
     takeover.begin(0b011, 1)
     takeover.count("h", 1, holder)
     takeover.begin(0b110, 2)
@@ -49,6 +53,6 @@ def test_partitions_that_serve_keep_their_reports_when_others_are_won():
 
 
 def test_a_cut_that_release_0_3_took_from_a_key_state_does_not_block_reads():
-    reports = {node: Report(SETS.all, {X: CUT if node == "h" else 40}, {X: 40}) for node in "yhpq"}
+    reports = {node: PositionReport(SETS.all, {X: CUT if node == "h" else 40}, {X: 40}) for node in "yhpq"}
     [tail] = minority_tails(SETS, {Seal(X, 10, CUT, 100): SETS.all}, reports, SETS.all, {X: 40}, NODES)
     assert tail.holders == {"h"}

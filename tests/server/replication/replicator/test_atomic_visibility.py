@@ -13,7 +13,7 @@ import pytest
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
-from everwrite.server.common.placement.topology import View
+from everwrite.server.common.placement.topology import TopologyView
 from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.partial_copies import GRACE_SECONDS
@@ -363,7 +363,7 @@ def test_a_pulled_state_with_a_later_transaction_is_reported_until_the_log_has_b
 @pytest.mark.slow
 def test_states_that_are_joined_without_their_log_are_reported_until_it_arrives(monkeypatch) -> None:
     monkeypatch.setattr(Backfills, "_relayable", lambda *_: frozenset())
-    monkeypatch.setattr(View, "may_help", lambda *_: False)
+    monkeypatch.setattr(TopologyView, "may_help", lambda *_: False)
     bank = Bank(1, 1, 1)
     a, _, c = bank.all
     bank.set_delay("a", "c", None)
@@ -382,7 +382,7 @@ def test_states_that_are_joined_without_their_log_are_reported_until_it_arrives(
 @pytest.mark.slow
 def test_a_log_that_pauses_for_a_pull_is_waited_for(monkeypatch) -> None:
     monkeypatch.setattr(Backfills, "_relayable", lambda *_: frozenset())
-    monkeypatch.setattr(View, "may_help", lambda *_: False)
+    monkeypatch.setattr(TopologyView, "may_help", lambda *_: False)
     monkeypatch.setattr("everwrite.server.replication.replicator.state_gate.UNAVAILABLE_SECONDS", 2.0)
     bank = Bank(1, 1, 1)
     a, b, c = bank.all

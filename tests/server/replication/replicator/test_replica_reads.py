@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from everwrite.server.replication.replicator.replica_reads import AnswerTimes, RegionAsks, Step
+from everwrite.server.replication.replicator.replica_reads import AnswerTimes, ReadActions, RegionAsks
 
 SETTINGS = ReplicationSettings()
 
@@ -145,7 +145,7 @@ def test_every_question_is_over_once_and_says_how_many_answered(
     cancelled: set[int] = set()
     now = 0.0
 
-    def take(step: Step) -> None:
+    def take(step: ReadActions) -> None:
         for number, replica in step.sends:
             assert replica in available
             assert replica not in asked.setdefault(number, set()), "asked twice"

@@ -19,7 +19,7 @@ from everwrite.server.common.settings.instance_settings import Instance, databas
 from everwrite.server.control.database_moves.early_states import EarlyStates
 from everwrite.server.control.database_moves.fence_agent import FenceAgent
 from everwrite.server.control.database_moves.messages import Clear, States, Transfer
-from everwrite.server.control.database_moves.transfers import Transfers
+from everwrite.server.control.database_moves.transfers import InstanceMoves
 from everwrite.server.requests.homes.home_table import HomeTable, Layout
 from everwrite.server.requests.homes.moves import Fence, Move, begin, complete
 from tests.server.requests.homes.world import World, play
@@ -210,12 +210,12 @@ def test_late_writes_take_effect_only_in_the_last_reachable_copy() -> None:
 
 
 def coordinator(instance, *moves):
-    """A node of `b` and its `Transfers`, whose moves end with `SystemExit` once the instance is paused."""
+    """A node of `b` and its `InstanceMoves`, whose moves end with `SystemExit` once the instance is paused."""
     node = AsyncMock()
     node.table, node.drained = HomeTable(open_store(1), "b", {}), dict
     node.table.learn(moves)
     node.document = SimpleNamespace(settings=changed({}, instance.changes()), leader="b", version=1)
-    transfers = Transfers(
+    transfers = InstanceMoves(
         node,
         node,
         node,
@@ -269,7 +269,7 @@ def test_an_interrupted_copy_of_release_0_3_becomes_a_fence_and_is_deleted() -> 
     node, copying = AsyncMock(), Instance(2, ALL_REGIONS, generation=1, latest=2, moving=True)
     node.document = SimpleNamespace(settings=changed({}, copying.changes()), leader="b", version=1)
     node.run_everywhere.return_value = []
-    transfers = Transfers(
+    transfers = InstanceMoves(
         node,
         node,
         node,

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everwrite.server.requests.overload.admission import IDLE_TURNS, LIMIT_MIN, Admission, Entry, Place
+from everwrite.server.requests.overload.admission import IDLE_TURNS, LIMIT_MIN, Disposition, Entry, LoadShedder
 from tests.support.sampling import examples
 
 # A request has a few steps, each in its own turn of the loop, with a wait for other nodes between them.
@@ -38,7 +38,7 @@ class Server:
     share: float = 1.0
     stalls: list[float] = field(default_factory=list)
     slow_every: int = 0
-    admission: Admission = field(default_factory=Admission)
+    admission: LoadShedder = field(default_factory=LoadShedder)
     outcomes: list[tuple[float, bool, str]] = field(default_factory=list)
     now: float = 0.0
 
@@ -58,9 +58,9 @@ class Server:
 
         def settle(entries: list[Entry]) -> None:
             for entry in entries:
-                if entry.place is Place.BEGUN:
+                if entry.place is Disposition.BEGUN:
                     ready.append((entry, STEPS))
-                elif entry.place is not Place.WAITS:
+                elif entry.place is not Disposition.WAITS:
                     self.outcomes.append((came.pop(entry), entry.low, entry.place.value))
 
         while coming or ready or away or self.admission.waiting:
@@ -160,7 +160,7 @@ def test_a_node_that_has_little_to_do_refuses_nothing_after_it_stood_still(seed:
 
 
 def test_who_comes_at_one_moment_is_not_measured_by_how_few_came_before() -> None:
-    admission, now = Admission(), 0.0
+    admission, now = LoadShedder(), 0.0
     admission.enter(now)  # a slow one, so that the node looks all the time
     for _ in range(50):
         admission.enter(now)
@@ -171,7 +171,7 @@ def test_who_comes_at_one_moment_is_not_measured_by_how_few_came_before() -> Non
     for _ in range(20):
         now += LOOK_SECONDS
         admission.turned(now, 0.006)
-    assert {admission.enter(now).place for _ in range(100)} == {Place.BEGUN, Place.WAITS}
+    assert {admission.enter(now).place for _ in range(100)} == {Disposition.BEGUN, Disposition.WAITS}
 
 
 @settings(max_examples=examples(20))
@@ -191,7 +191,7 @@ def test_a_burst_waits_and_is_served(seed: int) -> None:
 
 
 def test_low_priority_goes_first() -> None:
-    rng, server = random.Random(3), Server(admission=Admission(low_seconds=0.05))
+    rng, server = random.Random(3), Server(admission=LoadShedder(low_seconds=0.05))
     server.run(poisson(rng, 0.6, 0, 8) + poisson(rng, 2, 0, 8, low=True), rng)
     normal, low = server.counted(2, 8, low=False), server.counted(2, 8, low=True)
     assert normal["good"] == normal.total()
@@ -200,20 +200,20 @@ def test_low_priority_goes_first() -> None:
 
 
 def test_what_its_client_no_longer_waits_for_is_not_begun() -> None:
-    admission = Admission()
+    admission = LoadShedder()
     begun = [admission.enter(0.0) for _ in range(int(admission.limit))]
     waits, expired = admission.enter(0.0), admission.enter(0.0, until=0.1)
     gone = admission.enter(0.0)
-    assert {each.place for each in begun} == {Place.BEGUN}
+    assert {each.place for each in begun} == {Disposition.BEGUN}
     assert admission.waiting == 3
     admission.give_up(gone)
     assert admission.leave(0.2) == [waits, expired]
-    assert (waits.place, expired.place, gone.place) == (Place.BEGUN, Place.EXPIRED, Place.WAITS)
+    assert (waits.place, expired.place, gone.place) == (Disposition.BEGUN, Disposition.EXPIRED, Disposition.WAITS)
     assert (admission.running, admission.waiting, admission.expired) == (len(begun), 0, 1)
 
 
 def test_slow_turns_leave_room_for_some() -> None:
-    admission = Admission()
+    admission = LoadShedder()
     for step in range(100):
         admission.turned(step * 0.1, 1.0)
     assert admission.limit == LIMIT_MIN
@@ -221,7 +221,7 @@ def test_slow_turns_leave_room_for_some() -> None:
 
 @pytest.mark.parametrize("parsed", [True, False])
 def test_of_many_that_come_in_one_turn_none_is_refused_after_it_was_parsed(parsed: bool) -> None:
-    admission, now = Admission(), 0.0
+    admission, now = LoadShedder(), 0.0
     for _ in range(200):  # 500 a second, with slow turns and a standing queue
         now += LOOK_SECONDS
         for _ in range(30):
@@ -238,13 +238,13 @@ def test_of_many_that_come_in_one_turn_none_is_refused_after_it_was_parsed(parse
             through += 1
     assert 20 < through < 80
     if parsed:
-        assert {admission.enter(now + 0.05).place for _ in range(through)} == {Place.WAITS}
+        assert {admission.enter(now + 0.05).place for _ in range(through)} == {Disposition.WAITS}
     else:
         assert not admission.turns_away(now + 0.15), "places of those that never come are free again"
 
 
 def test_a_host_with_a_small_backlog_goes_ahead_of_a_flood():
-    admission = Admission()
+    admission = LoadShedder()
     flood = [admission.enter(0.0, host="flood") for _ in range(300)]
     quiet = [admission.enter(1.0, host="quiet") for _ in range(3)]
     assert (admission.wait(1.0, host="flood"), admission.wait(1.0, host="quiet")) == (1.0, 0.0)

@@ -16,7 +16,7 @@ from everwrite.client.news import Leader, LeaderMap, Levels, read_news
 from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.control.region_health.endpoints import Place
+from everwrite.server.control.region_health.endpoints import ClientEndpoint
 from everwrite.server.replication.protocol.effects import LeadersChanged
 from everwrite.server.services.admin.command_info import TOP_LEVEL
 from everwrite.server.services.admin.info import SECTIONS
@@ -161,7 +161,10 @@ def test_info_shows_the_leader_and_every_node_stays_a_master(
 
 
 def test_info_nodes_has_routes_to_the_leaders_whose_address_is_known(host: Serving, peer: Peer) -> None:
-    host.others += [Place("local", "b", "[::1]:7379", "healthy", None), Place("far", "c", "c:1", "healthy", None)]
+    host.others += [
+        ClientEndpoint("local", "b", "[::1]:7379", "healthy", None),
+        ClientEndpoint("far", "c", "c:1", "healthy", None),
+    ]
     host.ring.leaders = LeadersChanged(True, leaders=(("b", 0x00FF), ("c", 0xFF00)))
     host.call(host.coordination.set_buckets, {b"a,\r\n": Level.ONE})
     news = read_news(text_of(peer.ask("INFO", "nodes")))
@@ -172,7 +175,7 @@ def test_info_nodes_has_routes_to_the_leaders_whose_address_is_known(host: Servi
 
 
 def test_info_tells_where_the_nodes_are_when_it_is_asked(host: Serving, peer: Peer) -> None:
-    host.others.append(Place("eu-west", "eu-west-0", "[::1]:7379", "unhealthy", 0.0804))
+    host.others.append(ClientEndpoint("eu-west", "eu-west-0", "[::1]:7379", "unhealthy", 0.0804))
     found = info_of(text_of(peer.ask("INFO", "nodes")))
     assert found == {
         "region": "local",

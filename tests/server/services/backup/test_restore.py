@@ -100,7 +100,7 @@ class Archiving:
 @contextmanager
 def archiving(ew, server, every_seconds=3600, key=None):
     stop, observer = threading.Event(), Archiving(ew, key)
-    plan = schedule.Plan(every_seconds=every_seconds, archive_seconds=0.01)
+    plan = schedule.BackupPlan(every_seconds=every_seconds, archive_seconds=0.01)
     with node_session(server.address) as fetch, ThreadPoolExecutor(1) as pool:
         future = pool.submit(schedule.keep_backing_up, Nodes(fetch), observer.repository, plan, observer, stop)
         try:

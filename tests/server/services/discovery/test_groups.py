@@ -2,7 +2,7 @@
 
 import pytest
 
-from everwrite.server.control.region_health.health import Finding, Report, State
+from everwrite.server.control.region_health.health import Finding, HealthReport, State
 from everwrite.server.control.region_health.listeners import Roster
 from everwrite.server.services.discovery.groups import Group, Member, reported_roster, serving_region
 
@@ -11,7 +11,7 @@ NODES = {f"n{number}": ("host", number, True) for number in range(3)}
 
 def report(node, **leaders):
     rosters = {region: Roster(leader, NODES) for region, leader in leaders.items()}
-    return Report("far", node, True, Finding.WELL, (), 0.0, {}, {}, rosters=rosters)
+    return HealthReport("far", node, True, Finding.WELL, (), 0.0, {}, {}, rosters=rosters)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ import trio
 from everwrite.errors import UnreachableError
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.control.region_health.agent_check import AgentCheck, line
-from everwrite.server.control.region_health.health import Finding, Report, State
+from everwrite.server.control.region_health.health import Finding, HealthReport, State
 from everwrite.server.control.region_health.listeners import AddressBook, Listeners, Question, listeners_of
 from everwrite.server.tools.cmdline.traffic import haproxy
 from tests.cluster.processes import program
@@ -173,12 +173,12 @@ def test_who_still_runs_where_a_node_was_before_doesnt_say_where_it_is() -> None
 
 def test_reports_of_other_versions_are_read() -> None:
     earlier = ["eu", "eu-0", True, 0, [], 0.0, {}, {}]
-    read = msgspec.msgpack.decode(msgspec.msgpack.encode(earlier), type=Report)
+    read = msgspec.msgpack.decode(msgspec.msgpack.encode(earlier), type=HealthReport)
     assert read.listeners is None
     later = msgspec.msgpack.encode(
         [*earlier, ["h:1", "h:2", "", "h:3", "", "", "of a later version"], {}, [], {}, [], [], [], False, False, 1]
     )
-    assert msgspec.msgpack.decode(later, type=Report).listeners == Listeners("h:1", "h:2", clients="h:3")
+    assert msgspec.msgpack.decode(later, type=HealthReport).listeners == Listeners("h:1", "h:2", clients="h:3")
 
 
 # ---- the configuration ----

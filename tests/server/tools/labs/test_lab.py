@@ -34,7 +34,7 @@ from everwrite.server.tools.labs.control import (
 )
 from everwrite.server.tools.labs.lab import Lab, LabOptions
 from everwrite.server.tools.labs.plan import REGIONS as ALL_REGIONS
-from everwrite.server.tools.labs.plan import TOPOLOGIES, Plan
+from everwrite.server.tools.labs.plan import TOPOLOGIES, LabPlan
 from everwrite.server.tools.labs.settings import settings_for
 from everwrite.server.tools.labs.view import PlainView, columns, status_text
 from tests.cluster.processes import LAB_OFFSETS, REGIONS
@@ -67,7 +67,7 @@ class Recorder:
 class RunningLab:
     """What a test does with a lab that is ready."""
 
-    def __init__(self, folder: Path, plan: Plan, view: Recorder) -> None:
+    def __init__(self, folder: Path, plan: LabPlan, view: Recorder) -> None:
         self.folder = folder
         self.plan = plan
         self.view = view
@@ -88,7 +88,7 @@ class RunningLab:
 
 
 def options(folder: Path, mode: str = "works", given: Sequence[str] = (), **numbers: int) -> LabOptions:
-    plan = Plan(base_port=free_base(LAB_OFFSETS), **numbers)
+    plan = LabPlan(base_port=free_base(LAB_OFFSETS), **numbers)
     return LabOptions(folder, plan, (sys.executable, str(NODE), mode), settings_for(plan, given))
 
 
@@ -432,7 +432,7 @@ def test_settings_of_the_command_line_are_those_of_all_nodes(tmp_path: Path) -> 
 )
 def test_settings_that_a_node_would_refuse_are_refused_before(given: str, why: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(why)):
-        settings_for(Plan(), [given])
+        settings_for(LabPlan(), [given])
 
 
 def test_several_nodes_a_region_reach_each_other_directly_and_other_regions_through_links(tmp_path: Path) -> None:
@@ -497,17 +497,17 @@ def test_the_way_between_regions_is_as_good_as_the_best_link_of_each_node_and_wi
 @pytest.mark.parametrize("nodes", [-1, 0, 10])
 def test_other_numbers_of_nodes_are_refused(nodes: int) -> None:
     with pytest.raises(ConfigError, match=rf"--nodes {nodes}: must be from 1 to 9"):
-        Plan(nodes=nodes)
+        LabPlan(nodes=nodes)
 
 
 @pytest.mark.parametrize("regions", [-1, 1, 13])
 def test_other_numbers_of_regions_are_refused(regions: int) -> None:
     with pytest.raises(ConfigError, match=rf"--regions {regions}: must be from 2 to 12"):
-        Plan(regions=regions)
+        LabPlan(regions=regions)
 
 
 def test_twelve_regions_have_round_trips_between_all() -> None:
-    plan = Plan(regions=12, nodes=2)
+    plan = LabPlan(regions=12, nodes=2)
     assert plan.regions == ALL_REGIONS
     assert len(plan.places) == 24
     assert len(plan.linked()) == 24 * 22
@@ -520,17 +520,17 @@ def test_twelve_regions_have_round_trips_between_all() -> None:
 @pytest.mark.parametrize("regions", range(2, 13))
 def test_topologies_are_of_the_regions_that_there_are(regions: int) -> None:
     for kind in TOPOLOGIES:
-        plan = Plan(regions=regions, topology=kind)
+        plan = LabPlan(regions=regions, topology=kind)
         assert set(Topology.parse(plan.topology).regions) <= set(plan.regions)
     assert set(Topology.parse(plan.topology).regions) == set(plan.regions)
     with pytest.raises(ConfigError, match="--topology star: must be mesh, hub or hierarchical"):
-        Plan(regions=regions, topology="star")
+        LabPlan(regions=regions, topology="star")
 
 
 @pytest.mark.parametrize("base_port", [-1, 65333, 10**9])
 def test_base_ports_that_leave_the_range_are_refused(base_port: int) -> None:
     with pytest.raises(ConfigError, match=r"must be from 0 to 65332"):
-        Plan(base_port=base_port)
+        LabPlan(base_port=base_port)
 
 
 def test_plain_output_has_a_line_only_for_what_changes(tmp_path: Path) -> None:

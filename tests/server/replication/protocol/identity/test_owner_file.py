@@ -8,7 +8,7 @@ import pytest
 import everwrite
 from everwrite.errors import ConfigError
 from everwrite.server.common.placement.file import RingFile, encode_rings
-from everwrite.server.common.placement.residency import Phase, Plan, Rule
+from everwrite.server.common.placement.residency import Phase, ResidencyPlan, Rule
 from everwrite.server.common.placement.ring import RingNode, initial_ring
 from everwrite.server.common.settings.certs import node_certs
 from everwrite.server.common.settings.config import NodeConfig
@@ -96,7 +96,7 @@ def test_clones_of_a_lone_nodes_disk_become_different_stores(tmp_path):
 def test_a_copy_takes_no_restricted_keys_to_another_region(member, tmp_path):
     rules = (Rule(0, b"eu:", ("eu",)),)
     with everwrite.open(member, "os") as store:
-        progress = Progress("eu/eu-0", plan=Plan(1, Phase.DONE, (), rules, rules))
+        progress = Progress("eu/eu-0", plan=ResidencyPlan(1, Phase.DONE, (), rules, rules))
         store.system_set(b"residency/%012x" % store.store_id, msgspec.msgpack.encode(progress))
     copy = shutil.copytree(member, tmp_path / "copy")
     for _ in range(2):

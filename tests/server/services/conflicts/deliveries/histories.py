@@ -1,6 +1,6 @@
 """Random histories of what applications do with one key, in regions that cannot hear each other.
 
-The notation is that of `sequences/domains.py`: `k` is the key, `j` a temporary one, and `@` the number of the region.
+The notation is that of `interleavings/domains.py`: `k` is the key, `j` a temporary one, and `@` the region number.
 """
 
 from __future__ import annotations

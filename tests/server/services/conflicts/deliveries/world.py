@@ -11,7 +11,7 @@ from pathlib import Path
 from everwrite.api.database import Database
 from everwrite.reconcile import Initiator, Responder
 from tests.server.services.conflicts.deliveries.histories import STEP_MS, STEPS, TTLS_MS, History, Step
-from tests.server.services.conflicts.sequences.wire import NOW_MS, case_names, encoded, run_cases
+from tests.server.services.conflicts.interleavings.wire import NOW_MS, case_names, encoded, run_cases
 from tests.support.regions import Region, regions
 from tests.support.stores import send_changes
 

@@ -17,7 +17,7 @@ import trio.testing
 
 from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.services.web.transport.adapter import HttpServer
-from everwrite.server.services.web.transport.connection_slots import EXTRA_MAX, IDLE_SECONDS, Place
+from everwrite.server.services.web.transport.connection_slots import EXTRA_MAX, IDLE_SECONDS, ConnectionSlot
 from everwrite.server.services.web.transport.limits import Limits
 from tests.support import eventually_async
 from tests.support.http import GET, PUT, echo, read_body, read_response, respond, running
@@ -226,7 +226,7 @@ async def test_a_newcomer_that_makes_room_is_told_so() -> None:
             async with await trio.open_tcp_stream("127.0.0.1", port) as silent:
                 await eventually_async(lambda: server.statistics().connections == 1)
                 for _ in range(EXTRA_MAX):
-                    assert server.places.enter(Place(host="127.0.0.1"))
+                    assert server.places.enter(ConnectionSlot(host="127.0.0.1"))
                 assert json.loads((await read_response(silent))[1])["error"]["code"] == "too_many_connections"
 
 
@@ -241,7 +241,7 @@ async def test_who_has_asked_again_does_not_make_room(mock_clock: trio.testing.M
             mock_clock.jump(IDLE_SECONDS)
             for stream in asking_again:
                 os.write(stream.socket.fileno(), GET)
-            newcomer = Place()
+            newcomer = ConnectionSlot()
             assert server.places.enter(newcomer)
             assert newcomer.refused == (second in asking_again)
             for stream in asking_again:
@@ -261,7 +261,7 @@ async def test_a_request_that_comes_while_its_connection_makes_room_is_answered(
             assert (await read_response(stream))[0] == 200
         mock_clock.jump(IDLE_SECONDS)
         for stream in streams:
-            assert server.places.enter(Place(host="127.0.0.1"))
+            assert server.places.enter(ConnectionSlot(host="127.0.0.1"))
             os.write(stream.socket.fileno(), LIVEZ)
         for stream in streams:
             assert (await read_response(stream))[0] == 200

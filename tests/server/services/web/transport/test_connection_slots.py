@@ -8,15 +8,21 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everwrite.server.services.web.transport.connection_slots import EXTRA_MAX, IDLE_SECONDS, Place, Places, Standing
+from everwrite.server.services.web.transport.connection_slots import (
+    EXTRA_MAX,
+    IDLE_SECONDS,
+    ConnectionSlot,
+    ConnectionSlots,
+    Standing,
+)
 from tests.support.sampling import examples
 
 MOST = 3
 
 
-async def waiting(places: Places) -> Place:
+async def waiting(places: ConnectionSlots) -> ConnectionSlot:
     """A new connection that waits for its first request."""
-    place = Place()
+    place = ConnectionSlot()
     place.waiting = trio.CancelScope()
     assert places.enter(place)
     return place
@@ -26,7 +32,7 @@ async def waiting(places: Places) -> Place:
 async def test_a_request_that_came_while_its_connection_made_room_is_that_of_a_newcomer(
     mock_clock: trio.testing.MockClock,
 ) -> None:
-    places = Places(1)
+    places = ConnectionSlots(1)
     first = await waiting(places)
     mock_clock.jump(IDLE_SECONDS)
     second = await waiting(places)
@@ -47,7 +53,7 @@ async def test_a_request_that_came_while_its_connection_made_room_is_that_of_a_n
 
 @pytest.mark.trio
 async def test_who_makes_room_within_a_request_s_head_is_not_served() -> None:
-    places = Places(0)
+    places = ConnectionSlots(0)
     crowd = [await waiting(places) for _ in range(EXTRA_MAX)]
     assert places.begin(crowd[0])
     crowd[0].waiting = None
@@ -68,12 +74,12 @@ STEPS = st.tuples(st.sampled_from(["enter", "begin", "admit", "always", "rest", 
 @settings(max_examples=examples(100))
 def test_there_are_never_more_than_may_be(steps: list[tuple[str, int]]) -> None:
     async def main() -> None:
-        places, known = Places(MOST), list[Place]()
+        places, known = ConnectionSlots(MOST), list[ConnectionSlot]()
         for what, number in steps:
             if what == "wait":
                 clock.jump(IDLE_SECONDS)
             elif what == "enter" or not known:
-                place = Place()
+                place = ConnectionSlot()
                 if places.enter(place):
                     known.append(place)
                 else:

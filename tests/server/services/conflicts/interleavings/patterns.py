@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from itertools import product
 from typing import NamedTuple
 
-from tests.server.services.conflicts.sequences.domains import HASH, LATE, LIST, OLD_TTL, SET, STRING, ZSET
-from tests.server.services.conflicts.sequences.oracle import Unit, units_of
-from tests.server.services.conflicts.sequences.search import Case
+from tests.server.services.conflicts.interleavings.domains import HASH, LATE, LIST, OLD_TTL, SET, STRING, ZSET
+from tests.server.services.conflicts.interleavings.oracle import Unit, units_of
+from tests.server.services.conflicts.interleavings.search import Case
 
 
 class Pattern(NamedTuple):

@@ -6,8 +6,8 @@ from functools import cache
 from itertools import product
 from typing import NamedTuple
 
-from tests.server.services.conflicts.sequences.domains import Domain
-from tests.server.services.conflicts.sequences.wire import PONG, case_names, encoded, run_cases
+from tests.server.services.conflicts.interleavings.domains import Domain
+from tests.server.services.conflicts.interleavings.wire import PONG, case_names, encoded, run_cases
 from tests.support.regions import Region
 
 LENGTH_MAX = 3

@@ -15,9 +15,16 @@ from typing import NamedTuple
 from everwrite.bindings.races import take_races, watch_races
 from tests.reference.resp_twin import split_reply
 from tests.server.requests.eviction.conftest import limit
-from tests.server.services.conflicts.sequences.domains import Domain
-from tests.server.services.conflicts.sequences.oracle import LENGTH_MAX, READS, Observed, Oracle, Unit, units_of
-from tests.server.services.conflicts.sequences.wire import NOW_MS, PONG, case_names, encoded, encoded_script, run_cases
+from tests.server.services.conflicts.interleavings.domains import Domain
+from tests.server.services.conflicts.interleavings.oracle import LENGTH_MAX, READS, Observed, Oracle, Unit, units_of
+from tests.server.services.conflicts.interleavings.wire import (
+    NOW_MS,
+    PONG,
+    case_names,
+    encoded,
+    encoded_script,
+    run_cases,
+)
 from tests.support import eventually
 from tests.support.regions import Region, regions
 from tests.support.stores import stream_changes

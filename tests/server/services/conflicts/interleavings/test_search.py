@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from tests.server.services.conflicts.sequences.domains import (
+from tests.server.services.conflicts.interleavings.domains import (
     DOMAINS,
     HASH,
     LATE,
@@ -18,8 +18,8 @@ from tests.server.services.conflicts.sequences.domains import (
     ZSET,
     Domain,
 )
-from tests.server.services.conflicts.sequences.patterns import PATTERNS, cases_of, units
-from tests.server.services.conflicts.sequences.search import ALTERNATING, SUCCESSIVE, Case, Verdict, searching
+from tests.server.services.conflicts.interleavings.patterns import PATTERNS, cases_of, units
+from tests.server.services.conflicts.interleavings.search import ALTERNATING, SUCCESSIVE, Case, Verdict, searching
 from tests.support.sampling import SOAK, sized
 
 SAMPLE = 150
@@ -171,7 +171,7 @@ def test_races_with_an_expiry_that_a_sample_would_miss_are_reported(tmp_path, po
 
 
 def test_the_search_finds_a_race_that_nothing_reports(tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.server.services.conflicts.sequences.search.take_races", lambda _: [])
+    monkeypatch.setattr("tests.server.services.conflicts.interleavings.search.take_races", lambda _: [])
     with searching(tmp_path, DOMAINS["queues"], "lww") as search:
         (outcome,) = search.judge([Case("rpush k x y", (units("lpop k", 1), units("lpop k", 2)))])
     assert outcome.verdict is Verdict.SILENT
