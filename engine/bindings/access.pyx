@@ -8,32 +8,30 @@ from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport free
 
 from everwrite.crdt.change cimport put_register
-from everwrite.crdt.state cimport (
-    KIND_MAP, KIND_SET, MAX_KEY, MAX_VALUE, SPACE_SYSTEM, Head, head_decode, head_free, head_init,
-)
+from everwrite.crdt.state cimport MAX_KEY, MAX_VALUE, SPACE_SYSTEM, Head, head_decode, head_free, head_init
 from everwrite.keys.collections cimport (
     op_cardinality, op_map_get, op_map_increment, op_map_set, op_remove_elements, op_set_add, op_set_contains,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end
-from everwrite.types.hashes.field_ttls cimport op_field_deadline, op_field_expire_at
-from everwrite.types.strings.float_increments cimport (
-    FloatText, op_increment_float, op_map_increment_float, parse_long_double,
-)
 from everwrite.keys.generic cimport op_count, op_deadline, op_delete, op_expire_at, op_persist, op_type
 from everwrite.keys.keyspace cimport SET_KEEPTTL, SET_NX, SET_XX
 from everwrite.keys.scans cimport (
     Elements, Keys, elements_close, elements_next, elements_open_from, key_scan_close, key_scan_next, key_scan_open,
 )
-from everwrite.types.strings.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
+from everwrite.types.hashes.field_ttls cimport op_field_deadline, op_field_expire_at
+from everwrite.types.strings.float_increments cimport (
+    FloatText, op_increment_float, op_map_increment_float, parse_long_double,
+)
+from everwrite.types.strings.strings cimport op_get, op_increment, op_set
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 
 from everwrite.bindings.postponed_writes import repeats_postponed
-from everwrite.crdt.kinds import KIND_NAMES, KIND_NUMBERS
 from everwrite.errors import TooLargeError, shown_key
+from everwrite.types.table import KIND_NAMES, KIND_NUMBERS
 
 
 cdef object released(Store store, int status, Slice value):
@@ -96,7 +94,7 @@ def delete(Store store not None, bytes key not None):
 
 
 def kind(Store store not None, bytes key not None):
-    """What the key holds: one of `kinds.KIND_NAMES`."""
+    """What the key holds: one of `table.KIND_NAMES`."""
     cdef int status
     cdef Slice name = bytes_slice(key)
     with nogil:
@@ -148,8 +146,8 @@ def increment(Store store not None, bytes key not None, int64_t amount):
     return result
 
 
-cdef int64_t _add_elements(Store store, bytes key, items, int kind) except? -1:
-    """Add elements, or, to a map, pairs. Returns how many are new."""
+cdef int64_t _add_elements(Store store, bytes key, items, bint are_pairs) except? -1:
+    """Add elements to a set, or pairs to a map. Returns how many are new."""
     cdef int64_t added = 0
     cdef int status
     cdef int committed
@@ -160,7 +158,7 @@ cdef int64_t _add_elements(Store store, bytes key, items, int kind) except? -1:
         store.lock()
         if count == 0:
             status = Status.ERR_FAILED if store.errors.failed else Status.OK
-        elif kind == KIND_SET:
+        elif not are_pairs:
             status = op_set_add(store.keyspace, name, slices, count, &added)
         else:
             status = op_map_set(store.keyspace, name, slices, count // 2, &added)
@@ -171,7 +169,7 @@ cdef int64_t _add_elements(Store store, bytes key, items, int kind) except? -1:
 
 
 def remove_elements(Store store not None, bytes key not None, str of, names not None):
-    """Remove what is named (a list of bytes) from a key that holds an `of` (of `kinds.KIND_NAMES`), as one update.
+    """Remove what is named (a list of bytes) from a key that holds an `of` (of `table.KIND_NAMES`), as one update.
 
     Elements of a set, fields of a map, members of a sorted set, positions of a sequence. Returns how many were there.
     """
@@ -194,7 +192,7 @@ def remove_elements(Store store not None, bytes key not None, str of, names not 
 @repeats_postponed
 def set_add(Store store not None, bytes key not None, elements):
     """Add elements (a list of bytes) to a set. Returns how many are new."""
-    return _add_elements(store, key, elements, KIND_SET)
+    return _add_elements(store, key, elements, False)
 
 
 def set_contains(Store store not None, bytes key not None, bytes element not None):
@@ -210,7 +208,7 @@ def set_contains(Store store not None, bytes key not None, bytes element not Non
 
 
 def cardinality(Store store not None, bytes key not None, str of):
-    """The number of live elements of a key that holds an `of` (of `kinds.KIND_NAMES`); 0 without the key."""
+    """The number of live elements of a key that holds an `of` (of `table.KIND_NAMES`); 0 without the key."""
     cdef int64_t count = 0
     cdef int status
     cdef int wanted = KIND_NUMBERS[of]
@@ -252,7 +250,7 @@ def elements(Store store not None, bytes key not None, str of, bytes start=b"", 
 @repeats_postponed
 def map_set(Store store not None, bytes key not None, items):
     """Set fields of a map; `items` is a flat list: field, value, field, value. Returns how many fields are new."""
-    return _add_elements(store, key, items, KIND_MAP)
+    return _add_elements(store, key, items, True)
 
 
 def map_get(Store store not None, bytes key not None, bytes field not None):

@@ -4,5 +4,4 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.rewriting cimport Content
 
 
-cdef bint is_paged_kind(int kind) noexcept
 cdef tuple read_element_page(Keyspace keys, bytes after, size_t limit, set wanted, Content* page)

@@ -4,16 +4,12 @@ from libc.stdint cimport SIZE_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.bindings.groups cimport run_batch
 from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_paged_kind, is_summary
+from everwrite.crdt.state cimport KIND_STRING, head_deadline
 from everwrite.crdt.ttl.field_expiry cimport field_deadline as stored_field_deadline
-from everwrite.crdt.kind_traits cimport JOINED_KINDS
-from everwrite.crdt.scores cimport SCORE_SIZE, score_of, store_score
-from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_MAP, KIND_MAX, KIND_MIN, KIND_MULTI, KIND_SEQUENCE,
-    KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, head_deadline,
-)
-from everwrite.crdt.stream_format cimport STREAM_SUMMARY, stream_name_valid
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.collections cimport op_remove_elements
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport kind_content, put_next_written
 from everwrite.keys.generic cimport op_clear, op_delete, op_expire_at, op_persist
 from everwrite.keys.keyspace cimport Keyspace
@@ -22,21 +18,19 @@ from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u64, load_u64, put_bytes, put_slice,
-    put_u64, reader_left, reader_of, store_u64,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u64, put_bytes, put_slice, put_u64,
+    reader_left, reader_of,
 )
 from everwrite.util.status cimport Status, check
 
 from operator import itemgetter
 
 from everwrite.crdt.content import NO_CONTENT, KeyContent
-from everwrite.crdt.kinds import KIND_NAMES, KIND_NUMBERS, TYPE_NAMES
 from everwrite.errors import ProtocolError
+from everwrite.types.table import KIND_NAMES, KIND_NUMBERS, TYPE_NAMES
 
 # The kinds that another one can hide, and `reinstate` can show again.
 RESTORABLE_KINDS = TYPE_NAMES[1:]
-# The greatest length of their elements' names, where it is bounded.
-_NAME_BYTES = {KIND_STRING: 0, KIND_MULTI: 0, KIND_FLAG: 0, KIND_MAX: 0, KIND_MIN: 0, KIND_HYPERLOGLOG: 1}
 _FIELD_EXPIRY_MS_MAX = (1 << 46) - 1
 
 
@@ -54,12 +48,7 @@ cdef tuple _decoded_elements(int kind, Slice data):
     elements = []
     while reader_left(&r):
         name, value = get_slice(&r), get_slice(&r)
-        if kind == KIND_BOUNDED and name.size == 8:
-            elements.append((str(<int64_t>load_u64(name.data)).encode(), str(load_u64(value.data)).encode()))
-        elif kind == KIND_SORTED_SET:
-            elements.append((slice_bytes(name), repr(score_of(value)).encode()))
-        else:
-            elements.append((slice_bytes(name), slice_bytes(value)))
+        elements.append((<DataType>DATA_TYPES[kind]).decoded(name, value))
     return tuple(elements)
 
 
@@ -114,11 +103,6 @@ cdef object _key_content(Content* content):
     return KeyContent(KIND_NAMES[content.kind], elements, field_expiries, content.expiry_ms or None)
 
 
-cdef bint is_paged_kind(int kind) noexcept:
-    """The content of any other kind is small, or depends on the dots of several elements."""
-    return kind in (KIND_SET, KIND_MAP, KIND_SORTED_SET, KIND_SEQUENCE, KIND_STREAM)
-
-
 cdef tuple read_element_page(Keyspace keys, bytes after, size_t limit, set wanted, Content* page):
     """Read the loaded key's next elements, or only the `wanted` ones among them.
 
@@ -142,7 +126,7 @@ cdef tuple read_element_page(Keyspace keys, bytes after, size_t limit, set wante
                 continue
             names.append(slice_bytes(name))
             size += page.elements.size - start + sizeof(Dot)
-            if page.kind == KIND_MAP and keys.head.field_deadline and page.elements.size > start:
+            if TRAITS[page.kind].expiring and keys.head.field_deadline and page.elements.size > start:
                 expiry_ms = stored_field_deadline(keys.lsm, keys.loaded_key(), name, &keys.their_element)
                 keys.errors.check(<int>min(expiry_ms, 0))
                 if 0 < expiry_ms <= keys.field_time():
@@ -212,8 +196,8 @@ def reinstate(Store store not None, bytes key not None, str kind not None, eleme
         raise ValueError(f"kind is {kind!r}; it must be one of {', '.join(RESTORABLE_KINDS)}")
     try:
         elements = tuple(elements)
-        if elements and KIND_NUMBERS[kind] == KIND_BOUNDED:
-            raise ValueError("the amounts of a bounded counter are those of stores, and can't be written anew")
+        if elements and TRAITS[KIND_NUMBERS[kind]].rights:
+            raise ValueError(f"the amounts of a {kind} are those of stores, and can't be written anew")
     except (TypeError, ValueError) as error:
         raise _malformed(kind, error) from None
     return add_content(store, key, KeyContent(kind, elements))
@@ -273,10 +257,10 @@ def _update_locked(Store store, bytes key, old, new):
         store._check(op_clear(store.keyspace, name) if kind else op_delete(store.keyspace, name))
         old = NO_CONTENT
     added = new._replace(expiry_ms=None)
-    if kind == KIND_BOUNDED and old.elements:
+    if TRAITS[kind].rights and old.elements:
         (minimum, amount), = new.elements
         added = added._replace(elements=[(minimum, str(int(amount) - int(old.elements[0][1])).encode())])
-    elif kind != KIND_STRING and kind != KIND_JSON:
+    elif not TRAITS[kind].whole:
         stale = {field for field, _ in set(old.elements).difference(new.elements)}
         stale.update([field for field, _ in old.field_expiries_ms.items() ^ new.field_expiries_ms.items()])
         _remove_named(store, name, kind, sorted(stale))
@@ -312,14 +296,14 @@ cdef int _encode_content(content, Content* native) except -1:
     native.kind = kind
     native.expiry_ms = 0 if content.expiry_ms is None else max(1, content.expiry_ms)
     elements = [_stored_element(kind, name, value) for name, value in content.elements]
-    if 1 << kind & JOINED_KINDS:
+    if TRAITS[kind].joined:
         elements = sorted(dict.fromkeys(elements), key=itemgetter(0))
     else:
         elements = list(dict(elements).items())
-    if kind == KIND_STREAM and elements and elements[0][0] != bytes([STREAM_SUMMARY]):
+    if TRAITS[kind].summary and elements and not is_summary(kind, bytes_slice(elements[0][0])):
         raise ValueError("its summary is missing")
     expiries = content.field_expiries_ms
-    if expiries and (kind != KIND_MAP or not expiries.keys() <= dict(elements).keys()):
+    if expiries and (not TRAITS[kind].expiring or not expiries.keys() <= dict(elements).keys()):
         raise ValueError("a TTL belongs to no field")
     if expiries and not 0 < min(expiries.values()) <= max(expiries.values()) <= _FIELD_EXPIRY_MS_MAX:
         raise ValueError("the TTL of a field is out of range")
@@ -331,26 +315,9 @@ cdef int _encode_content(content, Content* native) except -1:
 
 
 cdef tuple _stored_element(int kind, name, value):
-    cdef uint8_t first[8]
-    cdef uint8_t second[8]
-    cdef int64_t minimum
-    cdef uint64_t amount
-    cdef double score
+    cdef DataType data_type = <DataType>DATA_TYPES[kind]
     check_bytes(name)
     check_bytes(value)
-    if len(name) > _NAME_BYTES.get(kind, len(name)) or (
-        kind == KIND_STREAM and not stream_name_valid(bytes_slice(name))
-    ):
+    if 0 <= data_type.name_bytes < len(name) or not (TRAITS[kind].whole or data_type.name_fits(bytes_slice(name))):
         raise ValueError(f"{name[:40]!r} is no name of an element")
-    if kind == KIND_BOUNDED:
-        minimum, amount = int(name), int(value)
-        store_u64(first, <uint64_t>minimum)
-        store_u64(second, amount)
-        return <bytes>first[:8], <bytes>second[:8]
-    if kind != KIND_SORTED_SET:
-        return name, value
-    score = float(value)
-    if score != score:
-        raise ValueError("a score must be a number")
-    store_score(first, score)
-    return name, <bytes>first[:SCORE_SIZE]
+    return data_type.encoded(name, value)

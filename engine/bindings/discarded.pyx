@@ -2,13 +2,14 @@
 
 from typing import NamedTuple
 
-from everwrite.crdt.state cimport KIND_JSON, KIND_STRING
+from everwrite.crdt.kind_traits cimport TRAITS
+from everwrite.crdt.state cimport KIND_STRING
 from everwrite.keys.conflicts cimport RULE_DELETE, RULE_EXPIRY, RULE_LWW, RULE_OVERRIDE, RULE_REPLACE, RULE_TYPE
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, get_u64, reader_left, reader_of, slice_of
 
 from everwrite.bindings.contents import decoded_content
-from everwrite.crdt.kinds import KIND_NAMES
+from everwrite.types.table import KIND_NAMES
 
 RULE_NAMES = {RULE_LWW: "lww", RULE_TYPE: "type", RULE_EXPIRY: "expiry", RULE_REPLACE: "replace", RULE_DELETE: "delete"}
 # Rules of writes that a seal has voided: those known to be committed, those that may be, and the others.
@@ -88,7 +89,7 @@ cdef list _decoded(bytes data):
             values.append(text.data[: text.size] if text.size else b"")
         content = None if deleted & 4 or kind == KIND_STRING else decoded_content(kind, values[1])
         lost = None if deleted & 2 or kind != KIND_STRING else values[1]
-        if kind == KIND_JSON and rule == RULE_LWW and content:
+        if TRAITS[kind].nested and rule == RULE_LWW and content:
             lost = content[0][1]
         found.append(
             Discarded(

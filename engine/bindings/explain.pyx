@@ -1,39 +1,23 @@
 """Why a key shows what it shows, and when it was last written."""
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.kind_traits cimport is_type_kind
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_MAP, KIND_MAX, KIND_MIN,
-    KIND_MULTI, KIND_NONE, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, Collection, Head, Row,
-    head_context_dict, head_count, head_deadline, head_find, row_fraction, row_live, rows_sum, wide_t,
+    KIND_BITS, KIND_FIELD_TTL, KIND_MULTI, KIND_NONE, KIND_STRING, Collection, Head, Row, head_context_dict, head_count,
+    head_deadline, head_find, row_fraction, row_live, rows_sum, wide_t,
 )
-from everwrite.types.registers.registers cimport extreme_shown, op_register_load
+from everwrite.keys.data_type cimport DataType
+from everwrite.replica.store cimport Store
+from everwrite.types.registers.registers cimport op_register_load
 from everwrite.types.strings.siblings cimport op_siblings
 from everwrite.types.strings.strings cimport op_get
-from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
 
-from everwrite.crdt.kinds import KIND_NAMES
-
-# By which rule the elements of a kind make up what it shows.
-RULES = {
-    KIND_SET: "add-wins set: an element stays unless a remove has seen its add",
-    KIND_MULTI: "multi-value register: every value that no later write has seen",
-    KIND_FLAG: "flag: enabled while an enabling is left that no disabling has seen",
-    KIND_MAX: "max register: the largest value that no delete has seen",
-    KIND_MIN: "min register: the smallest value that no delete has seen",
-    KIND_HYPERLOGLOG: "HyperLogLog: estimated from the union of all additions that no delete has seen",
-    KIND_BOUNDED: "bounded counter: per creation that no delete has seen, what was added less what was used up",
-    KIND_SORTED_SET: "sorted set: per member, the newest score that no remove has seen, plus its increments",
-    KIND_SEQUENCE: "sequence: every item that no remove has seen, by position, each with its newest value",
-    KIND_STREAM: "stream: every entry that no trim or delete has seen, by ID",
-    KIND_JSON: "JSON: per path, the newest write that no remove has seen, plus its increments",
-    KIND_MAP: "map: per field, the newest write that no remove has seen, plus its increments",
-}
+from everwrite.types.table import KIND_NAMES, KINDS
 
 
 cdef dict _dot(Dot dot):
@@ -56,9 +40,8 @@ def why(Store store not None, bytes key not None):
     cdef Slice name = slice_of(<const unsigned char*>key, len(key))
     cdef Slice value
     cdef wide_t total
-    cdef int64_t number = 0
     cdef Dot newest
-    cdef int status
+    cdef int status, what
     cdef Collection held
     cdef int j
     cdef size_t i
@@ -95,7 +78,7 @@ def why(Store store not None, bytes key not None):
             if not is_type_kind(held.kind):
                 continue
             substates[KIND_NAMES[held.kind]] = {
-                "fields" if held.kind == KIND_MAP else "elements": held.count,
+                KINDS[held.kind].unit: held.count,
                 "newest": _dot(held.newest) if held.count else None,
             }
             if held.kind == what:
@@ -122,39 +105,22 @@ def why(Store store not None, bytes key not None):
             answer["rule"] = "bits: the newest write of each bit, over the newest write of the whole string"
         elif what == KIND_NONE and head.deleted.timestamp and head.deleted.timestamp == head.dot.timestamp:
             answer["rule"] = "delete-wins: the delete has also removed concurrent updates"
-        if what == KIND_MAX or what == KIND_MIN:
-            with nogil:
-                status = op_register_load(store.keyspace, name, what)
-            if store._check(status):
-                answer["value"] = extreme_shown(&store.keyspace.element, what)
-        elif what == KIND_FLAG:
-            answer["value"] = True
-        elif what == KIND_HYPERLOGLOG:
-            with nogil:
-                status = store.sketches.count(&name, 1, &number)
-            store._check(status)
-            answer["value"] = number
-        elif what == KIND_BOUNDED:
-            with nogil:
-                status = store.bounded_counters.read(name)
-            answer["value"] = store.bounded_counters.value() if store._check(status) else 0
-        elif what == KIND_STRING:
+        if what == KIND_STRING:
             with nogil:
                 status = op_get(store.keyspace, name, &value)
-            if status == Status.ERR_SIBLINGS:
-                what = KIND_MULTI
-            else:
+            if status != Status.ERR_SIBLINGS:
                 # Its deadline may have passed since it was looked at.
-                answer["value"] = value.data[: value.size] if store._check(status) else b""
-        if what == KIND_MULTI:
+                return answer | {"value": slice_bytes(value) if store._check(status) else b""}
+        if TRAITS[what].replaced:
             with nogil:
                 # Where there are buckets, a register is one of the values.
                 status = (
                     op_siblings(store.keyspace, name)
-                    if store.keyspace.has_policies else op_register_load(store.keyspace, name, what)
+                    if store.keyspace.has_policies else op_register_load(store.keyspace, name, KIND_MULTI)
                 )
-            # Its deadline may have passed since it was looked at.
             answer |= {"type": KIND_NAMES[KIND_MULTI], "value": _values(store) if store._check(status) else []}
+        elif what and not (TRAITS[what].listed or TRAITS[what].nested):
+            answer["value"] = (<DataType>DATA_TYPES[what]).value(store.keyspace, INT64_MAX)
         return answer
     finally:
         store.unlock()
@@ -233,8 +199,8 @@ def _rule(what, written, live, has_register, expired, has_lost, substates, bucke
         return "deleted: nothing written is left that no delete has seen" if has_register else "never written"
     if len(alive) > 1:
         return f"type clash: {' and '.join(alive)} were written concurrently; the newest dot shows"
-    if what in RULES:
-        return RULES[what]
+    if what != KIND_STRING:
+        return KINDS[what].rule
     if live:
         return "counter: the register's integer plus every increment that no reset has seen"
     if has_lost:

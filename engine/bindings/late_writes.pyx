@@ -2,14 +2,15 @@
 
 from everwrite.crdt.clock cimport Vector, vector_covers, vector_free, vector_init, vector_load
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.json_format cimport json_is_trace
-from everwrite.crdt.state cimport KIND_BITS, KIND_JSON, KIND_STRING, Collection, Element, Row, head_find, row_live
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
+from everwrite.crdt.state cimport KIND_BITS, KIND_STRING, Collection, Element, Row, head_find, row_live
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.strings.strings cimport op_get
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.strings.strings cimport op_get
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, slice_of
 from everwrite.util.status cimport Status, fault_corrupt
@@ -43,7 +44,7 @@ def written_after(Store store not None, bytes key not None, positions):
             store.unlock()
         store._check(min(kind, status))
         elements = decoded_content(kind, slice_bytes(buffer_slice(&content)))
-        return _late_json(store, key, dict(elements)) if kind == KIND_JSON and elements else elements
+        return _late_json(store, key, dict(elements)) if TRAITS[kind].nested and elements else elements
     finally:
         vector_free(&covered)
         buffer_free(&content)
@@ -103,7 +104,7 @@ cdef int _late_elements(Keyspace keys, int kind, const Vector* covered, Buffer* 
 cdef bint _has_late_write(const Element* element, int kind, const Vector* covered) noexcept nogil:
     cdef size_t i
     for i in range(element.size):
-        if kind == KIND_JSON and json_is_trace(element.dots[i].value):
+        if (<DataType>DATA_TYPES[kind]).is_trace(element.dots[i].value):
             continue
         if not vector_covers(covered, element.dots[i].dot.origin, element.dots[i].dot.timestamp):
             return True

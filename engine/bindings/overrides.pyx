@@ -2,7 +2,7 @@
 
 from libc.stdint cimport SIZE_MAX, uint8_t, uint64_t
 
-from everwrite.bindings.contents cimport is_paged_kind, read_element_page
+from everwrite.bindings.contents cimport read_element_page
 from everwrite.bindings.groups cimport run_batch
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, REGISTER_TOMBSTONE, Change, Part, change_check, change_parse,
@@ -10,6 +10,7 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load
 from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.kind_traits cimport TRAITS, is_paged_kind
 from everwrite.crdt.state cimport (
     SPACE_USER, Element, Head, Kind, Row, element_decode, element_encode, head_clear, head_context_dict, head_count,
     head_deadline, head_decode, head_encode, head_row,
@@ -17,14 +18,14 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.delete_wins cimport stamps_writes
 from everwrite.keys.deltas cimport delta_begin, delta_begin_delete, delta_end, put_element, put_tombstone
-from everwrite.types.hashes.field_ttls cimport put_field_ttl
 from everwrite.keys.generic cimport op_expire_at
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
-from everwrite.types.strings.strings cimport set_register
 from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_read_content
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.hashes.field_ttls cimport put_field_ttl
+from everwrite.types.strings.strings cimport set_register
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_slice, empty_slice, get_slice, put_bytes, put_slice, put_u8, reader_of, slice_of,
@@ -101,7 +102,7 @@ cdef object _override_page(Store store, bytes key, dict positions, cursor, size_
         for each in names:
             store._check(keys.load_element(kind, bytes_slice(each)))
             store._check(put_element(keys, kind, bytes_slice(each), 0, empty_slice(), 0, True))
-            store._check(put_field_ttl(keys, bytes_slice(each), 0) if kind == Kind.KIND_MAP else 0)
+            store._check(put_field_ttl(keys, bytes_slice(each), 0) if TRAITS[kind].expiring else 0)
         store._check(delta_end(keys))
         store._check(op_add_content(store, name, &page))
     finally:

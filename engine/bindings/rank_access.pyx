@@ -7,13 +7,14 @@ exception.
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport free
 
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport KIND_SEQUENCE, KIND_SORTED_SET, head_count
 from everwrite.keys.collections cimport op_cardinality, op_remove_elements
+from everwrite.replica.store cimport Store
 from everwrite.types.lists.sequences cimport Items
 from everwrite.types.sorted_sets.sorted_sets cimport (
     Members, members_close, members_next, members_open, op_sorted_set_at, op_sorted_set_count, op_sorted_set_rank,
 )
-from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
@@ -96,7 +97,7 @@ cdef list _slice(Store store, bytes key, int kind, index, bint remove):
             status = op_cardinality(store.keyspace, name, kind, &count)
         if status >= 0:
             wanted = range(*index.indices(count))
-            if kind == KIND_SORTED_SET:
+            if TRAITS[kind].scored:
                 found = _members_in(store, key, wanted, &status)
             else:
                 found = _items_in(store, key, wanted, &status)

@@ -13,15 +13,15 @@ from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.clock cimport vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport KIND_STREAM, MAX_KEY, MAX_VALUE
-from everwrite.crdt.stream_format cimport STREAM_ID_BYTES, StreamId, load_id, store_id, stream_name_valid
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.store cimport Store
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.streams.stream_format cimport STREAM_ID_BYTES, StreamId, load_id, store_id, stream_name_valid
 from everwrite.types.streams.streams cimport (
     ADD_DONE, ID_EXPLICIT, ID_GENERATE, TRIM_MAX_LENGTH, EntryWalk, Summary, Trim, entries_next, entries_open,
     entries_take, op_stream_add, op_stream_load, op_stream_trim, stream_delta_begin,
 )
-from everwrite.replica.store cimport Store
-from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, check_bytes, slice_bytes
 from everwrite.util.coding cimport Reader, Slice, empty_slice, get_slice, get_varint, put_bytes, reader_left, reader_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key

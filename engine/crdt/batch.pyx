@@ -19,9 +19,9 @@ from everwrite.crdt.change cimport (
     Change, Part, change_parse, part_next,
 )
 from everwrite.crdt.key_filter cimport decode_filter
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    KIND_MAP, KIND_STREAM, Element, Head, Row, element_decode, element_free, element_init, head_decode, head_free,
-    head_init,
+    Element, Head, Row, element_decode, element_free, element_init, head_decode, head_free, head_init,
 )
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.checksum cimport crc32c
@@ -252,6 +252,12 @@ cdef int _version_of(int kind, Slice body) noexcept nogil:
     return version
 
 
+cdef enum:
+    # How many kinds the readers of a version know.
+    KINDS_OF_VERSION_1 = 12
+    KINDS_OF_VERSION_2 = 16
+
+
 cdef int _version_of_change(Slice body) noexcept nogil:
     cdef Change change
     cdef Part part
@@ -260,7 +266,7 @@ cdef int _version_of_change(Slice body) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
     cdef int version = 2 if change.basis else 1
     while part_next(&r, &part) == 1:
-        if part.tag == PART_LIFETIMES:
+        if part.tag == PART_LIFETIMES or _kinds_in(&part) >> KINDS_OF_VERSION_2:
             return 3
         if part.tag == PART_HEAD:
             version = _version_of_head(part.value)
@@ -271,15 +277,19 @@ cdef int _version_of_change(Slice body) noexcept nogil:
     return version
 
 
+cdef inline int _kinds_in(const Part* part) noexcept nogil:
+    if part.tag == PART_ELEMENT or part.tag == PART_ELEMENT_STATE:
+        return 1 << part.kind
+    return part.kind if part.tag == PART_CLEAR else 0
+
+
 cdef bint _part_needs_version_2(const Part* part) noexcept nogil:
     cdef size_t i
     if part.tag == PART_EDIT or part.tag == PART_REPLACEMENT or (part.tag == PART_EXPIRY and part.flags):
         return True
-    if part.fraction or (part.tag == PART_CLEAR and part.kind >> KIND_STREAM):
+    if part.fraction or _kinds_in(part) >> KINDS_OF_VERSION_1:
         return True
-    if (part.tag == PART_ELEMENT or part.tag == PART_ELEMENT_STATE) and part.kind >= KIND_STREAM:
-        return True
-    if part.tag == PART_ELEMENT_STATE and part.kind == KIND_MAP and _field_has_fraction(part.value):
+    if part.tag == PART_ELEMENT_STATE and TRAITS[part.kind].decimal and _field_has_fraction(part.value):
         return True
     for i in range(part.floor_count):
         if load_u64(part.floors + i * 24 + 8) == 0:
@@ -304,9 +314,10 @@ cdef int _version_of_head(Slice stored) noexcept nogil:
         or head.deleted.timestamp != 0
         or head.rank != 0
         or head.ttl_count != 0
-        or (head.collection_count and head.collections[head.collection_count - 1].kind >= KIND_STREAM)
     )
-    cdef int version = 3 if head.has_lifetimes else 1 + newer
+    cdef int last = head.collections[head.collection_count - 1].kind if head.collection_count else 0
+    newer |= last >= KINDS_OF_VERSION_1
+    cdef int version = 3 if head.has_lifetimes or last >= KINDS_OF_VERSION_2 else 1 + newer
     head_free(&head)
     return version
 

@@ -3,19 +3,22 @@
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
-from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS, element_name_fits, element_value_fits
-from everwrite.crdt.ttl.lifetimes cimport lifetimes_are_valid
+from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, KIND_JSON, KIND_MAP, MAX_VALUE, TTL_EVICTED, ContextWalk, Element,
-    Head, Row, context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode,
-    head_find, head_free, head_init, is_element_kind, row_live,
+    DECIMAL_ROW, ELEMENT_KINDS, IF_GREATER, IF_SET, MAX_VALUE, TTL_EVICTED, ContextWalk, Element, Head, Row,
+    context_next, context_walk, element_decode, element_free, element_init, head_context, head_decode, head_find,
+    head_free, head_init, is_element_kind, row_live,
 )
+from everwrite.crdt.ttl.lifetimes cimport lifetimes_are_valid
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u16, get_u64, get_varint, load_u64, put_slice, put_u8,
     put_u16, put_u64, put_varint, reader_left, reader_of, slice_compare, slice_of, store_varint,
 )
 from everwrite.util.fixed_point cimport FIXED_ONE, get_fraction
 from everwrite.util.status cimport Status
+
+cdef enum:
+    MORE_KINDS = 1      # in a clear's mask, where no kind 0 can be: the bits of the kinds from 16 on follow
 
 
 cdef int _counted(Reader* r, size_t width, const uint8_t** items, size_t* count) noexcept nogil:
@@ -37,7 +40,7 @@ cdef void _floors(Reader* r, Part* part) noexcept nogil:
 
 
 cdef inline bint _rows_fit(int kind, size_t rows) noexcept nogil:
-    return rows == 0 or KINDS_WITH_ROWS >> kind & 1
+    return rows == 0 or TRAITS[kind].counters
 
 
 cdef int part_next(Reader* r, Part* part) noexcept nogil:
@@ -94,7 +97,7 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
             part.value = get_slice(r)
         if part.flags & ElementFlag.ELEMENT_TOTAL:
             part.total = <int64_t>get_u64(r)
-            if part.flags & ElementFlag.ELEMENT_FRACTION and (part.kind == KIND_MAP or part.kind == KIND_JSON):
+            if part.flags & ElementFlag.ELEMENT_FRACTION and TRAITS[part.kind].decimal:
                 part.flags &= ~ElementFlag.ELEMENT_FRACTION
                 part.fraction = get_fraction(r) | DECIMAL_ROW
         _counted(r, 16, &part.dots, &part.dot_count)
@@ -107,6 +110,9 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
             return Status.ERR_DECODE
     elif part.tag == PartTag.PART_CLEAR:
         part.kind = get_u16(r)
+        if part.kind & MORE_KINDS:
+            part.kind ^= MORE_KINDS | <int>min(get_u16(r), 0x7FFF) << 16
+            r.failed |= part.kind >> 16 == 0
         _counted(r, 16, &part.dots, &part.dot_count)
         if part.kind == 0 or part.kind & ~ELEMENT_KINDS:
             return Status.ERR_DECODE
@@ -361,7 +367,11 @@ cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* backg
     cdef ContextWalk walk
     cdef Dot dot
     cdef size_t count = 0
-    cdef int failed = put_u8(into, PartTag.PART_CLEAR) | put_u16(into, <uint16_t>mask)
+    cdef int failed = put_u8(into, PartTag.PART_CLEAR)
+    if mask >> 16:
+        failed |= put_u16(into, <uint16_t>(mask | MORE_KINDS))
+        mask >>= 16
+    failed |= put_u16(into, <uint16_t>mask)
     walk = context_walk(head, background)
     while context_next(&walk, &dot):
         count += 1

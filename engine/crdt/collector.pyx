@@ -8,8 +8,7 @@ from everwrite.crdt.clock cimport (
 )
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
-from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
-from everwrite.crdt.ttl.lifetimes cimport collect_lifetimes
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
@@ -18,6 +17,7 @@ from everwrite.crdt.state cimport (
     element_encode, element_free, element_init, element_key, head_deadline, head_decode, head_encode, head_free,
     head_init, put_entry_key, row_live,
 )
+from everwrite.crdt.ttl.lifetimes cimport collect_lifetimes
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport Collected, CompactionFilter
 from everwrite.storage.merge_iterator cimport (
@@ -316,7 +316,7 @@ cdef class Collector(CompactionFilter):
         if key.size < 6:
             return Collected.KEPT
         size = load_u32_big(key.data + 1)
-        if size + 6 > key.size or not KINDS_WITH_ROWS >> key.data[size + 5] & 1:
+        if size + 6 > key.size or not TRAITS[key.data[size + 5]].counters:
             return Collected.KEPT
         if element_decode(&self.element, merge_value(m)) < 0 or not _has_dead_totals(&self.element):
             return Collected.KEPT

@@ -9,7 +9,7 @@ A *database id* names either: bits 0-3 are the number, 4-23 the region tag, 24-3
 database is its number.
 """
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t
 from libc.string cimport memcmp
 
 from everwrite.util.coding cimport Buffer, Slice, put_bytes, put_u8, slice_of
@@ -86,10 +86,3 @@ cdef inline int reserved_range_of(Slice key) noexcept nogil:
         return -1
     number = database_number_of(key)
     return number if number or (key.size > 8 and memcmp(key.data, b"\0ew.once\0", 9) == 0) else -1
-
-
-cdef inline void count_reserved(uint64_t* counts, Slice key, int change) noexcept nogil:
-    """Follow a change of the number of live keys in `Keyspace.reserved_keys`."""
-    cdef int index = reserved_range_of(key)
-    if index >= 0:
-        counts[index] += <uint64_t><int64_t>change

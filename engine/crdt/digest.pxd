@@ -175,11 +175,6 @@ cdef inline size_t whole_key_partition(Slice key, int bits) noexcept nogil:
     return hash64_behind(SPACE_USER, key, KEY_HASH_SEED) >> (64 - LEAF_BITS) >> (LEAF_BITS - bits)
 
 
-cdef inline void leaf_replace(Sum* leaf, Sum old, Sum new) noexcept nogil:
-    sum_subtract(leaf, old)
-    sum_add(leaf, new)
-
-
 cdef Sum* leaves_new() noexcept nogil                  # all zero; NULL when out of memory; free() lets it go
 cdef bytes leaves_bytes(const Sum* leaves)             # 16 bytes each: low, high, little-endian
 cdef int leaves_load(Sum* leaves, object data) except -1

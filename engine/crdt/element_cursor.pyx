@@ -2,11 +2,12 @@
 
 from libc.stdint cimport uint8_t
 
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.packs cimport pack_decode, pack_find
 from everwrite.crdt.scores cimport SCORE_SIZE, element_score, sortable, store_sortable
 from everwrite.crdt.state cimport (
-    KIND_SORTED_SET, PACK_HEADER, SPACE_ORDER, Element, Head, collection_key, element_clear, element_decode,
-    element_free, element_init, element_key, element_live,
+    PACK_HEADER, SPACE_ORDER, Element, Head, collection_key, element_clear, element_decode, element_free, element_init,
+    element_key, element_live,
 )
 from everwrite.storage.lsm cimport Lsm, Pin, pin_release
 from everwrite.storage.sorted_run cimport RunRecord, run_find, run_read, run_replace
@@ -32,7 +33,7 @@ cdef int aim_at_elements(Walk* walk, Lsm lsm, Slice key, const Head* head, int k
 cdef int aim_at_order(Walk* walk, Lsm lsm, Slice key, const Head* head) noexcept nogil:
     cdef Element element
     cdef RunRecord member
-    if head.pack.kind != KIND_SORTED_SET:
+    if not TRAITS[head.pack.kind].scored:
         return walk_use_map(walk, lsm) or collection_key(&walk.prefix, SPACE_ORDER, key) or _start_at_prefix(walk)
     cdef int status = walk_use_run(walk, empty_slice(), 0) or buffer_reserve(&walk.run, head.pack.bytes.size)
     member.end = PACK_HEADER

@@ -28,6 +28,7 @@ cdef enum Space:
     SPACE_FREEING = 8     # + kind + key: a cleared collection with entries left, local; see keys/freeing.pxd
 
 # What a key can hold. Every kind but the string consists of elements: one join serves them all.
+# types/table.pyx has a row for each.
 cdef enum Kind:
     KIND_NONE = 0
     KIND_STRING = 1           # register and counter together: value = integer base + increments
@@ -48,8 +49,9 @@ cdef enum Kind:
     KIND_LAST = 15
 
 cdef enum KindMask:
-    # Bit k stands for kind k.
-    ELEMENT_KINDS = 0xFFFC
+    # Bit k of an int stands for kind k.
+    KINDS_MAX = 30
+    ELEMENT_KINDS = (2 << KIND_LAST) - 4
 
 # When a score or expiry time replaces that of older, concurrent writes. An optional ninth byte of an element's value.
 cdef enum WriteCondition:
@@ -61,7 +63,7 @@ cdef enum WriteCondition:
     TTL_EVICTED = 8           # alone
 
 cdef enum Limit:
-    ELEMENT_KIND_COUNT = 14
+    ELEMENT_KIND_COUNT = KIND_LAST - 1
     BITS_WORD = 8             # bytes of a string that one element of KIND_BITS covers
     BITS_NAME = 4
     CREATION_NAME = 16        # of a bounded counter's elements: see bounded_counters.pxd
@@ -79,7 +81,7 @@ cdef enum Limit:
 
 
 cdef inline bint is_element_kind(int kind) noexcept nogil:
-    return Kind.KIND_SET <= kind <= Kind.KIND_LAST
+    return Kind.KIND_STRING < kind <= Kind.KIND_LAST
 
 
 cdef struct Row:

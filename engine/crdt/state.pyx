@@ -8,7 +8,7 @@ from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memmove, memset
 
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare
-from everwrite.crdt.kind_traits cimport packed_elements_max
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.ttl.lifetimes cimport head_lifetimes, lifetimes_decode, lifetimes_encode, lifetimes_free
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_bytes, get_slice, get_u8, get_u64, get_varint, put_bytes, put_slice, put_u8, put_u64,
@@ -369,7 +369,7 @@ cdef int _decode_collections(Head* head, Reader* r) noexcept nogil:
             return Status.ERR_DECODE
         previous = head.collections[i].kind
         if flags & HeadFlag.IS_PACKED:
-            if head.pack.kind or flags & HeadFlag.HAS_RANKS or not packed_elements_max(previous):
+            if head.pack.kind or flags & HeadFlag.HAS_RANKS or not TRAITS[previous].packed_max:
                 return Status.ERR_DECODE
             head.pack.kind, head.pack.bytes = previous, get_slice(r)
             r.failed |= 0 < head.pack.bytes.size <= Limit.PACK_HEADER

@@ -5,9 +5,9 @@ Thread safety: serialised with the map that it filters.
 
 from libc.stdint cimport int64_t
 
-from everwrite.crdt.ttl.field_tallies cimport FieldTallies
-from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport Element, Head
+from everwrite.crdt.ttl.field_tallies cimport FieldTallies
 from everwrite.storage.dead_ranges cimport EntryFilter
 from everwrite.storage.lsm cimport UNFILTERED
 
@@ -20,4 +20,4 @@ cdef class Visibility(EntryFilter):
 
 cdef inline int64_t live_elements_view(int kind) noexcept nogil:
     """The `now_ms` of an iterator that wants only the live elements of a kind. Elements do not expire."""
-    return 0 if KINDS_WITH_ROWS >> kind & 1 else UNFILTERED
+    return 0 if TRAITS[kind].counters else UNFILTERED

@@ -5,17 +5,17 @@ from libc.string cimport memchr, memcmp, memmove
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.json_format cimport (
-    JSON_ARRAY, JSON_OBJECT, JSON_RUN, JSON_RUN_ARRAY_MIN, JSON_RUN_PATH_MAX, json_is_trace,
-)
 from everwrite.crdt.positions cimport Place, place_between, place_name
 from everwrite.crdt.state cimport KIND_JSON, KIND_NONE, Element, element_has_increments, element_live, head_count
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
-from everwrite.types.json.json_edits cimport put_json_runs
-from everwrite.types.json.json_runs cimport json_runs_for, put_run_numbers
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.json.json_edits cimport put_json_runs
+from everwrite.types.json.json_format cimport (
+    JSON_ARRAY, JSON_OBJECT, JSON_RUN, JSON_RUN_ARRAY_MIN, JSON_RUN_PATH_MAX, json_is_trace,
+)
+from everwrite.types.json.json_runs cimport json_runs_for, put_run_numbers
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_bytes, get_slice, get_u8,
@@ -24,8 +24,8 @@ from everwrite.util.coding cimport (
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
-from everwrite.types.json.json_text import decode_json, dump_json
 from everwrite.errors import JsonError
+from everwrite.types.json.json_text import decode_json, dump_json
 
 cdef enum:
     # With these limits no name and no change can be too large.

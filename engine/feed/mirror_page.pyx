@@ -8,19 +8,17 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport vector_raise
 from everwrite.crdt.key_map cimport lists_key, selecting_number
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_summary
 from everwrite.crdt.state cimport (
-    BITS_WORD, KIND_HYPERLOGLOG, KIND_JSON, KIND_MULTI, KIND_NONE, KIND_STREAM, KIND_STRING, Head, element_live,
-    head_count, head_deadline,
+    BITS_WORD, KIND_MULTI, KIND_NONE, KIND_STREAM, KIND_STRING, Head, element_live, head_count, head_deadline,
 )
-from everwrite.crdt.stream_format cimport STREAM_ACKNOWLEDGED, STREAM_ENTRY, STREAM_PENDING, STREAM_SUMMARY
-from everwrite.feed.json_changes cimport edited_values
-from everwrite.feed.page cimport (
-    COLLECTIONS, ELEMENT_BYTES, Effects, Page, _is_mixed, _next_element, _open_elements, _read_effects, _shown_value,
-)
-from everwrite.types.strings.bit_writes cimport op_bits_begin, read_bits, size_with_bits
+from everwrite.feed.page cimport ELEMENT_BYTES, Effects, Page, _is_mixed, _next_element, _open_elements, _read_effects
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport is_defeated
-from everwrite.types.streams.streams cimport Summary, op_stream_load
 from everwrite.storage.walk cimport Walk, walk_free
+from everwrite.types.streams.stream_format cimport STREAM_ACKNOWLEDGED, STREAM_ENTRY, STREAM_PENDING
+from everwrite.types.streams.streams cimport Summary, op_stream_load
+from everwrite.types.strings.bit_writes cimport op_bits_begin, read_bits, size_with_bits
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, Slice, empty_slice, load_u32_big, reader_of, slice_of
 from everwrite.util.status cimport check
@@ -56,7 +54,7 @@ cdef class MirrorPage(Page):
             return 0
         cdef int kind = self._load(key)
         if (
-            not (1 << kind & COLLECTIONS or kind == KIND_JSON or (kind == KIND_STRING and self.ranges))
+            not (TRAITS[kind].listed or TRAITS[kind].nested or (kind == KIND_STRING and self.ranges))
             or change.flags & CHANGE_FULL_STATE or _is_mixed(head) or is_defeated(head, change)
         ):
             return self._emit_whole(kind)
@@ -87,7 +85,7 @@ cdef class MirrorPage(Page):
         self.snapshot = remainder.snapshot
         if remainder.key in self.whole:
             return 0
-        if kind != remainder.kind or not 1 << kind & COLLECTIONS:
+        if kind != remainder.kind or not (TRAITS[kind].listed or (TRAITS[kind].raw and TRAITS[kind].large)):
             return self._emit_whole(kind)
         self.part = "-rest"
         return self._emit_collection("update", kind, bytes_slice(remainder.start))
@@ -107,7 +105,7 @@ cdef class MirrorPage(Page):
                     self._emit_whole(kind)
                     continue
                 self.streams[stored] = event
-            elif kind != KIND_JSON and len(live) == count:
+            elif TRAITS[kind].listed and len(live) == count:
                 event.op = "set"
             self.events.append(event)
         for stored, event in self.streams.items():
@@ -156,8 +154,8 @@ cdef class MirrorPage(Page):
     cdef int _add_named(self, int kind, const Change* change, event) except -1:
         cdef Reader r = reader_of(change.parts)
         cdef Part part
-        if kind == KIND_JSON:
-            texts = edited_values(self.keys, change)
+        if TRAITS[kind].nested:
+            texts = (<DataType>DATA_TYPES[kind]).edited_values(self.keys, change)
             if texts is None:
                 return self._emit_whole(kind)
             self.size += sum([ELEMENT_BYTES + len(pointer) + len(text or b"") for pointer, text in texts.items()])
@@ -202,13 +200,13 @@ cdef class MirrorPage(Page):
         return kind
 
     cdef bint _shows(self, int kind, Slice name) noexcept:
-        return kind != KIND_STREAM or name.data[0] != STREAM_SUMMARY
+        return not (TRAITS[kind].listed and is_summary(kind, name))    # `finish` adds it
 
     cdef int _emit_whole(self, int kind) except -1:
         stored = slice_bytes(self.keys.loaded_key())
         self.whole.add(stored)
         self.updates.pop(stored, None)
-        if kind == KIND_HYPERLOGLOG:
+        if TRAITS[kind].raw:
             return self._emit_collection("set", kind, empty_slice())
         return Page._emit_whole(self, kind)
 
@@ -221,12 +219,12 @@ cdef class MirrorPage(Page):
 
     cdef int _put_current(self, int kind, Slice name, dict elements, dict ttls) except -1:
         cdef size_t i
-        if kind != KIND_STREAM and kind != KIND_HYPERLOGLOG:
+        if not TRAITS[kind].raw:
             return Page._put_current(self, kind, name, elements, ttls)
         if not element_live(&self.keys.element):
             values = None
-        elif kind == KIND_STREAM and name.data[0] == STREAM_ENTRY:
-            values = _shown_value(kind, self.keys.element.dots[0].value)
+        elif TRAITS[kind].listed and (<DataType>DATA_TYPES[kind]).is_item(name):
+            values = (<DataType>DATA_TYPES[kind]).shown_value(self.keys.element.dots[0].value)
         else:
             values = [slice_bytes(self.keys.element.dots[i].value) for i in range(self.keys.element.size)]
         elements[slice_bytes(name)] = values

@@ -16,14 +16,13 @@ from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.crdt.partitions cimport PartitionSet
-from everwrite.crdt.state cimport KIND_MAP, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, Head
+from everwrite.crdt.state cimport Head
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk
 from everwrite.util.coding cimport Slice
 
 cdef enum:
-    COLLECTIONS = 1 << KIND_SET | 1 << KIND_MAP | 1 << KIND_SORTED_SET | 1 << KIND_SEQUENCE | 1 << KIND_STREAM
     # What an event and an element count for, beside their bytes.
     EVENT_BYTES = 64
     ELEMENT_BYTES = 16
@@ -88,7 +87,6 @@ cdef class Page:
     cdef int _emit_whole(self, int kind) except -1
     cdef int _emit_collection(self, str op, int kind, Slice start, bint only_final=*) except -1
     cdef int _emit_named(self, str op, int kind, const Change* change) except -1
-    cdef object _single_value(self, int kind)
     cdef int _put_current(self, int kind, Slice name, dict elements, dict ttls) except -1
 
 
@@ -96,4 +94,3 @@ cdef int _read_effects(const Change* change, Effects* does) except -1
 cdef bint _is_mixed(const Head* head) noexcept
 cdef int _open_elements(Keyspace keys, int kind, Slice start, Walk* walk) except -1
 cdef bint _next_element(Keyspace keys, Walk* walk, Slice* name) except -1
-cdef object _shown_value(int kind, Slice value)

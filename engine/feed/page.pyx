@@ -15,33 +15,27 @@ from everwrite.crdt.clock cimport (
 )
 from everwrite.crdt.databases cimport without_database
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.key_map cimport KeyMap, lists_key
-from everwrite.crdt.kind_traits cimport TYPE_KINDS
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, TYPE_KINDS
 from everwrite.crdt.partitions cimport partition_set
-from everwrite.crdt.scores cimport element_score, score_of
+from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_LAST, KIND_MAP, KIND_MULTI,
-    KIND_NONE, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, SPACE_USER, Element, Head,
-    element_live, head_count, head_deadline, head_kind, head_live_kinds, head_string_live, show_element,
+    KIND_LAST, KIND_MULTI, KIND_NONE, KIND_SET, KIND_STRING, SPACE_USER, Element, Head, element_live, head_count,
+    head_deadline, head_kind, head_live_kinds, head_string_live, show_element,
 )
-from everwrite.crdt.stream_format cimport STREAM_ENTRY, StreamId, load_id
+from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.feed.json_changes cimport document_text, edited_values
-from everwrite.types.strings.bit_writes cimport show_with_bits
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.registers.registers cimport extreme_shown
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport (
-    Reader, Slice, empty_slice, get_slice, get_varint, put_bytes, reader_left, reader_of, slice_of,
-)
+from everwrite.util.coding cimport Reader, Slice, empty_slice, put_bytes, reader_of, slice_of
 from everwrite.util.status cimport Status, check, fault_corrupt
 
-from everwrite.crdt.kinds import EVENT_NAMES
 from everwrite.feed import cursor, events
+from everwrite.types.table import EVENT_NAMES
 
 cdef object Event = events.Change
 cdef tuple TYPES = EVENT_NAMES
@@ -120,7 +114,7 @@ cdef class Page:
         _read_effects(change, &does)
         named = _first_kind(does.written_kinds or does.named_kinds)
         is_restated = head.has_register and self._is_later(head.dot)  # by a later SET, delete or replacement
-        has_own_elements = 1 << kind & COLLECTIONS and not self.full_state
+        has_own_elements = TRAITS[kind].listed and not self.full_state
         if is_restated and does.ends_replacement:
             return 0
         if does.resets and not (does.writes or does.counts or does.written_kinds):
@@ -145,14 +139,14 @@ cdef class Page:
             is_update = kind == named and not _is_mixed(head)
             if is_update and does.resets:
                 is_update = not self.previewed_upto and self._key_changes_later() and self._is_rebuilt_later(kind)
-            if 1 << named & COLLECTIONS and (gone or is_update):
+            if TRAITS[named].listed and (gone or is_update):
                 return self._emit_named("set" if does.resets else "update", named, change)
-            if is_update and kind == KIND_JSON and (texts := edited_values(self.keys, change)) is not None:
+            if is_update and (texts := (<DataType>DATA_TYPES[kind]).edited_values(self.keys, change)) is not None:
                 self.size += sum([ELEMENT_BYTES + len(pointer) + len(text or b"") for pointer, text in texts.items()])
                 return self._emit("update", kind, None, texts, head_deadline(head), None)
         elif not does.sets_ttl:
             return 0
-        elif kind != KIND_HYPERLOGLOG and kind != KIND_BOUNDED:  # these read as 0 while they are expired
+        elif not TRAITS[kind].computed:  # these read as 0 while they are expired
             if not (gone or self._is_later(head.expiry_dot) or self._string_changes_later()):
                 does.deadline = head_deadline(head)
             elif self.previewed_upto:
@@ -190,7 +184,7 @@ cdef class Page:
     cdef int add_remainder(self, remainder) except -1:
         cdef int kind = self._load(bytes_slice(remainder.key))
         # If the type has changed, the event of that change restates the key.
-        if kind != remainder.kind or not 1 << kind & COLLECTIONS:
+        if kind != remainder.kind or not TRAITS[kind].listed:
             return 0
         self.dot.origin, self.dot.timestamp, self.snapshot = remainder.origin, remainder.timestamp, remainder.snapshot
         self.part = f"-{crc32(remainder.start):08x}"
@@ -210,8 +204,7 @@ cdef class Page:
         return head_kind(head)
 
     cdef bint _shows(self, int kind, Slice name) noexcept:
-        """Of a stream, only the entries are shown: not its summary and consumer groups."""
-        return kind != KIND_STREAM or name.data[0] == STREAM_ENTRY
+        return (<DataType>DATA_TYPES[kind]).is_item(name)
 
     cdef int _note_preview(self, uint64_t limit=INT64_MAX) except -1:
         """The loaded key is about to be shown with its changes up to the timestamp `limit`."""
@@ -270,7 +263,7 @@ cdef class Page:
         cdef int _looks
         if kind == KIND_STRING:
             return self._string_changes_later()
-        if kind == KIND_BOUNDED or kind == KIND_JSON or head_count(&self.keys.head, kind) > SURVIVOR_LOOKS_MAX:
+        if TRAITS[kind].whole or head_count(&self.keys.head, kind) > SURVIVOR_LOOKS_MAX:
             return False
         try:
             _open_elements(self.keys, kind, empty_slice(), &walk)
@@ -302,40 +295,14 @@ cdef class Page:
         cdef int64_t deadline = head_deadline(head)
         if kind == KIND_NONE:
             return self._emit("delete", kind, None, None, 0, None)
-        if 1 << kind & COLLECTIONS:
+        if TRAITS[kind].listed:
             return self._emit_collection("set", kind, empty_slice())
-        if kind == KIND_JSON:
-            text = document_text(self.keys, FULL_STATE_BYTES_MAX if self.full_state else INT64_MAX)
-            return self._emit("omitted" if text is None else "set", kind, text, None, deadline, None)
         if kind == KIND_STRING and self.keys.has_policies and head_count(head, KIND_MULTI):
             kind = KIND_MULTI
-        return self._emit("set", kind, self._single_value(kind), None, deadline, None)
-
-    cdef object _single_value(self, int kind):
-        cdef Keyspace keys = self.keys
-        cdef Slice stored
-        cdef int64_t count = 0
-        cdef size_t i
-        if kind == KIND_STRING:
-            return _string_of(keys)
-        if kind == KIND_FLAG:
-            return True
-        if kind == KIND_HYPERLOGLOG or kind == KIND_BOUNDED:
-            key = slice_bytes(keys.loaded_key())  # both load it again
-            stored = bytes_slice(key)
-            if kind == KIND_BOUNDED:
-                found = self.store._check(self.store.bounded_counters.read(stored))
-                return self.store.bounded_counters.value() if found else 0
-            self.store._check(self.store.sketches.count(&stored, 1, &count))
-            return count
-        check(keys.load_element(kind, empty_slice()))
-        if kind != KIND_MULTI:
-            return extreme_shown(&keys.element, kind)
-        values = [slice_bytes(keys.element.dots[i].value) for i in range(keys.element.size)]
-        if keys.has_policies and head_string_live(&keys.head):
-            values.append(_string_of(keys))
-        self.size += sum(map(len, values))
-        return values
+        value = (<DataType>DATA_TYPES[kind]).value(self.keys, FULL_STATE_BYTES_MAX if self.full_state else INT64_MAX)
+        if type(value) is list:
+            self.size += sum(map(len, value))
+        return self._emit("omitted" if value is None else "set", kind, value, None, deadline, None)
 
     cdef int _emit_collection(self, str op, int kind, Slice start, bint only_final=False) except -1:
         """The elements from `start` on. Those that do not fit into a page of their own become a remainder.
@@ -371,6 +338,7 @@ cdef class Page:
         """The elements that a change names."""
         cdef Reader r = reader_of(change.parts)
         cdef Part part
+        cdef DataType data_type = <DataType>DATA_TYPES[kind]
         cdef dict elements = {}
         cdef dict ttls = {}
         # A stamped write may also be gone because an earlier delete, collected by now, has defeated it.
@@ -380,7 +348,7 @@ cdef class Page:
         if change.dot.timestamp <= self.floor:
             self._note_preview(self.floor)
         while part_next(&r, &part) == 1:
-            if part.tag != PART_ELEMENT or _type_of(part.kind) != kind or not self._shows(kind, part.name):
+            if part.tag != PART_ELEMENT or TRAITS[part.kind].type_kind != kind or not self._shows(kind, part.name):
                 continue
             check(self.keys.load_element(kind, part.name))
             self.size += ELEMENT_BYTES + part.name.size
@@ -388,14 +356,14 @@ cdef class Page:
                 if part.kind != kind or not self._element_changes_later():
                     self._put_current(kind, part.name, elements, ttls)
             elif part.kind == kind and part.flags == 0 and self._element_changes_later():
-                elements[_shown_name(kind, part.name)] = None
+                elements[data_type.shown_name(part.name)] = None
             elif (
                 part.kind == kind and part.flags == ELEMENT_WRITE
                 and (is_history or self._element_changes_later())
                 and not _has_dot(&self.keys.element, change.dot)
             ):
                 # Whatever removed this write had seen it, and so follows it in the log.
-                elements[_shown_name(kind, part.name)] = _shown_value(kind, part.value)
+                elements[data_type.shown_name(part.name)] = data_type.shown_value(part.value)
                 self.size += part.value.size
             elif not (part.flags & ELEMENT_TOTAL and _is_overwritten_later(self)):
                 self._put_current(kind, part.name, elements, ttls)
@@ -406,16 +374,16 @@ cdef class Page:
         cdef Keyspace keys = self.keys
         cdef Slice value = empty_slice()
         cdef int64_t deadline
-        shown = _shown_name(kind, name)
+        shown = (<DataType>DATA_TYPES[kind]).shown_name(name)
         if not element_live(&keys.element):
             elements[shown] = None
-        elif kind == KIND_SORTED_SET:
+        elif TRAITS[kind].scored:
             elements[shown] = element_score(&keys.element)
         else:
             check(show_element(&keys.element, keys.text, &value))
-            elements[shown] = _shown_value(kind, value)
+            elements[shown] = (<DataType>DATA_TYPES[kind]).shown_value(value)
         self.size += name.size + value.size
-        if kind == KIND_MAP and keys.head.field_deadline:
+        if TRAITS[kind].expiring and keys.head.field_deadline:
             deadline = field_deadline(keys.lsm, keys.loaded_key(), name, &keys.element)
             if deadline < 0:
                 check(<int>deadline)
@@ -441,7 +409,7 @@ cdef bint _can_preview(Page page) except -1:
 
 cdef uint64_t _preview_limit(Page page, int kind) except? 0:
     """How far showing the loaded key may extend its preview. Previews must end although the consumer keeps lagging."""
-    cdef bint has_own_values = kind == KIND_STRING or (1 << kind & COLLECTIONS and not page.full_state)
+    cdef bint has_own_values = kind == KIND_STRING or (TRAITS[kind].listed and not page.full_state)
     # Otherwise the entry for all keys could keep raising itself.
     cdef bint fits = (
         page.dot.timestamp <= page.floor
@@ -476,17 +444,13 @@ cdef int _read_effects(const Change* change, Effects* does) except -1:
             does.counts = True
         elif part.tag == PART_EXPIRY:
             does.sets_ttl, does.deadline = True, part.deadline
-        elif part.tag == PART_ELEMENT and part.kind == KIND_BITS:
+        elif part.tag == PART_ELEMENT and TRAITS[part.kind].type_kind == KIND_STRING:
             does.counts = True
         elif part.tag == PART_ELEMENT:
-            does.named_kinds |= 1 << _type_of(part.kind)
+            does.named_kinds |= 1 << TRAITS[part.kind].type_kind
             if part.flags:
-                does.written_kinds |= 1 << _type_of(part.kind)
+                does.written_kinds |= 1 << TRAITS[part.kind].type_kind
     return 0
-
-
-cdef inline int _type_of(int kind) noexcept:
-    return KIND_MAP if kind == KIND_FIELD_TTL else kind
 
 
 cdef int _first_kind(int mask) noexcept:
@@ -539,12 +503,6 @@ cdef bint _has_dot(const Element* element, Dot dot) noexcept:
     return False
 
 
-cdef bytes _string_of(Keyspace keys):
-    cdef Slice value
-    check(show_with_bits(keys, &value))
-    return slice_bytes(value)
-
-
 cdef int _open_elements(Keyspace keys, int kind, Slice start, Walk* walk) except -1:
     """Begin a walk along the loaded key's elements; `walk_free` is due even after an error."""
     check(keys.walk_elements(kind, walk))
@@ -560,27 +518,3 @@ cdef bint _next_element(Keyspace keys, Walk* walk, Slice* name) except -1:
         if element_live(&keys.element):
             return True
     return False
-
-
-cdef bytes _shown_name(int kind, Slice name):
-    cdef StreamId entry
-    if kind == KIND_STREAM:
-        entry = load_id(name.data + 1)
-        return b"%d-%d" % (entry.ms, entry.seq)
-    return slice_bytes(name).hex().encode() if kind == KIND_SEQUENCE else slice_bytes(name)
-
-
-cdef object _shown_value(int kind, Slice value):
-    cdef Reader r
-    if kind == KIND_SET:
-        return True
-    if kind == KIND_SORTED_SET:
-        return score_of(value)
-    if kind != KIND_STREAM:
-        return slice_bytes(value)
-    r = reader_of(value)
-    get_varint(&r)
-    fields = []
-    while reader_left(&r) and not r.failed:
-        fields.append(slice_bytes(get_slice(&r)))
-    return fields

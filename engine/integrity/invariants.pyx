@@ -10,8 +10,7 @@ from everwrite.bindings.frozen cimport FrozenStore
 from everwrite.crdt.change cimport Change, change_check
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport LEAF_BITS
-from everwrite.crdt.ttl.field_expiry cimport first_indexed, ttl_deadline
-from everwrite.crdt.kind_traits cimport element_counts
+from everwrite.crdt.kind_traits cimport TRAITS, element_counts
 from everwrite.crdt.packs cimport pack_decode, pack_may_have_rows
 from everwrite.crdt.scores cimport element_score, sortable
 from everwrite.crdt.state cimport (
@@ -21,12 +20,13 @@ from everwrite.crdt.state cimport (
     encoded_element_live, head_count, head_deadline, head_decode, head_find, head_free, head_init, head_is_cleared,
     head_kind, is_element_kind,
 )
+from everwrite.crdt.ttl.field_expiry cimport first_indexed, ttl_deadline
 from everwrite.keys.changes.change_log cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_LAST, FRAME_PURGE
-from everwrite.types.streams.pending_index cimport pending_index_check
 from everwrite.keys.ranks cimport SPAN_MAX
 from everwrite.replica.log.frame_iterator cimport LogFrame, next_change, next_dot, open_frame
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.sorted_run cimport RunRecord, run_read
+from everwrite.types.streams.pending_index cimport pending_index_check
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, load_u32_big, load_u64,
     load_u64_big, put_bytes, put_u8, reader_left, slice_compare, slice_equal, slice_of,
@@ -133,7 +133,7 @@ cdef class _Level:
         if self.number > 1:
             self.below.size = 0
             failed |= put_bytes(&self.below, entry.data, key_size + 6) | put_u8(&self.below, <uint8_t>(self.number - 1))
-        elif kind == KIND_SORTED_SET:
+        elif TRAITS[kind].scored:
             failed |= collection_key(&self.below, SPACE_ORDER, key)
         else:
             failed |= element_key(&self.below, key, kind, slice_of(NULL, 0))
@@ -349,7 +349,7 @@ cdef class _Census:
             self.blame(key, Fault.BESIDE_PACK)
         elif status == 1 and head_is_cleared(&self.store.keyspace.head, kind):
             self.live -= self.group_live
-            self.members -= self.group_live if kind == KIND_SORTED_SET else 0
+            self.members -= self.group_live if TRAITS[kind].scored else 0
         elif status == 1 and head_count(&self.store.keyspace.head, kind) != self.group_live:
             self.blame(key, Fault.WRONG_COUNT)
         return status if status < 0 else Status.OK
@@ -381,7 +381,7 @@ cdef class _Census:
             if element_counts(key.data[prefix - 1], slice_of(key.data + prefix, key.size - prefix)):
                 self.group_live += 1
                 self.live += 1
-            self.members += key.data[prefix - 1] == KIND_SORTED_SET
+            self.members += TRAITS[key.data[prefix - 1]].scored
         if key.data[prefix - 1] == KIND_BOUNDED:
             return self.check_amount(slice_of(key.data + 5, size), slice_of(key.data + prefix, key.size - prefix))
         return Status.OK

@@ -7,10 +7,9 @@ from libc.stdlib cimport calloc, free
 import os
 
 from everwrite.crdt.collector cimport put_owner
-from everwrite.crdt.databases cimport count_reserved
-from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, sum_add, sum_subtract
+from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, no_sum
 from everwrite.crdt.state cimport (
-    SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_SYSTEM, SPACE_USER, Head, collection_key,
+    SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_SYSTEM, SPACE_USER, Head, Sum, collection_key,
     head_deadline, head_decode, head_free, head_init, head_is_cleared, head_kind, put_expiry_key,
 )
 from everwrite.fs.files cimport Files
@@ -296,14 +295,11 @@ cdef class LostKeyFilter(CompactionFilter):
 cdef void _count_head(LostKeyFilter kept, Slice entry, int change) noexcept nogil:
     """Add the decoded head to the digest and the counts (1), or take it out of them (-1)."""
     cdef DigestKey hashes = digest_key(entry)
-    cdef size_t leaf = kept.patch.leaf_to_write(entry, hashes)
-    if change > 0:
-        sum_add(&kept.patch.leaves[leaf], head_item(&kept.head, hashes))
-    else:
-        sum_subtract(&kept.patch.leaves[leaf], head_item(&kept.head, hashes))
-    if head_kind(&kept.head):
-        kept.patch.live_keys += change
-        count_reserved(kept.patch.reserved_keys, slice_of(entry.data + 1, entry.size - 1), change)
+    cdef Sum item = head_item(&kept.head, hashes)
+    kept.patch.replace_head(
+        slice_of(entry.data + 1, entry.size - 1), kept.patch.leaf_to_write(entry, hashes),
+        no_sum() if change > 0 else item, item if change > 0 else no_sum(), change if head_kind(&kept.head) else 0,
+    )
 
 
 cdef int _keep_head(LostKeyFilter kept, Slice entry) noexcept nogil:

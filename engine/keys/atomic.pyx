@@ -1,15 +1,15 @@
 """All or nothing: see atomic.pxd."""
 
 from everwrite.crdt.clock cimport vector_lower
-from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, leaf_replace, no_sum
-from everwrite.crdt.state cimport SPACE_USER, Sum, head_decode
+from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, no_sum
+from everwrite.crdt.state cimport SPACE_USER, Sum, head_decode, head_kind
 from everwrite.keys.keyspace cimport Counts, Keyspace
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
 from everwrite.storage.memtable cimport (
     Entry, entry_key, entry_removed, entry_value, memtable_overwrite, memtable_restore,
 )
 from everwrite.storage.undo cimport WAS_MISSING, WAS_PATCHED, WAS_VALUE, Note, undo_clear, undo_value
-from everwrite.util.coding cimport Slice
+from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status, fault_corrupt
 
 
@@ -79,9 +79,7 @@ cdef int atomic_rewind(Keyspace keys, const Savepoint* savepoint) noexcept nogil
 
 
 cdef void _save_counts(Keyspace keys, Counts* counts) noexcept nogil:
-    counts.live_keys = keys.live_keys
     counts.expired = keys.tally.totals
-    counts.reserved_keys = keys.reserved_keys
     counts.local_changes = keys.local_changes
     counts.applied_changes = keys.applied_changes
     counts.user_change_count = keys.user_change_count
@@ -94,9 +92,7 @@ cdef void _save_counts(Keyspace keys, Counts* counts) noexcept nogil:
 
 
 cdef void _restore_counts(Keyspace keys, const Counts* counts) noexcept nogil:
-    keys.live_keys = counts.live_keys
     keys.tally.totals = counts.expired
-    keys.reserved_keys = counts.reserved_keys
     keys.local_changes = counts.local_changes
     keys.applied_changes = counts.applied_changes
     keys.user_change_count = counts.user_change_count
@@ -141,25 +137,28 @@ cdef int _restore_entry(Keyspace keys, const Note* note, bint removed, Slice old
     cdef DigestKey place
     cdef Sum now
     cdef Sum then
-    cdef int status = Status.OK
+    cdef int live_now = 0, status = Status.OK
     if key.data[0] == SPACE_USER:
         place = digest_key(key)
-        status = _item(keys, e, place, &now)
+        status = live_now = _item(keys, e, place, &now)
     if status >= 0 and note.before == WAS_PATCHED:
         memtable_overwrite(keys.lsm.active, e, note.offset, old, note.value_size)
     elif status >= 0:
         status = memtable_restore(keys.lsm.active, e, removed, old)
     if status >= 0 and key.data[0] == SPACE_USER:
         status = _item(keys, e, place, &then)
-        leaf_replace(&keys.leaves[keys.leaf_to_write(key, place)], now, then)
-    return status
+        keys.replace_head(
+            slice_of(key.data + 1, key.size - 1), keys.leaf_to_write(key, place), now, then, max(status, 0) - live_now
+        )
+    return min(status, 0)
 
 
 cdef int _item(Keyspace keys, const Entry* e, DigestKey place, Sum* item) noexcept nogil:
+    """A head's part of the digest. 1 if its key is live, 0, or an error."""
     item[0] = no_sum()
     if entry_removed(e):
         return Status.OK
     if head_decode(&keys.theirs, entry_value(e)) < 0:
         return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
     item[0] = head_item(&keys.theirs, place)
-    return Status.OK
+    return head_kind(&keys.theirs) != 0

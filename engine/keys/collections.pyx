@@ -3,14 +3,15 @@
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.ttl.expired_fields cimport count_expired_fields
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport MAX_KEY, MAX_VALUE, Kind, Row, element_live, head_count, rows_find, show_element
+from everwrite.crdt.ttl.expired_fields cimport count_expired_fields
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_element, put_element_total,
     put_removals, sum_checked,
 )
-from everwrite.types.hashes.field_ttls cimport begin_fields, load_field, put_field_removal, put_field_ttl
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.types.hashes.field_ttls cimport begin_fields, load_field, put_field_removal, put_field_ttl
 from everwrite.util.coding cimport Slice, empty_slice
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, fault_key
@@ -56,7 +57,7 @@ cdef int op_remove_elements(
     cdef bint begun = False
     cdef size_t i
     cdef int status = (
-        begin_fields(keys, key, names, count, 1, False) if kind == Kind.KIND_MAP else keys.begin_as(key, kind)
+        begin_fields(keys, key, names, count, 1, False) if TRAITS[kind].expiring else keys.begin_as(key, kind)
     )
     removed[0] = 0
     if status <= 0:
@@ -79,7 +80,7 @@ cdef int op_remove_elements(
                 status = keys.load_element(kind, names[i])
             if status < 0:
                 return status
-        if kind == Kind.KIND_MAP and keys.head.field_deadline:
+        if TRAITS[kind].expiring and keys.head.field_deadline:
             status = put_field_removal(keys, names[i])
         else:
             status = put_element(keys, kind, names[i], 0, empty_slice(), 0, True)
@@ -109,7 +110,7 @@ cdef int op_cardinality(Keyspace keys, Slice key, int kind, int64_t* count) noex
     count[0] = 0
     if status <= 0:
         return status
-    if kind == Kind.KIND_MAP and keys.head.field_deadline:
+    if TRAITS[kind].expiring and keys.head.field_deadline:
         expired = count_expired_fields(keys.lsm, key, &keys.head, keys.field_time())
         if expired < 0:
             return <int>expired

@@ -51,7 +51,7 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
 cdef int note_discarded(Keyspace keys, int rule, int kind, Dot loser, Slice content) noexcept nogil
 cdef int note_defeated_register(Keyspace keys, const Head* head, Dot delete) noexcept nogil
 # A write of a path of the loaded JSON document has lost. Its value is its content; empty if that is too large.
-cdef int note_path(Keyspace keys, const Written* winner, const Written* loser) noexcept nogil
+cdef int note_path(Keyspace keys, int kind, const Written* winner, const Written* loser) noexcept nogil
 # All that the loaded key shows, before the override with this `notice` is joined.
 cdef int note_overridden(Keyspace keys, Dot notice, Dot loser) noexcept nogil
 cdef int kinds_alive(const Head* head) noexcept nogil     # how many kinds have something alive

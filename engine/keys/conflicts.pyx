@@ -12,15 +12,15 @@ from libc.string cimport memcpy
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, Change, Part, part_next
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.join cimport Seen
-from everwrite.crdt.kind_traits cimport is_type_kind
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_LAST, KIND_MULTI, KIND_SET, KIND_STRING, SPACE_USER, Head, head_count,
-    head_deadline, head_find, head_kind, head_string_live, rows_sum, wide_t,
+    KIND_BITS, KIND_LAST, KIND_SET, KIND_STRING, SPACE_USER, Head, head_count, head_deadline, head_find, head_kind,
+    head_string_live, rows_sum, wide_t,
 )
-from everwrite.types.strings.bit_writes cimport show_with_bits
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport kind_content, put_written, sweep_kinds
-from everwrite.types.json.json_conflicts cimport put_json_edits
 from everwrite.keys.keyspace cimport Keyspace, Notes
+from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_slice, put_u8, put_u64, reader_of,
     slice_equal, slice_of,
@@ -90,14 +90,14 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
     known = known and not change.flags & CHANGE_FULL_STATE
     status = Status.OK
     # A register written with siblings and one without are read as one.
-    if not known and shown != KIND_STRING and shown != KIND_MULTI and head_string_live(head):
+    if not known and not TRAITS[shown].replaced and head_string_live(head):
         status = _note(notes, entry, RULE_TYPE, KIND_STRING, now_ms, &winner, &string)
     buffer_init(&content)
     for i in range(head.collection_count):
         kind = head.collections[i].kind
         if status < 0:
             break
-        if not head.collections[i].count or kind == shown or (shown == KIND_STRING and kind == KIND_MULTI):
+        if not head.collections[i].count or kind == shown or (shown == KIND_STRING and TRAITS[kind].replaced):
             continue
         if not is_type_kind(kind):
             continue
@@ -115,7 +115,7 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
 
 
 cdef int note_discarded(Keyspace keys, int rule, int kind, Dot loser, Slice content) noexcept nogil:
-    cdef bint cut = content.size > CONTENT_BYTES_MAX or (kind == KIND_JSON and content.size == 0)
+    cdef bint cut = content.size > CONTENT_BYTES_MAX or (content.size == 0 and not TRAITS[kind].rights)
     cdef Dot winner = keys.head.deleted if rule == RULE_DELETE else keys.head.replacement.dot
     cdef Written won = Written(winner, True, slice_of(NULL, 0))
     cdef Written lost = Written(loser, False, won.value if cut else content)
@@ -127,9 +127,9 @@ cdef int note_defeated_register(Keyspace keys, const Head* head, Dot delete) noe
     return _note(&keys.notes, buffer_slice(&keys.key), RULE_DELETE, KIND_STRING, keys.clock.now_ms(), &won, &lost)
 
 
-cdef int note_path(Keyspace keys, const Written* winner, const Written* loser) noexcept nogil:
+cdef int note_path(Keyspace keys, int kind, const Written* winner, const Written* loser) noexcept nogil:
     cdef bint cut = loser.value.size == 0
-    return _note(&keys.notes, buffer_slice(&keys.key), RULE_LWW, KIND_JSON, keys.clock.now_ms(), winner, loser, cut)
+    return _note(&keys.notes, buffer_slice(&keys.key), RULE_LWW, kind, keys.clock.now_ms(), winner, loser, cut)
 
 
 cdef int note_overridden(Keyspace keys, Dot notice, Dot loser) noexcept nogil:
@@ -159,10 +159,10 @@ cdef int _added(Keyspace keys, const Change* change, int kind, Buffer* into) noe
     cdef Part part
     cdef int status = 1
     into.size = 0
-    if kind == KIND_JSON:
-        return put_json_edits(keys, change, into)
+    if TRAITS[kind].whole:
+        return (<DataType>DATA_TYPES[kind]).put_edits(keys, change, into)
     while status >= 0 and part_next(&r, &part) == 1:
-        if part.tag == PART_ELEMENT and part.kind == kind and part.flags and kind != KIND_BOUNDED:
+        if part.tag == PART_ELEMENT and part.kind == kind and part.flags:
             status = keys.load_element(kind, part.name)
             if status > 0:
                 status = put_written(kind, part.name, &keys.element, into)
@@ -259,7 +259,7 @@ cdef int clear_kinds(Notes* notes, Keyspace keys, int mask, const Seen* seen, in
             loser.dot = head_find(&keys.head, kind).newest
             status = _note(
                 notes, buffer_slice(&keys.key), RULE_EXPIRY, kind, now_ms, &winner, &loser,
-                loser.value.size == 0 and kind != KIND_BOUNDED,
+                loser.value.size == 0 and not TRAITS[kind].rights,
             )
         if status < 0:
             break

@@ -9,7 +9,7 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_get, vector_raise
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, IF_SET, TTL_EVICTED, Kind, Row, TtlWrite, element_has_increments, head_context, head_deadline,
@@ -23,11 +23,12 @@ from everwrite.keys.elements cimport cover_elements
 from everwrite.keys.growth_guard cimport adds_data
 from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.lifetime_writes cimport record_delete, record_restart
 from everwrite.keys.merge cimport merge_change
-from everwrite.keys.races.order_checks cimport EMPTIED_AT, EXPIRED_AT
 from everwrite.keys.preloading cimport preload_merge
+from everwrite.keys.races.order_checks cimport EMPTIED_AT, EXPIRED_AT
+from everwrite.keys.ttl.lifetime_writes cimport record_delete, record_restart
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.strings.siblings cimport shows_siblings
 from everwrite.util.coding cimport (
     Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, put_varint, slice_of, store_varint,
 )
@@ -151,11 +152,11 @@ cdef int _put_kind_resets(Keyspace keys, int kind, size_t bytes_max) noexcept no
 
 cdef int _put_element_resets(Keyspace keys, int mask, size_t bytes_max) noexcept nogil:
     """A part with the floors of each element that has live increments, until the delta exceeds `bytes_max`."""
-    cdef int kind, status = Status.OK
-    if mask & KINDS_WITH_ROWS and not lacks_increments(keys):
-        for kind in range(Kind.KIND_MAP, Kind.KIND_LAST + 1):
-            if mask & KINDS_WITH_ROWS & (1 << kind):
-                status = status or _put_kind_resets(keys, kind, bytes_max)
+    cdef int i, kind, status = Status.OK
+    for i in range(keys.head.collection_count):
+        kind = keys.head.collections[i].kind
+        if mask >> kind & 1 and TRAITS[kind].counters and not lacks_increments(keys):
+            status = status or _put_kind_resets(keys, kind, bytes_max)
     return status
 
 
@@ -243,14 +244,14 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
                 keys.assumptions.add(EXPIRED_AT, keys.loaded_key(), keys.clock.last)
             if not (keys.expired and head_kind(&keys.head)):
                 keys.assumptions.add(EMPTIED_AT, keys.loaded_key(), keys.clock.last)
-    if keep != Kind.KIND_STRING and keep != Kind.KIND_BITS and head_string_live(&keys.head):
+    if TRAITS[keep].type_kind != Kind.KIND_STRING and head_string_live(&keys.head):
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register(
                 &keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, keys.head.dot, empty_slice()
             )
         status |= put_floors(&keys.delta, keys.head.rows, keys.head.size)
     mask = head_live_kinds(&keys.head) & ~(1 << keep)
-    if keep == Kind.KIND_MAP:
+    if TRAITS[keep].expiring:
         mask &= ~(1 << Kind.KIND_FIELD_TTL)
     if status == Status.OK and mask:
         status = _put_clears(keys, mask, False)
@@ -333,7 +334,7 @@ cdef int _put_early_expiry(Keyspace keys) noexcept nogil:
 
 cdef int put_eviction(Keyspace keys) noexcept nogil:
     # A concurrent update would survive as a part of the key. Other strings are only written whole, and may survive.
-    cdef bint has_parts = takes_updates(keys) and head_kind(&keys.head) != Kind.KIND_MULTI
+    cdef bint has_parts = takes_updates(keys) and not shows_siblings(&keys.head)
     cdef bint wins = has_parts and not keys.absent and keys.evictions_win(keys.loaded_key())
     cdef uint32_t volatile_databases = keys.evicting_databases & keys.volatile_databases
     cdef int status = _begin_update(keys, wins) or put_seen(&keys.delta, NULL, 0)

@@ -27,8 +27,7 @@ cdef int spell_out_context(Keyspace keys) noexcept nogil  # raises the loaded he
 # have left out rows for which the horizon doesn't speak any more.
 cdef int cover_elements(Keyspace keys) noexcept nogil
 # Of the loaded key, all that it holds of a kind, as `put_written` puts it. 1; 0 and nothing when that is over
-# `limit` bytes; or an error. Of a bounded counter there is nothing: its amounts are those of stores. A JSON
-# document is one pair: its location (see `json_view.location_of`) and its text.
+# `limit` bytes; or an error. A `whole` kind gives its `put_held`.
 cdef int kind_content(Keyspace keys, int kind, size_t limit, Buffer* into) noexcept nogil
 cdef int encode_state(Keyspace keys, Buffer* into, Dot dot) noexcept nogil  # the loaded key, whole
 

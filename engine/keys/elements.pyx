@@ -2,36 +2,31 @@
 
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, Part, dot_at, part_next, put_change
-from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, Part, part_next, put_change
+from everwrite.crdt.clock cimport Dot, Vector, vector_covers
 from everwrite.crdt.digest cimport element_item, no_sum, sum_add, sum_subtract
-from everwrite.crdt.element_cursor cimport aim_at_elements, find_element, walk_element
-from everwrite.crdt.ttl.expired_fields cimport FieldUpdate, after_field_update, before_field_update
+from everwrite.crdt.element_cursor cimport aim_at_elements, walk_element
 from everwrite.crdt.join cimport CHANGED, CONFLICT, Seen, join_element
-from everwrite.crdt.kind_traits cimport JOINED_KINDS, KINDS_WITH_ROWS, element_counts
-from everwrite.crdt.scores cimport SCORE_SIZE, element_score, store_score
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, element_counts
 from everwrite.crdt.state cimport (
-    CREATION_NAME, ELEMENT_KIND_COUNT, KIND_BOUNDED, KIND_JSON, KIND_SORTED_SET, MAX_STATE, SHOWN_BYTES, Collection,
-    Element, Kind, Row, Sum, element_clear, element_decode, element_encode, element_free, element_init, element_key,
-    element_live, head_collection, head_encode, head_find, head_is_cleared, head_row, show_element,
+    ELEMENT_KIND_COUNT, MAX_STATE, Collection, Element, Kind, Row, Sum, element_clear, element_decode, element_encode,
+    element_key, element_live, head_collection, head_encode, head_find, head_is_cleared, head_row,
 )
+from everwrite.crdt.ttl.expired_fields cimport FieldUpdate, after_field_update, before_field_update
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport forget_stable_delete
-from everwrite.keys.footprint cimport element_footprint
 from everwrite.keys.freeing cimport defer_clear, finish_clear, reset_element
-from everwrite.types.json.json_conflicts cimport mark_json_losers
-from everwrite.types.json.json_runs cimport json_run_is_gone
-from everwrite.types.json.json_view cimport json_content, put_json_written
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.order_index cimport before_clear, element_after, element_before
+from everwrite.keys.order_index cimport before_clear
 from everwrite.keys.packing cimport choose_packing, clear_pack, store_element
 from everwrite.keys.sizes cimport awaits_measuring
 from everwrite.keys.swept cimport adopt_sweep
-from everwrite.storage.lsm cimport UNFILTERED, Pin, pin_init, pin_release
+from everwrite.storage.lsm cimport UNFILTERED
 from everwrite.storage.walk cimport Walk, walk_free, walk_next, walk_prepare
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, buffer_slice, put_bytes, put_slice, put_u8, put_u64, reader_of,
-    slice_compare, slice_of,
+    slice_compare,
 )
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -57,7 +52,7 @@ cdef int _cover(Keyspace keys, uint64_t origin, uint64_t timestamp) noexcept nog
 
 cdef int _walk_states(Keyspace keys, int kind, Walk* walk) noexcept nogil:
     """As `walk_elements`, but also along the floors that a cleared collection keeps; for `_next_state`."""
-    if not KINDS_WITH_ROWS >> kind & 1:
+    if not TRAITS[kind].counters:
         return keys.walk_elements(kind, walk)
     walk_prepare(walk)
     return aim_at_elements(walk, keys.lsm, keys.loaded_key(), &keys.head, kind)
@@ -115,10 +110,8 @@ cdef int kind_content(Keyspace keys, int kind, size_t limit, Buffer* into) noexc
     cdef Slice name
     cdef int status
     into.size = 0
-    if kind == KIND_BOUNDED:
-        return 1
-    if kind == KIND_JSON:
-        return json_content(keys, NULL, limit, into)
+    if TRAITS[kind].whole:
+        return (<DataType>DATA_TYPES[kind]).put_held(keys, NULL, limit, into)
     status = keys.walk_elements(kind, &walk)
     walk.now_ms = live_elements_view(kind)
     while status >= 0 and into.size <= limit:
@@ -221,24 +214,15 @@ cdef int _encode_shared_head(Keyspace keys) noexcept nogil:
 
 
 cdef int put_written(int kind, Slice name, const Element* element, Buffer* into) noexcept nogil:
-    cdef uint8_t text[SHOWN_BYTES]
-    cdef Slice value
     cdef size_t i
     cdef int failed = 0
     if not element_live(element):
         return Status.OK
-    if 1 << kind & JOINED_KINDS:
+    if TRAITS[kind].joined:
         for i in range(element.size):
             failed |= put_slice(into, name) | put_slice(into, element.dots[i].value)
         return Status.ERR_MEMORY if failed else Status.OK
-    if kind == KIND_JSON:
-        return put_slice(into, name) or put_json_written(element, into)
-    if kind == KIND_SORTED_SET:
-        store_score(text, element_score(element))
-        value = slice_of(text, SCORE_SIZE)
-    elif show_element(element, <char*>text, &value) < 0:
-        return Status.ERR_MEMORY
-    return Status.ERR_MEMORY if (put_slice(into, name) | put_slice(into, value)) != 0 else Status.OK
+    return put_slice(into, name) or (<DataType>DATA_TYPES[kind]).put_value(element, into)
 
 
 # ---- joining ----
@@ -251,31 +235,30 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     cdef Collection* held
     cdef Slice name = keys.name
     cdef int ended
+    cdef void* data_type = DATA_TYPES[kind]
     cdef Sum item = element_item(&keys.element, kind, name) if live_before else no_sum()
-    cdef int64_t size = element_footprint(kind, &keys.element, name) if keys.sizes.wanted and live_before else 0
-    cdef int status = element_before(keys, kind, live_before)
-    if keys.coalesces_from and kind == Kind.KIND_STREAM and seen.dot_count == 1 and keys.their_element.size:
-        _drop_coalesced_write(&keys.element, seen)
+    cdef int64_t size = (<DataType>data_type).footprint(&keys.element, name) if keys.sizes.wanted and live_before else 0
+    cdef int status = (<DataType>data_type).before_join(keys, live_before, seen)
+    keys.order.listed_before = live_before
     status = status or join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
     if status < 0:
         return status
-    if status & CONFLICT and kind != Kind.KIND_BITS:
+    if status & CONFLICT and TRAITS[kind].type_kind != Kind.KIND_STRING:
         keys.conflicts_add_remove += 1
-    ended = _is_ended(keys, kind) if keys.element.size else 0
+    ended = (<DataType>data_type).has_ended(keys) if keys.element.size else 0
     if ended < 0:
         return ended
     if ended:
-        # The delete that ended its generation, and whoever has seen both, speak for it: a creation is written once.
         keys.element.size = 0
     if not (status & CHANGED or ended):
         return Status.OK
-    if kind == KIND_JSON and keys.element.size > 1 and mark_json_losers(keys) < 0:
+    if keys.element.size > 1 and (<DataType>data_type).mark_losers(keys) < 0:
         return Status.ERR_MEMORY
     live = element_live(&keys.element)
     # Storing the element may move its values.
-    cdef int64_t growth = (element_footprint(kind, &keys.element, name) if keys.sizes.wanted and live else 0) - size
+    cdef int64_t size_now = (<DataType>data_type).footprint(&keys.element, name) if keys.sizes.wanted and live else 0
     cdef FieldUpdate update = FieldUpdate(NULL, 0)
-    if keys.head.field_deadline and (kind == Kind.KIND_MAP or kind == Kind.KIND_FIELD_TTL):
+    if keys.head.field_deadline and TRAITS[TRAITS[kind].type_kind].expiring:
         # Recovery merges without the lock, so this must not freeze `field_time`.
         update = before_field_update(
             keys.lsm, keys.loaded_key(), &keys.head, name, keys.field_time_ms or keys.clock.now_ms()
@@ -288,7 +271,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     if status < 0:
         return status
     if keys.sizes.wanted and element_counts(kind, name) and not awaits_measuring(keys, kind):
-        keys.sizes.growth += growth
+        keys.sizes.growth += size_now - size
     sum_subtract(&keys.head.sum, item)
     sum_add(&keys.head.sum, element_item(&keys.element, kind, name))
     if update.tally != NULL:
@@ -297,42 +280,9 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     held = head_collection(&keys.head, kind)
     if held == NULL:
         return Status.ERR_MEMORY
-    if element_counts(kind, keys.name):
-        if live and not live_before:
-            held.count += 1
-        elif live_before and not live:
-            held.count -= 1
-    return Status.OK if kind == keys.head.pack.kind else element_after(keys, kind, live)
-
-
-cdef void _drop_coalesced_write(Element* element, const Seen* seen) noexcept nogil:
-    """A coalesced update replaces a stream's summary under the same dot, where the join would keep the old value."""
-    cdef size_t i, kept = 0
-    if dot_compare(dot_at(seen.dots, 0), seen.own) == 0:
-        for i in range(element.size):
-            element.dots[kept] = element.dots[i]
-            kept += dot_compare(element.dots[i].dot, seen.own) != 0
-        element.size = kept
-
-
-# Whether the loaded element is an amount of a bounded counter whose creation is gone, or the masks of a JSON run that
-# is gone: 1, 0, or an error.
-cdef int _is_ended(Keyspace keys, int kind) noexcept nogil:
-    cdef Element creation
-    cdef Pin pin
-    if kind == KIND_JSON:
-        return json_run_is_gone(&keys.element)
-    if kind != Kind.KIND_BOUNDED or keys.name.size <= CREATION_NAME:
-        return 0
-    pin_init(&pin)
-    element_init(&creation)
-    cdef int found = find_element(
-        keys.lsm, keys.loaded_key(), &keys.head, kind, slice_of(keys.name.data, CREATION_NAME), &keys.creation_key,
-        &pin, &creation,
-    )
-    element_free(&creation)
-    pin_release(&pin)
-    return found if found < 0 else found == 0
+    if live != live_before and element_counts(kind, keys.name):
+        held.count += 1 if live else -1
+    return Status.OK if kind == keys.head.pack.kind else (<DataType>data_type).reindex(keys, live)
 
 
 cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* parts) noexcept nogil:

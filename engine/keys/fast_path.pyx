@@ -7,17 +7,16 @@ from everwrite.crdt.change cimport (
     CHANGE_STAMPED, PART_COUNTER, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE, Change, Part, part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
-from everwrite.crdt.databases cimport count_reserved
-from everwrite.crdt.digest cimport DigestKey, counter_item, digest_key, leaf_replace, no_sum, register_item
+from everwrite.crdt.digest cimport DigestKey, counter_item, digest_key, no_sum, register_item
 from everwrite.crdt.state cimport (
     ANEW_COUNTER_BYTES, KIND_BITS, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER,
     PLAIN_TOMBSTONE, SPACE_USER, Sum, head_count, head_decode, head_expired, head_is_plain, head_plain_value,
 )
 from everwrite.keys.changes.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
+from everwrite.keys.changes.key_changes cimport KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.growth_guard cimport is_user_data
-from everwrite.keys.changes.key_changes cimport KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.races.race_checks cimport check_plain_races
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
@@ -373,9 +372,7 @@ cdef int _write_plain(
         memcpy(at, value.data, value.size)
     group.size = at + value.size - group.data
 
-    _replace_item(keys, plain, dot, head)
-    keys.live_keys += <uint64_t>live - <uint64_t>live_before
-    count_reserved(keys.reserved_keys, slice_of(plain.name.data + 1, plain.name.size - 1), <int>live - <int>live_before)
+    _replace_item(keys, plain, dot, head, <int>live - <int>live_before)
     keys.user_change_count += 1
     if keys.changes.consumers != NULL:
         _record_plain(keys, plain, dot, value.size, KEY_LIVE * live | KEY_WAS_LIVE * live_before)
@@ -397,7 +394,7 @@ cdef void _record_plain(Keyspace keys, const Plain* plain, Dot dot, size_t size,
     keys.changes.append(slice_of(plain.name.data + 1, plain.name.size - 1), &record)
 
 
-cdef void _replace_item(Keyspace keys, const Plain* plain, Dot dot, Slice head) noexcept nogil:
+cdef void _replace_item(Keyspace keys, const Plain* plain, Dot dot, Slice head, int live_change) noexcept nogil:
     """The key's part of the digest: out with what it was, in with what it is."""
     cdef DigestKey place = plain.place
     cdef Sum before = no_sum()
@@ -410,4 +407,4 @@ cdef void _replace_item(Keyspace keys, const Plain* plain, Dot dot, Slice head) 
         after = register_item(dot, place)
     elif head.data[0] == PLAIN_COUNTER:
         after = counter_item(dot, load_u64(head.data + 27), place)
-    leaf_replace(&keys.leaves[plain.leaf], before, after)
+    keys.replace_head(slice_of(plain.name.data + 1, plain.name.size - 1), plain.leaf, before, after, live_change)

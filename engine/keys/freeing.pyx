@@ -7,7 +7,7 @@ from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport element_item, no_sum, sum_add
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen, seen_covers
-from everwrite.crdt.kind_traits cimport DEFERRED_KINDS, KINDS_WITH_ROWS, RANKED_KINDS
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
     LEVELS_CLEARED, SPACE_ELEMENT, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_ORDER, SPACE_RANK, SPACE_USER, Collection,
     ContextWalk, Element, Kind, collection_key, context_next, context_walk, element_encode, element_free,
@@ -74,7 +74,7 @@ cdef int _covers_elements(Keyspace keys, int kind, const Seen* seen, Slice reset
     cdef Reader r = reader_of(resets)
     cdef Walk walk
     cdef Slice name
-    if resets.size == 0 and (not KINDS_WITH_ROWS >> kind & 1 or lacks_increments(keys)):
+    if resets.size == 0 and (not TRAITS[kind].counters or lacks_increments(keys)):
         if clear_covers_context(keys, kind, seen):
             return True
     cdef int covers = True, status = keys.walk_elements(kind, &walk)
@@ -122,7 +122,7 @@ cdef int _sum_remaining(Keyspace keys) noexcept nogil:
 
 
 cdef inline bint _is_deferrable(Keyspace keys, int kind) noexcept nogil:
-    return keys.defers_clears and DEFERRED_KINDS >> kind & 1 and head_count(&keys.head, kind) >= DEFERRED_ELEMENTS_MIN
+    return keys.defers_clears and TRAITS[kind].large and head_count(&keys.head, kind) >= DEFERRED_ELEMENTS_MIN
 
 
 cdef int _defer_kinds(Keyspace keys, int mask, const Seen* seen, int reset_kind, Slice resets) noexcept nogil:
@@ -168,9 +168,9 @@ cdef int defer_resets(Keyspace keys, int kind, const uint8_t* first, Reader* par
 
 cdef inline bint _has_space(int kind, int space) noexcept nogil:
     if space == SPACE_RANK:
-        return RANKED_KINDS >> kind & 1
+        return TRAITS[kind].ranked
     if space == SPACE_ORDER:
-        return kind == Kind.KIND_SORTED_SET
+        return TRAITS[kind].scored
     return space == SPACE_ELEMENT or (space == SPACE_FIELD_EXPIRY and kind == Kind.KIND_FIELD_TTL)
 
 
@@ -187,7 +187,7 @@ cdef int _free_counted(Keyspace keys, const Walk* walk, Element* element) noexce
 
 cdef int64_t _free_space(Keyspace keys, int space, int kind, Buffer* position, int64_t limit) noexcept nogil:
     """Free up to `limit` entries of the loaded key in a space, behind the entry key `position`, and advance that."""
-    cdef bint counted = space == SPACE_ELEMENT and KINDS_WITH_ROWS >> kind & 1
+    cdef bint counted = space == SPACE_ELEMENT and TRAITS[kind].counters
     cdef Element element
     cdef Walk walk
     cdef Slice rest
@@ -246,7 +246,7 @@ cdef int64_t _free_collection(Keyspace keys, int kind, int64_t limit) noexcept n
 
 cdef int finish_clear(Keyspace keys, int kind) noexcept nogil:
     cdef int64_t status = _free_collection(keys, kind, INT64_MAX) if head_is_cleared(&keys.head, kind) else 0
-    return finish_clear(keys, Kind.KIND_FIELD_TTL) if status >= 0 and kind == Kind.KIND_MAP else <int>min(status, 0)
+    return finish_clear(keys, Kind.KIND_FIELD_TTL) if status >= 0 and TRAITS[kind].expiring else <int>min(status, 0)
 
 
 cdef int _run_task(Keyspace keys, Slice task, int limit) noexcept nogil:

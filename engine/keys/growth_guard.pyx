@@ -9,8 +9,8 @@ from everwrite.crdt.change cimport (
     ELEMENT_TOTAL, ELEMENT_WRITE, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, PartTag, change_parse, part_next,
 )
 from everwrite.crdt.databases cimport reserved_range_of
+from everwrite.crdt.kind_traits cimport DATA_TYPES, KindFormat
 from everwrite.crdt.state cimport SPACE_USER, Head, Kind, head_decode, head_free, head_init, head_kind
-from everwrite.crdt.stream_format cimport STREAM_ENTRY
 from everwrite.fs.files cimport set_errno
 from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status, fault_io, last_fault
@@ -73,7 +73,7 @@ cdef bint _part_adds_data(const Part* part) noexcept nogil:
         return not part.flags & (REGISTER_TOMBSTONE | REGISTER_FOLD)
     if part.tag == PartTag.PART_ELEMENT:
         # Expiring a field, and trimming or consuming a stream, write bookkeeping elements.
-        if part.kind == Kind.KIND_FIELD_TTL or (part.kind == Kind.KIND_STREAM and part.name.data[0] != STREAM_ENTRY):
+        if not (<KindFormat>DATA_TYPES[part.kind]).is_item(part.name):
             return False
         return part.flags & (ELEMENT_WRITE | ELEMENT_TOTAL) != 0
     if part.tag == PartTag.PART_HEAD:

@@ -5,9 +5,10 @@ from libc.string cimport memset
 
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_ELEMENT, Change, Part, part_next
 from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.packs cimport pack_may_have_rows
 from everwrite.crdt.state cimport (
-    KIND_JSON, KIND_MAP, KIND_SORTED_SET, Element, Sum, element_free, element_has_increments, element_init, head_count,
+    KIND_LAST, KIND_SET, Element, Sum, element_free, element_has_increments, element_init, head_count,
     head_is_all_packed,
 )
 from everwrite.crdt.visibility cimport live_elements_view
@@ -73,6 +74,14 @@ cdef int _find_increment(Keyspace keys, int kind) noexcept nogil:
     return status
 
 
+cdef int _find_any_increment(Keyspace keys) noexcept nogil:
+    cdef int kind, found = 0
+    for kind in range(KIND_SET, KIND_LAST + 1):
+        if TRAITS[kind].counters and not found:
+            found = _find_increment(keys, kind)
+    return found
+
+
 cdef int update_hint(Keyspace keys, const Change* change, Sum sum_before, uint64_t count_before) noexcept nogil:
     cdef uint64_t count = hinted_elements(keys)
     cdef IncrementHint* hint
@@ -92,10 +101,7 @@ cdef int update_hint(Keyspace keys, const Change* change, Sum sum_before, uint64
         count <= SCANNED_FOR_HINT_MAX or not change.flags & CHANGE_FULL_STATE
     ):
         found = count_before or _may_increment(change)
-        found = found and (
-            _find_increment(keys, KIND_MAP) or _find_increment(keys, KIND_SORTED_SET)
-            or _find_increment(keys, KIND_JSON)
-        )
+        found = found and _find_any_increment(keys)
         if found < 0:
             return found
         hint[0] = IncrementHint(keys.head.sum, not found)

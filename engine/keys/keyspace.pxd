@@ -14,17 +14,17 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport HybridClock, Vector, vector_get
 from everwrite.crdt.databases cimport REGION_TAG_MASK, database_of, reserved_range_of
-from everwrite.crdt.digest cimport LEAF_BITS, DigestKey
+from everwrite.crdt.digest cimport LEAF_BITS, DigestKey, sum_add, sum_subtract
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport KIND_LAST, MAX_KEY, SHOWN_BYTES, Element, Head, Sum
 from everwrite.crdt.write_ranges cimport WriteRanges
-from everwrite.keys.races.assumptions cimport ASSUMED_POP, Assumptions
 from everwrite.keys.changes.change_log cimport ChangeLog
-from everwrite.keys.error_state cimport ErrorState
 from everwrite.keys.changes.key_changes cimport KeyChanges
+from everwrite.keys.error_state cimport ErrorState
+from everwrite.keys.races.assumptions cimport ASSUMED_POP, Assumptions
 from everwrite.storage.lsm cimport Lsm, Pin
 from everwrite.storage.undo cimport Undo
 from everwrite.storage.walk cimport Walk
@@ -66,8 +66,6 @@ cdef struct ExpiredTally:
 
 cdef struct Counts:
     # What a keyspace counts beside its entries.
-    uint64_t live_keys
-    uint64_t reserved_keys[16]
     uint64_t local_changes
     uint64_t applied_changes
     uint64_t user_change_count
@@ -91,7 +89,8 @@ cdef struct Notes:
     unsigned long long counts[KIND_LAST + 1]
     size_t ends[KIND_LAST + 1]
     Buffer standing
-    Buffer json_losers     # of that change; see json_conflicts.pxd
+    Buffer losers          # of that change; see `DataType.mark_losers`
+    int losers_kind
 
 
 cdef struct SizeState:
@@ -186,7 +185,7 @@ cdef class Keyspace:
 
     # ---- statistics ----
 
-    cdef uint64_t live_keys
+    cdef uint64_t live_keys             # like `leaves`, it follows single keys only through `replace_head`
     cdef uint64_t reserved_keys[16]     # of them: by database 1-15; [0]: records of EW.ONCE
     cdef uint64_t local_changes
     cdef uint64_t applied_changes
@@ -220,7 +219,7 @@ cdef class Keyspace:
     cdef size_t large_at
     cdef Head theirs
     cdef Element their_element
-    cdef Buffer creation_key            # see `elements._is_ended`
+    cdef Buffer creation_key            # see `BoundedCounterType.has_ended`
     cdef Buffer encoded
     cdef Buffer expiry_key
     cdef Buffer encoded_old          # the value that SET ... GET replaced
@@ -271,6 +270,18 @@ cdef class Keyspace:
         if position != place.first:
             self.displaced = True
         return position >> (64 - LEAF_BITS)
+
+    cdef inline void replace_head(self, Slice key, size_t leaf, Sum before, Sum after, int live_change) noexcept nogil:
+        """Follow a write or removal of a user's head in the digest and the counts of live keys.
+
+        `before` and `after` are its `head_item`. `live_change` is 1 if the key now exists, -1 if no longer, else 0.
+        """
+        cdef int reserved = reserved_range_of(key) if live_change else -1
+        sum_subtract(&self.leaves[leaf], before)
+        sum_add(&self.leaves[leaf], after)
+        self.live_keys += <uint64_t><int64_t>live_change
+        if reserved >= 0:
+            self.reserved_keys[reserved] += <uint64_t><int64_t>live_change
 
     # Write what was appended to the log file and, with `sync`, to the device.
     cdef int write_log(self, bint sync) noexcept nogil

@@ -9,7 +9,6 @@ from everwrite.crdt.clock cimport HybridClock, Vector, vector_covers, vector_fre
 from everwrite.crdt.collector cimport drop_retired_rows
 from everwrite.crdt.digest cimport leaves_new
 from everwrite.crdt.element_cursor cimport aim_at_elements, find_element
-from everwrite.crdt.ttl.expired_fields cimport visible_kind
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
 from everwrite.crdt.placement cimport PlacementRule
@@ -17,14 +16,15 @@ from everwrite.crdt.state cimport (
     MAX_KEY, SPACE_USER, Head, Kind, element_free, element_init, head_clear, head_context, head_decode, head_expired,
     head_free, head_init, head_is_cleared, head_kind, put_entry_key, show,
 )
+from everwrite.crdt.ttl.expired_fields cimport visible_kind
 from everwrite.crdt.write_ranges cimport WriteRanges
-from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.keys.changes.change_log cimport ChangeLog
-from everwrite.keys.freeing cimport reset_element
 from everwrite.keys.changes.key_changes cimport KeyChanges
+from everwrite.keys.freeing cimport reset_element
 from everwrite.storage.lsm cimport pin_init, pin_release
 from everwrite.storage.undo cimport undo_free, undo_init
 from everwrite.storage.walk cimport Walk, walk_prepare, walk_use_run
+from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 from everwrite.util.threads cimport ew_recursive_mutex_init, pthread_mutex_destroy, pthread_mutex_lock
@@ -207,7 +207,7 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.sizes.unmeasured)
     action(&keys.notes.taken)
     action(&keys.notes.standing)
-    action(&keys.notes.json_losers)
+    action(&keys.notes.losers)
     action(&keys.order.order_key)
     action(&keys.order.rank_entry)
     action(&keys.order.span_start)

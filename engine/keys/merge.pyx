@@ -9,42 +9,42 @@ from everwrite.crdt.change cimport (
     is_eviction, part_builds_on, part_next, patch_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.databases cimport count_reserved, reserved_range_of
-from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, leaf_replace
-from everwrite.crdt.ttl.field_expiry cimport first_indexed
+from everwrite.crdt.databases cimport reserved_range_of
+from everwrite.crdt.digest cimport DigestKey, digest_key, head_item
 from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_replacement, join_rows
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
+from everwrite.crdt.scores cimport score_of
+from everwrite.crdt.state cimport (
+    ELEMENT_KINDS, KIND_FIELD_TTL, KIND_FLAG, SPACE_USER, TTL_EVICTED, Collection, Lifetimes, Replacement, Row, Sum,
+    TtlWrite, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
+    head_decode, head_encode, head_evicted, head_kind, head_row, head_write_dot, put_expiry_key, reset_row,
+)
+from everwrite.crdt.ttl.field_expiry cimport first_indexed
 from everwrite.crdt.ttl.lifetimes cimport (
     collect_lifetimes, head_lifetimes, join_lifetimes, lifetimes_decode, lifetimes_free, lifetimes_init,
     newest_ttl_write, no_ttl_write, raise_ttl_write,
 )
-from everwrite.crdt.scores cimport score_of
-from everwrite.crdt.state cimport (
-    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_FLAG, KIND_SORTED_SET, SPACE_USER, TTL_EVICTED,
-    Collection, Lifetimes, Replacement, Row, Sum, TtlWrite, element_add_dot, element_clear, element_key,
-    head_collection, head_context, head_count, head_deadline, head_decode, head_encode, head_evicted, head_kind,
-    head_row, head_write_dot, put_expiry_key, reset_row,
-)
 from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes, ttl_setter
+from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.conflicts cimport (
     RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport (
     defeat_after, defeat_before_delta, defeat_before_state, forget_stable_delete, is_defeated,
 )
 from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
-from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.keys.freeing cimport defer_resets
 from everwrite.keys.increment_hints cimport hinted_elements, update_hint
-from everwrite.types.json.json_conflicts cimport note_json_losers
-from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.races.order_checks cimport check_element_order, check_order
 from everwrite.keys.order_index cimport make_order_key
-from everwrite.keys.races.override_races cimport check_overridden_state, check_override_notice
 from everwrite.keys.packing cimport choose_packing, own_pack
+from everwrite.keys.races.order_checks cimport check_element_order, check_order
+from everwrite.keys.races.override_races cimport check_overridden_state, check_override_notice
 from everwrite.keys.races.race_checks cimport check_element_race, check_nx_race, check_races, check_state_races
 from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.sizes cimport describe_head
+from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of, store_u64
 from everwrite.util.hashing cimport hash64
@@ -161,8 +161,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if keys.head.has_lifetimes:
         collect_lifetimes(&keys.head, keys.background())
         keys.lsm.format_version = max(keys.lsm.format_version, <int>LIFETIMES_MANIFEST_VERSION)
-    if status >= 0 and keys.notes.json_losers.size:
-        status = note_json_losers(keys, change)
+    if status >= 0 and keys.notes.losers.size:
+        status = (<DataType>DATA_TYPES[keys.notes.losers_kind]).note_losers(keys, change)
     if status >= 0 and keys.head.collection_count:
         status = update_hint(keys, change, sum_before, hinted_before)
     if status < 0:
@@ -372,7 +372,7 @@ cdef Reader _prefetch_elements(Keyspace keys, Reader r) noexcept nogil:
         if part.tag != PART_ELEMENT or element_key(&keys.element_key, keys.loaded_key(), part.kind, part.name) != 0:
             continue
         keys.lsm.prefetch(buffer_slice(&keys.element_key))
-        if part.kind == KIND_SORTED_SET and part.flags & ELEMENT_WRITE:
+        if TRAITS[part.kind].scored and part.flags & ELEMENT_WRITE:
             if make_order_key(keys, score_of(part.value), part.name) == 0:
                 keys.lsm.prefetch(buffer_slice(&keys.order.order_key))
     return r
@@ -408,7 +408,6 @@ cdef int _delta_replacement(Keyspace keys, const Change* change, const Part* par
 
 cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, const Seen* seen) noexcept nogil:
     cdef Row row
-    cdef Seen nothing
     cdef Collection* held
     cdef int status = Status.OK
     cdef size_t i
@@ -447,14 +446,8 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
         check_element_race(keys, change, part)
         check_element_order(keys, change, part)
     status = merge_element(keys, part.kind, status == 1, seen)
-    if status == Status.OK and part.kind == KIND_BOUNDED and part.name.size == CREATION_NAME:
-        if keys.element.size == 0:
-            # No store of this release removes a creation but by a clear, which meets its amounts afterwards.
-            nothing.rows = NULL
-            nothing.dots = NULL
-            nothing.dot_count = 0
-            nothing.own.origin = nothing.own.timestamp = 0
-            status = sweep_kinds(keys, 1 << KIND_BOUNDED, &nothing, NULL)
+    if status == Status.OK and keys.element.size == 0:
+        status = (<DataType>DATA_TYPES[part.kind]).after_removal(keys, part.name)
     return status
 
 
@@ -531,10 +524,9 @@ cdef int _store_head(
         status = keys.lsm.put(buffer_slice(&keys.key), buffer_slice(&keys.encoded))
     if status < 0 or keys.key.data[0] != SPACE_USER:
         return status
-    leaf_replace(&keys.leaves[keys.leaf_to_write(buffer_slice(&keys.key), place)], item, head_item(&keys.head, place))
-    if (kind != 0) != (kind_before != 0):
-        keys.live_keys += 1 if kind else -1
-        count_reserved(keys.reserved_keys, keys.loaded_key(), 1 if kind else -1)
+    cdef size_t leaf = keys.leaf_to_write(buffer_slice(&keys.key), place)
+    cdef int live_change = <int>(kind != 0) - <int>(kind_before != 0)
+    keys.replace_head(keys.loaded_key(), leaf, item, head_item(&keys.head, place), live_change)
     deadline = head_deadline(&keys.head)
     # Empty keys are indexed, too, so that their TTL is removed in the end. Release 0.1.0 left them out.
     if deadline != deadline_before or (deadline and kind and not kind_before):

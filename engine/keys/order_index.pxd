@@ -1,4 +1,4 @@
-"""The order of sorted sets and sequences, kept up to date as their elements are joined.
+"""The index by score of sorted sets, which `SortedSetType.reindex` keeps.
 
 Each live member of a sorted set has an empty entry under: space byte, length of the key (4 bytes, big-endian), key,
 score as 8 bytes that sort, member. The index is derived, local, and changes with the element in the same step.
@@ -11,10 +11,6 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Buffer, Slice
 
 
-# `element` holds the element before, and again after a join that changed it (but no values any more: storing it may
-# have overwritten them; `encoded` has them while the element is alive); `element_key` is its entry's key.
-cdef int element_before(Keyspace keys, int kind, bint live) noexcept nogil
-cdef int element_after(Keyspace keys, int kind, bint live) noexcept nogil
 # Before the kinds in `mask` are cleared: drops their indexes of ranks and of pending entries.
 cdef int before_clear(Keyspace keys, int mask) noexcept nogil
 

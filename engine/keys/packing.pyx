@@ -1,17 +1,17 @@
 """Packing and spilling; see packing.pxd."""
 
-from libc.stdint cimport uint8_t
+from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport memcpy
 
 from everwrite.crdt.digest cimport no_sum
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen
-from everwrite.crdt.kind_traits cimport KINDS_WITH_ROWS, packed_elements_max
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.packs cimport PACK_BYTES_MAX, pack_encode, pack_find, pack_may_have_rows
 from everwrite.crdt.scores cimport element_score
 from everwrite.crdt.state cimport (
-    KIND_NONE, KIND_SORTED_SET, PACK_HEADER, Collection, Element, Pack, element_encode, element_free, element_init,
-    element_key, element_live, head_count, head_find, head_is_all_packed,
+    KIND_NONE, PACK_HEADER, Collection, Element, Pack, element_encode, element_free, element_init, element_key,
+    element_live, head_count, head_find, head_is_all_packed,
 )
 from everwrite.keys.freeing cimport clear_covers_context
 from everwrite.keys.keyspace cimport Keyspace
@@ -46,7 +46,7 @@ cdef void choose_packing(Keyspace keys, int kind, size_t size) noexcept nogil:
         return
     cdef const Collection* held = head_find(&keys.head, kind)
     # The count leaves out elements that are only the floors of their counters.
-    if (held == NULL or not (held.count or held.levels or KINDS_WITH_ROWS >> kind & 1)) and packed_elements_max(kind):
+    if (held == NULL or not (held.count or held.levels or TRAITS[kind].counters)) and TRAITS[kind].packed_max:
         _start_pack(keys, kind)
 
 
@@ -57,7 +57,7 @@ cdef int store_element(Keyspace keys, int kind, bint grows) noexcept nogil:
     if kind == keys.head.pack.kind:
         if empty:
             return _remove_packed(keys)
-        if not (grows and head_count(&keys.head, kind) >= packed_elements_max(kind)):
+        if not (grows and head_count(&keys.head, kind) >= <uint64_t>TRAITS[kind].packed_max):
             status = _put_packed(keys)
         status = status or spill_pack(keys, False) or element_key(&keys.element_key, keys.loaded_key(), kind, keys.name)
         if status:
@@ -121,7 +121,7 @@ cdef int spill_pack(Keyspace keys, bint salvaging) noexcept nogil:
             continue
         status = walk_element(&walk, keys.lsm, &element)
         status = status or element_key(&keys.element_key, keys.loaded_key(), kind, name) or _put_spilled(keys, &element)
-        if status == Status.OK and kind == KIND_SORTED_SET and element_live(&element):
+        if status == Status.OK and TRAITS[kind].scored and element_live(&element):
             status = make_order_key(keys, element_score(&element), name)
             status = status or keys.lsm.put(buffer_slice(&keys.order.order_key), empty_slice())
     element_free(&element)

@@ -3,9 +3,10 @@
 from libc.stdint cimport UINT64_MAX, uint8_t, uint64_t
 
 from everwrite.crdt.element_cursor cimport aim_at_elements, aim_at_order, walk_element
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    KIND_JSON, KIND_SORTED_SET, SPACE_RANK, Collection, collection_key, element_free, element_init, element_live,
-    head_collection, head_count, head_decode, head_encode, head_find,
+    SPACE_RANK, Collection, collection_key, element_free, element_init, element_live, head_collection, head_count,
+    head_decode, head_encode, head_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
@@ -56,11 +57,11 @@ cdef int _level_aim(Keyspace keys, Level* at, int kind, int level, Slice place) 
     cdef int status
     at.counted = level > 0
     # A removed number of a document keeps an entry for the floors of its increments.
-    at.walk.now_ms = live_elements_view(kind) if kind == KIND_JSON and level == 0 else UNFILTERED
+    at.walk.now_ms = live_elements_view(kind) if TRAITS[kind].positional and level == 0 else UNFILTERED
     if level:
         status = walk_use_map(&at.walk, keys.lsm) or _span_key(prefix, key, kind, level, _start())
         status = status or put_bytes(&at.walk.edge, prefix.data, prefix.size)
-    elif kind == KIND_SORTED_SET:
+    elif TRAITS[kind].scored:
         status = aim_at_order(&at.walk, keys.lsm, key, &keys.head)
     else:
         status = aim_at_elements(&at.walk, keys.lsm, key, &keys.head, kind)

@@ -6,25 +6,25 @@ from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_TOMBSTONE, put_dot, p
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen, join_rows
-from everwrite.crdt.kind_traits cimport is_type_kind
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
 from everwrite.crdt.scores cimport SCORE_SIZE, element_score, store_score
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_JSON, SHOWN_BYTES, Element, ElementDot, Kind, Replacement, Row, element_clear,
-    element_has_increments, head_context, head_count, head_deadline, head_kind, reset_row, row_live, rows_find,
-    show_element,
+    SHOWN_BYTES, Element, ElementDot, Kind, Replacement, Row, element_clear, element_has_increments, head_context,
+    head_count, head_deadline, head_kind, reset_row, row_live, rows_find, show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.races.assumptions cimport key_cell
-from everwrite.types.strings.bit_writes cimport show_with_bits, size_with_bits
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_DELETE, note_discarded
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport merge_element
 from everwrite.keys.increment_hints cimport lacks_increments
-from everwrite.types.json.json_view cimport json_content
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.races.assumptions cimport key_cell
 from everwrite.keys.races.order_checks cimport EFFECT_OUTSIDE, depend_on, effect_bit
-from everwrite.types.strings.strings cimport set_register
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.strings.bit_writes cimport show_with_bits, size_with_bits
+from everwrite.types.strings.siblings cimport acts_as_string
+from everwrite.types.strings.strings cimport set_register
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_slice, slice_of,
 )
@@ -51,11 +51,11 @@ cdef int discard_writes(Keyspace keys, Replacement loser, int mask, int rule) no
     for i in range(keys.head.collection_count if loser.dot.timestamp else 0):
         kind = keys.head.collections[i].kind
         # A stream's count leaves out its consumer groups.
-        if status < 0 or not (mask >> kind & 1 and (keys.head.collections[i].count or kind == Kind.KIND_STREAM)):
+        if status < 0 or not (mask >> kind & 1 and (keys.head.collections[i].count or TRAITS[kind].summary)):
             continue
         losses.content.size = losses.newest.timestamp = 0
-        if kind == KIND_JSON and keys.notes.wanted:
-            status = json_content(keys, &loser, CONTENT_BYTES_MAX, &losses.content)
+        if TRAITS[kind].whole and keys.notes.wanted:
+            status = (<DataType>DATA_TYPES[kind]).put_held(keys, &loser, CONTENT_BYTES_MAX, &losses.content)
         if status >= 0:
             status = _discard_kind(keys, kind, loser, rule == RULE_DELETE, &losses)
         if status >= 0 and losses.newest.timestamp and is_type_kind(kind):
@@ -84,7 +84,7 @@ cdef int _discard_kind(Keyspace keys, int kind, Replacement loser, bint resets, 
         if status >= 0 and resets:
             status = _find_reset(&keys.element, loser.dot, &keys.their_element)
         # The join also drops a bounded counter's amounts once their creation, which sorts first, is gone.
-        if status >= 0 and (losses.dots.size or keys.their_element.row_count or kind == KIND_BOUNDED):
+        if status >= 0 and (losses.dots.size or keys.their_element.row_count or TRAITS[kind].rights):
             status = _remove_dots(keys, kind, name, buffer_slice(&losses.dots))
     walk_free(&walk, keys.lsm)
     return status
@@ -103,7 +103,7 @@ cdef int _find_losses(Keyspace keys, int kind, Slice name, Replacement loser, Lo
         failed |= put_dot(&losses.dots, write.dot)
         if dot_compare(write.dot, losses.newest) > 0:
             losses.newest = write.dot
-        if keys.notes.wanted and kind not in (KIND_BOUNDED, KIND_JSON) and losses.content.size <= CONTENT_BYTES_MAX:
+        if keys.notes.wanted and not TRAITS[kind].whole and losses.content.size <= CONTENT_BYTES_MAX:
             failed |= put_slice(&losses.content, name) | put_slice(&losses.content, write.value)
     return Status.ERR_MEMORY if failed else Status.OK
 
@@ -133,7 +133,7 @@ cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept n
     kind, deadline_ms = head_kind(&keys.head), head_deadline(&keys.head)
     if status == 0 and kind:
         return Status.OK    # it has expired
-    if kind == Kind.KIND_STRING or (kind == Kind.KIND_MULTI and keys.has_policies):
+    if acts_as_string(keys, kind):
         return Status.OK    # as a SET, it follows the bucket's policy
     status = delta_begin(keys)
     if status == Status.OK:
@@ -162,7 +162,7 @@ cdef int op_end_refill(Keyspace keys, Slice key, uint64_t after) noexcept nogil:
     if kind == Kind.KIND_STRING:
         return _write_string_whole(keys, key)
     # A losing replacement keeps its increments, so they become plain values.
-    if kind in (Kind.KIND_MAP, Kind.KIND_SORTED_SET) and not (keys.head.field_deadline or lacks_increments(keys)):
+    if TRAITS[kind].counters and TRAITS[kind].named and not (keys.head.field_deadline or lacks_increments(keys)):
         status = _write_totals(keys, kind)
     return status or op_end_replacement(keys, key, after)
 
@@ -201,7 +201,7 @@ cdef int _write_totals(Keyspace keys, int kind) noexcept nogil:
         if walk_element(&walk, keys.lsm, &keys.element) < 0:
             status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
         elif element_has_increments(&keys.element):
-            if kind == Kind.KIND_SORTED_SET:
+            if TRAITS[kind].scored:
                 store_score(text, element_score(&keys.element))
             else:
                 show_element(&keys.element, <char*>text, &value)

@@ -6,11 +6,12 @@ from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp
 
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.state cimport KIND_MAP, element_live, head_find
+from everwrite.crdt.kind_traits cimport TRAITS
+from everwrite.crdt.state cimport element_live, head_find
 from everwrite.keys.collections cimport op_cardinality
-from everwrite.types.hashes.field_ttls cimport load_live_field
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open_from
+from everwrite.types.hashes.field_ttls cimport load_live_field
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_slice, empty_slice, put_bytes, put_u8
 from everwrite.util.hashing cimport hash64
 from everwrite.util.slice_stack cimport stack_clear, stack_pop, stack_push, stack_slices
@@ -169,7 +170,7 @@ cdef int64_t _take(Sampler self, Pool* pool, int kind, uint64_t count) noexcept 
     while pool.count and found < count:
         name = stack_pop(&pool.stack)
         pool.count -= 1
-        status = load_live_field(self.keys, name) if kind == KIND_MAP else self.keys.load_element(kind, name)
+        status = load_live_field(self.keys, name) if TRAITS[kind].expiring else self.keys.load_element(kind, name)
         if status < 0:
             return status
         if status and element_live(&self.keys.element):

@@ -4,12 +4,13 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
 
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.ttl.expired_fields cimport next_visible_field
-from everwrite.crdt.ttl.field_expiry cimport fields_due
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    KIND_MAP, SPACE_USER, element_free, element_init, element_live, head_decode, head_expired, head_free, head_init,
+    SPACE_USER, element_free, element_init, element_live, head_decode, head_expired, head_free, head_init,
     put_entry_key, show_element,
 )
+from everwrite.crdt.ttl.expired_fields cimport next_visible_field
+from everwrite.crdt.ttl.field_expiry cimport fields_due
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.dead_runs cimport DeadRun, dead_run_end, dead_run_extend, dead_run_init
@@ -34,7 +35,7 @@ cdef int elements_open_from(Keyspace keys, Slice key, int kind, Slice start, Ele
     element_init(&it[0].element)
     failed = keys.walk_elements(kind, &it[0].walk) or put_bytes(&it[0].walk.edge, start.data, start.size)
     it[0].walk.now_ms = live_elements_view(kind)
-    if kind == KIND_MAP and keys.head.field_deadline and fields_due(&keys.head, keys.field_time()):
+    if TRAITS[kind].expiring and keys.head.field_deadline and fields_due(&keys.head, keys.field_time()):
         it[0].expired_ms = keys.field_time()
         failed |= put_bytes(&it[0].key, key.data, key.size)
     if failed:

@@ -2,9 +2,10 @@
 
 from libc.stdint cimport uint8_t, uint64_t
 
+from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.state cimport Head, head_deadline, head_evicted, head_kind
-from everwrite.keys.footprint cimport table_footprint
 from everwrite.keys.changes.key_changes cimport KEY_LIVE, KeyChange
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_slice, get_slice, get_u8, put_slice, put_u8, reader_of, slice_compare, slice_equal,
@@ -28,7 +29,9 @@ cdef void describe_head(const Head* head, KeyChange* record) noexcept nogil:
     record.elements = 0
     for i in range(head.collection_count):
         record.elements += head.collections[i].count
-        record.value_bytes += table_footprint(head.collections[i].kind, head.collections[i].count)
+        record.value_bytes += (<DataType>DATA_TYPES[head.collections[i].kind]).table_footprint(
+            head.collections[i].count
+        )
     if head_kind(head):
         record.flags |= KEY_LIVE
 

@@ -4,7 +4,7 @@ import msgpack
 import zstandard
 
 from everwrite.crdt.clock cimport vector_dict, vector_load
-from everwrite.crdt.databases cimport count_reserved
+from everwrite.crdt.databases cimport reserved_range_of
 from everwrite.crdt.digest cimport leaves_bytes, leaves_load
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport decode_filter
@@ -111,7 +111,8 @@ cdef void _count_reserved_keys(Keyspace keys) noexcept:
     # A damaged table must not keep the store from opening; reads and verification report it.
     while status >= 0 and walk_next(&walk, keys.lsm, &rest) > 0:
         if head_decode(&keys.theirs, keys.lsm.value(walk.it)) >= 0 and head_kind(&keys.theirs):
-            count_reserved(keys.reserved_keys, slice_of(rest.data - 4, rest.size + 4), 1)
+            if (reserved := reserved_range_of(slice_of(rest.data - 4, rest.size + 4))) >= 0:
+                keys.reserved_keys[reserved] += 1
     walk_free(&walk, keys.lsm)
 
 

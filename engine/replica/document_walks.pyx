@@ -3,17 +3,17 @@
 cimport cython
 from libc.stdint cimport INT64_MAX, int64_t
 
-from everwrite.crdt.json_format cimport JSON_OBJECT
 from everwrite.crdt.state cimport ElementDot, element_encode
-from everwrite.types.json.json_view cimport JsonNode, JsonView
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
+from everwrite.types.json.json_format cimport JSON_OBJECT
+from everwrite.types.json.json_view cimport JsonNode, JsonView
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport buffer_slice
 
-from everwrite.types.json.json_parts import LargeContainer
 from everwrite.errors import TooLargeError
 from everwrite.storage.scratch_map import ScratchMap
+from everwrite.types.json.json_parts import LargeContainer
 
 __all__ = ["read_lazily", "shown_entries"]
 

@@ -17,22 +17,21 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_load
 from everwrite.crdt.horizons cimport Horizon
-from everwrite.crdt.json_format cimport JSON_OBJECT
+from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_SEQUENCE, SPACE_SYSTEM, SPACE_USER, Element, ElementDot, Head, Row,
-    element_decode, element_encode, element_free, element_init, head_decode, head_encode, head_free, head_init,
+    SPACE_SYSTEM, SPACE_USER, Element, ElementDot, Head, Row, element_decode, element_encode, element_free,
+    element_init, head_decode, head_encode, head_free, head_init,
 )
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport encode_state
-from everwrite.types.json.json_view cimport json_sliced, json_steps_of
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport apply_change
 from everwrite.replica.sharding.holdings cimport forget_key
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_varint, load_u64, put_slice, put_u8, reader_left,
-    reader_of, slice_of, store_varint,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of, slice_of,
 )
 from everwrite.util.status cimport check
 
@@ -180,7 +179,7 @@ cdef class Restamper:
 
     # ---- every place that holds a timestamp ----
 
-    cdef uint64_t _timestamp(self, uint64_t origin, uint64_t timestamp) except? 0:
+    cpdef uint64_t timestamp(self, uint64_t origin, uint64_t timestamp) except? 0:
         """The replacement of a timestamp; the timestamp itself while they are being collected. `origin` 0: unknown."""
         if timestamp <= self.cutoff:
             return timestamp
@@ -192,24 +191,24 @@ cdef class Restamper:
         return timestamp
 
     cdef int _dot(self, Dot* dot) except -1:
-        dot.timestamp = self._timestamp(dot.origin, dot.timestamp)
+        dot.timestamp = self.timestamp(dot.origin, dot.timestamp)
         return 0
 
     cdef dict _vector(self, const Vector* vector):
         return self._dots(vector_dict(vector))
 
     def _dots(self, dict vector):
-        return {origin: self._timestamp(origin, timestamp) for origin, timestamp in vector.items()}
+        return {origin: self.timestamp(origin, timestamp) for origin, timestamp in vector.items()}
 
     cdef int _rows(self, Row* rows, size_t count, bint of_head) except -1:
         cdef size_t i
         for i in range(count):
-            rows[i].counter = self._timestamp(rows[i].origin, rows[i].counter)
-            rows[i].floor = self._timestamp(rows[i].origin, rows[i].floor)
+            rows[i].counter = self.timestamp(rows[i].origin, rows[i].counter)
+            rows[i].floor = self.timestamp(rows[i].origin, rows[i].floor)
             if of_head:
-                rows[i].context = self._timestamp(rows[i].origin, rows[i].context)
-                rows[i].seen = self._timestamp(rows[i].origin, rows[i].seen)
-                rows[i].basis = self._timestamp(0, rows[i].basis)
+                rows[i].context = self.timestamp(rows[i].origin, rows[i].context)
+                rows[i].seen = self.timestamp(rows[i].origin, rows[i].seen)
+                rows[i].basis = self.timestamp(0, rows[i].basis)
         return 0
 
     cdef int _state(self, bytes key) except -1:
@@ -231,7 +230,7 @@ cdef class Restamper:
                 check(put_u8(&self.after, PART_HEAD))
             else:
                 self._element(part.kind, part.value)
-                name = self._name(part.kind, part.name.data[: part.name.size])
+                name = (<DataType>DATA_TYPES[part.kind]).restamped_name(part.name.data[: part.name.size], self)
                 check(put_u8(&self.after, PART_ELEMENT_STATE) | put_u8(&self.after, <uint8_t>part.kind))
                 check(put_slice(&self.after, _slice(name)))
             check(put_slice(&self.after, buffer_slice(&self.encoded)))
@@ -244,7 +243,7 @@ cdef class Restamper:
         check(head_decode(head, stored))
         if head.has_register:
             self._dot(&head.dot)
-            head.rank = self._timestamp(0, head.rank)
+            head.rank = self.timestamp(0, head.rank)
             if system and not head.tombstone:
                 value = self._system_value(head.value.data[: head.value.size])
                 head.value = _slice(value)
@@ -258,7 +257,7 @@ cdef class Restamper:
             self._dot(&head.ttls[i].dot)
         if head.has_lost:
             self._dot(&head.lost)
-        head.replacement.after = self._timestamp(head.replacement.dot.origin, head.replacement.after)
+        head.replacement.after = self.timestamp(head.replacement.dot.origin, head.replacement.after)
         self._dot(&head.replacement.dot)
         self._dot(&head.deleted)
         head.has_lifetimes = False      # it only guides repairs, and its states have timestamps too
@@ -274,45 +273,26 @@ cdef class Restamper:
         check(element_decode(&self.element, stored))
         for i in range(self.element.size):
             write = &self.element.dots[i]
-            if kind == KIND_FIELD_TTL and write.dot.timestamp > self.cutoff and self.replacements is not None:
-                deadline = self.new_deadline(write.dot.timestamp, load_u64(write.value.data))
-                values.append(deadline.to_bytes(8, "little", signed=True) + write.value.data[8 : write.value.size])
-                write.value = _slice(values[len(values) - 1])
-            elif kind == KIND_JSON:
-                values.append(self._json_write(write.value))
-                write.value = _slice(values[len(values) - 1])
+            if (value := (<DataType>DATA_TYPES[kind]).restamped_value(write, self)) is not None:
+                values.append(value)
+                write.value = _slice(value)
             self._dot(&write.dot)
         self._rows(self.element.rows, self.element.row_count, False)
         return check(element_encode(&self.element, &self.encoded))
 
-    cdef bytes _name(self, int kind, bytes name):
-        if kind == KIND_BOUNDED:
-            # It begins with the dot of the counter's creation.
-            created = <object>self._timestamp(int.from_bytes(name[:8], "big"), int.from_bytes(name[8:16], "big"))
-            return name[:8] + created.to_bytes(8, "big") + name[16:]
-        if kind == KIND_JSON and name[0]:
-            *parents, last = [self._json_step(step) for step in json_steps_of(name)]
-            return b"".join([name[:1], *[json_sliced(step) for step in parents], last])
-        return self._position(name) if kind == KIND_SEQUENCE else name
+    def deadline(self, uint64_t timestamp, deadline_ms):
+        """The replacement of an expiry time that was set at `timestamp`."""
+        is_replaced = timestamp > self.cutoff and self.replacements is not None
+        return self.new_deadline(timestamp, deadline_ms) if is_replaced else deadline_ms
 
-    cdef bytes _json_step(self, bytes step):
-        return step[:1] + self._position(step[1:]) if step[0] != JSON_OBJECT else step
-
-    cdef bytes _json_write(self, Slice value):
-        """It begins with its order among an object's members, which is a timestamp if it was added later."""
-        cdef Reader r = reader_of(value)
-        cdef uint8_t order[10]
-        cdef size_t size = store_varint(order, self._timestamp(0, get_varint(&r)))
-        return <bytes>(<char*>order)[:size] + <bytes>(<const char*>r.at)[: reader_left(&r)]
-
-    cdef bytes _position(self, bytes name):
-        """A position in a sequence; positions.pxd has the bytes."""
+    def position(self, bytes name):
+        """The replacement of a position in a sequence; positions.pxd has the bytes."""
         cdef Segment segment
         cdef size_t at = 0
         pieces = []
         while check(segment_next(_slice(name), at, &segment)):
-            opened = <object>self._timestamp(segment.origin, segment.opened)
-            since = <object>self._timestamp(segment.origin, segment.timestamp) - opened
+            opened = <object>self.timestamp(segment.origin, segment.opened)
+            since = <object>self.timestamp(segment.origin, segment.timestamp) - opened
             pieces += [
                 name[at : at + 1],
                 _oriented(opened.to_bytes(8, "big"), segment.on_left),
@@ -337,7 +317,7 @@ cdef class Restamper:
         if isinstance(item, list):
             return [self._nested(each) for each in item]
         if isinstance(item, int) and self.cutoff < item <= self.newest and item not in self.known_origins:
-            return self._timestamp(0, item)
+            return self.timestamp(0, item)
         return item
 
 

@@ -1,7 +1,7 @@
 """The content of a key: its value and TTLs without their history, read from one key and written anew to another.
 
-COPY, backups, takeovers, the conflict journal and `everwrite lane` all rewrite keys with these functions. A type that
-consists of elements needs no code here. keyspace.pxd has the conventions of `op_*` functions.
+COPY, backups, takeovers, the conflict journal and `everwrite lane` all rewrite keys with these functions. No type
+needs code here. keyspace.pxd has the conventions of `op_*` functions.
 
 A write is several changes, so the caller needs an atomic group and rolls it back on an error.
 """
@@ -14,9 +14,8 @@ from everwrite.util.coding cimport Buffer, Slice
 
 cdef struct Content:
     int kind
-    # As `elements.put_written` puts them; the writes of one element are adjacent. A string has one element with an
-    # empty name. A bounded counter has one too: its minimum and the amount above it, eight bytes each. So has a
-    # JSON document: the location and the text, as `op_json_write` takes them.
+    # As `elements.put_written` puts them; the writes of one element are adjacent. A `whole` kind has the pairs
+    # of its `read_whole`.
     Buffer elements
     Buffer field_expiries      # of a map: empty, or eight bytes of Unix ms (0: no TTL) for each element
     int64_t expiry_ms          # 0: no TTL

@@ -1,27 +1,26 @@
 """Reading a key's content and writing it anew; see rewriting.pxd."""
 
-from libc.stdint cimport INT64_MAX, SIZE_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, SIZE_MAX, int64_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, Change, change_check, change_parse
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
+from everwrite.crdt.state cimport Kind, element_live, head_count, head_deadline
 from everwrite.crdt.ttl.expired_fields cimport next_visible_field
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
-from everwrite.crdt.kind_traits cimport JOINED_KINDS
-from everwrite.crdt.state cimport Kind, element_live, head_count, head_deadline
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
-from everwrite.keys.elements cimport kind_content, put_next_written, put_written
-from everwrite.types.hashes.field_ttls cimport put_field_ttl
+from everwrite.keys.elements cimport put_next_written, put_written
 from everwrite.keys.generic cimport op_clear, op_expire_at
-from everwrite.types.json.json_edits cimport op_json_write
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.strings.siblings cimport op_siblings
-from everwrite.types.strings.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free
+from everwrite.types.hashes.field_ttls cimport put_field_ttl
+from everwrite.types.strings.siblings cimport acts_as_string, op_siblings
 from everwrite.util.coding cimport (
-    Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_slice, get_u64, load_u64, put_slice,
-    put_u64, reader_left, reader_of, slice_equal, slice_of, store_u64,
+    Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_slice, get_u64, put_slice, put_u64,
+    reader_left, reader_of, slice_equal,
 )
 from everwrite.util.status cimport Status, fault_key, last_fault
 
@@ -72,18 +71,13 @@ cdef int _begin_content(Store store, Slice key, bint siblings, size_t limit, Con
     if status <= 0:
         return status
     content.kind, content.expiry_ms = status, head_deadline(&store.keyspace.head)
-    if content.kind == Kind.KIND_BOUNDED:
-        status = _read_bounded(store, key, content)
-    elif content.kind == Kind.KIND_JSON:
-        status = kind_content(store.keyspace, content.kind, limit, &content.elements)
-        if status == 0:
-            return _too_large_for_a_group(key)
-    elif content.kind != Kind.KIND_STRING and content.kind != Kind.KIND_MULTI:
-        pass
-    elif siblings and head_count(&store.keyspace.head, Kind.KIND_MULTI):
+    if TRAITS[content.kind].replaced and siblings and head_count(&store.keyspace.head, Kind.KIND_MULTI):
         status = _read_siblings(store.keyspace, key, content)
-    elif content.kind == Kind.KIND_STRING or store.keyspace.has_policies:
-        status = _read_string(store.keyspace, key, content)
+    elif acts_as_string(store.keyspace, content.kind) or TRAITS[content.kind].whole:
+        content.kind = Kind.KIND_STRING if TRAITS[content.kind].replaced else content.kind
+        status = (<DataType>DATA_TYPES[content.kind]).read_whole(store.keyspace, key, limit, &content.elements)
+    if status == Status.ERR_TOO_LARGE:
+        return _too_large_for_a_group(key)
     if status == 0:
         content.kind = Kind.KIND_NONE    # it has just expired
     return status
@@ -94,35 +88,13 @@ cdef int _too_large_for_a_group(Slice key) noexcept nogil:
     return fault_key(Status.ERR_TOO_LARGE, key)
 
 
-cdef int _put_pair(Content* content, Slice name, Slice value) noexcept nogil:
-    return Status.ERR_MEMORY if (put_slice(&content.elements, name) | put_slice(&content.elements, value)) != 0 else 1
-
-
-cdef int _read_string(Keyspace keys, Slice key, Content* content) noexcept nogil:
-    cdef Slice value
-    cdef int status = op_get(keys, key, &value)
-    content.kind = Kind.KIND_STRING
-    return status if status <= 0 else _put_pair(content, empty_slice(), value)
-
-
 cdef int _read_siblings(Keyspace keys, Slice key, Content* content) noexcept nogil:
     cdef int i, count = op_siblings(keys, key)
     content.kind = Kind.KIND_MULTI
     for i in range(count):
-        if _put_pair(content, empty_slice(), keys.element.dots[i].value) < 0:
+        if put_slice(&content.elements, empty_slice()) or put_slice(&content.elements, keys.element.dots[i].value):
             return Status.ERR_MEMORY
     return count
-
-
-cdef int _read_bounded(Store store, Slice key, Content* content) noexcept nogil:
-    """Its stored elements are the rights of stores, which no other store can write."""
-    cdef uint8_t numbers[16]
-    cdef int status = store.bounded_counters.read(key)
-    if status <= 0:
-        return status
-    store_u64(numbers, <uint64_t>store.bounded_counters.minimum())
-    store_u64(numbers + 8, <uint64_t>store.bounded_counters.value() - <uint64_t>store.bounded_counters.minimum())
-    return _put_pair(content, slice_of(numbers, 8), slice_of(numbers + 8, 8))
 
 
 cdef int _open_pages(Keyspace keys, Slice key, int kind, Pages* pages) noexcept nogil:
@@ -130,7 +102,7 @@ cdef int _open_pages(Keyspace keys, Slice key, int kind, Pages* pages) noexcept 
     cdef int status = keys.walk_elements(kind, &pages.walk)
     pages.walk.now_ms = live_elements_view(kind)
     pages.key, pages.count, pages.visited = key, head_count(&keys.head, kind), 0
-    pages.has_field_ttls = kind == Kind.KIND_MAP and keys.head.field_deadline != 0
+    pages.has_field_ttls = TRAITS[kind].expiring and keys.head.field_deadline != 0
     return status
 
 
@@ -159,7 +131,7 @@ cdef int _put_next_field(Keyspace keys, Pages* pages, Content* content) noexcept
         return <int>until
     if put_u64(&content.field_expiries, 0 if until == INT64_MAX else until):
         return Status.ERR_MEMORY
-    return put_written(Kind.KIND_MAP, name, &keys.their_element, &content.elements) or 1
+    return put_written(content.kind, name, &keys.their_element, &content.elements) or 1
 
 
 # ---- writing ----
@@ -180,48 +152,19 @@ cdef int _write_content(Store store, Slice key, Content* content, bint is_copy) 
     cdef Reader elements = reader_of(buffer_slice(&content.elements))
     cdef Reader expiries = reader_of(buffer_slice(&content.field_expiries))
     cdef int status
-    if reader_left(&elements) and (content.kind == Kind.KIND_STRING or content.kind == Kind.KIND_BOUNDED):
-        return _write_scalar(store, key, content.kind, &elements)
+    if reader_left(&elements) and TRAITS[content.kind].whole:
+        return (<DataType>DATA_TYPES[content.kind]).write_whole(store.keyspace, key, &elements)
     status = store.keyspace.begin(key)
     if status < 0:
         return status
     if not reader_left(&elements) and (store.keyspace.expired or not head_count(&store.keyspace.head, content.kind)):
         return 0
-    if content.kind == Kind.KIND_JSON and reader_left(&elements):
-        # A document that another type hides is as new as the content, or newer: it only has to show again.
-        if status in (Kind.KIND_NONE, Kind.KIND_JSON) or not head_count(&store.keyspace.head, content.kind):
-            return _write_json(store.keyspace, key, &elements)
-        elements = reader_of(empty_slice())
     status = _write_change(store.keyspace, content.kind, &elements, &expiries, is_copy)
     while status >= 0 and reader_left(&elements):
         status = store.keyspace.begin(key)
         if status >= 0:
             status = _write_change(store.keyspace, content.kind, &elements, &expiries, is_copy)
     return status if status < 0 else 1
-
-
-cdef int _write_scalar(Store store, Slice key, int kind, Reader* element) noexcept nogil:
-    """Set a string, as its bucket's policy says. Increment a bounded counter: this store gets the rights."""
-    cdef Slice name = get_slice(element), value = get_slice(element), old
-    cdef int64_t total
-    cdef bint found
-    cdef int status
-    if reader_left(element) or (name.size != 0 if kind == Kind.KIND_STRING else name.size != 8 or value.size != 8):
-        return Status.ERR_DECODE
-    if kind == Kind.KIND_STRING:
-        status = op_set(store.keyspace, key, value, 0, 0, &old, &found)
-    else:
-        status = store.bounded_counters.increment(key, <int64_t>load_u64(name.data), load_u64(value.data), &total)
-    return status if status < 0 else 1
-
-
-cdef int _write_json(Keyspace keys, Slice key, Reader* elements) noexcept nogil:
-    cdef Slice location, text
-    cdef int status = 1
-    while status > 0 and reader_left(elements):
-        location, text = get_slice(elements), get_slice(elements)
-        status = op_json_write(keys, key, location, text)
-    return status
 
 
 cdef int _write_change(Keyspace keys, int kind, Reader* elements, Reader* expiries, bint is_copy) noexcept nogil:
@@ -238,12 +181,12 @@ cdef int _write_change(Keyspace keys, int kind, Reader* elements, Reader* expiri
         expiry_ms = <int64_t>get_u64(expiries) if reader_left(expiries) else 0
         status = 0 if is_copy else _has_write(keys, kind, name, value)
         if status == 0:
-            status = put_element(keys, kind, name, ELEMENT_WRITE, value, 0, not (is_copy or 1 << kind & JOINED_KINDS))
-            if status >= 0 and kind == Kind.KIND_MAP:
+            status = put_element(keys, kind, name, ELEMENT_WRITE, value, 0, not (is_copy or TRAITS[kind].joined))
+            if status >= 0 and TRAITS[kind].expiring:
                 status = put_field_ttl(keys, name, expiry_ms)
         # A change adds one write to an element, and every write of a joined kind counts.
         ahead = elements[0]
-        if 1 << kind & JOINED_KINDS and slice_equal(get_slice(&ahead), name):
+        if TRAITS[kind].joined and slice_equal(get_slice(&ahead), name):
             break
     if status < 0 or keys.delta.size == empty:
         return status
@@ -259,10 +202,10 @@ cdef int _has_write(Keyspace keys, int kind, Slice name, Slice value) noexcept n
     cdef int status = keys.load_element(kind, name)
     if status <= 0 or keys.expired or not element_live(&keys.element):
         return min(status, 0)
-    if kind == Kind.KIND_MAP and keys.head.field_deadline:
+    if TRAITS[kind].expiring and keys.head.field_deadline:
         expiry_ms = field_deadline(keys.lsm, keys.loaded_key(), name, &keys.element)
         return <int>expiry_ms if expiry_ms < 0 else not 0 < expiry_ms <= keys.field_time()
-    if not 1 << kind & JOINED_KINDS:
+    if not TRAITS[kind].joined:
         return 1
     for i in range(keys.element.size):
         if slice_equal(keys.element.dots[i].value, value):

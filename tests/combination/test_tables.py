@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from everwrite.crdt.kinds import TYPE_NAMES
 from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.common.settings.global_settings import KINDS
 from everwrite.server.tools.cmdline.cli import cli
+from everwrite.types.table import TYPE_NAMES
 from tests.combination.contents import READERS
 from tests.combination.pairs import pairs_of
 from tests.combination.plan import draw

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import everwrite
-from everwrite.crdt.kinds import KIND_NAMES
 from everwrite.tools.doctor import diagnose, salvage
+from everwrite.types.table import KIND_NAMES
 from tests.golden.make import FOLDER, NOW_MS, VERSION, show
 
 ARCHIVES = sorted(FOLDER.glob("store-*.zip"))

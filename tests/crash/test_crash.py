@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from everwrite.crdt.kinds import TYPE_NAMES
+from everwrite.types.table import TYPE_NAMES
 from tests.support import ROOT
 from tests.support.sampling import FIRST_SEED, brief
 

@@ -7,7 +7,7 @@ import errno
 import pytest
 
 import everwrite
-from everwrite.crdt.kinds import TYPE_NAMES
+from everwrite.types.table import TYPE_NAMES
 from tests.faults.full_disk import fill_disk
 from tests.faults.matrix import FAULTS, Broken, FaultyRun, Saboteur, count_calls, fail_every_call, make_fault_steps
 from tests.faults.script import Run, Step, make_options

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from everwrite.crdt.kinds import TYPE_NAMES
 from everwrite.fs.memory_files import MemoryFiles
+from everwrite.types.table import TYPE_NAMES
 from tests.faults.power import TORN_OUTCOMES, Image, check_image, lose_power
 from tests.faults.script import Run, make_options, make_steps
 from tests.support.sampling import brief, seed_range

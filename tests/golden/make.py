@@ -18,7 +18,7 @@ from typing import Any
 
 import everwrite
 from everwrite.crdt.database_keys import database_prefix
-from everwrite.crdt.kinds import TYPE_NAMES
+from everwrite.types.table import TYPE_NAMES
 
 VERSION = 1
 FOLDER = Path(__file__).resolve().parent

@@ -3,14 +3,15 @@
 from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.ttl.field_expiry cimport (
-    field_visible_until, fields_due, next_indexed, visible_until, walk_field_index,
-)
-from everwrite.crdt.ttl.field_tallies cimport TALLY_PREFIX_BYTES, FieldTally
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
     KIND_FIELD_TTL, KIND_MAP, SPACE_USER, Collection, Element, Head, Sum, head_count, head_decode, head_find,
     head_free, head_init, head_is_cleared, head_kind, put_entry_key,
 )
+from everwrite.crdt.ttl.field_expiry cimport (
+    field_visible_until, fields_due, next_indexed, visible_until, walk_field_index,
+)
+from everwrite.crdt.ttl.field_tallies cimport TALLY_PREFIX_BYTES, FieldTally
 from everwrite.crdt.visibility cimport Visibility
 from everwrite.storage.dead_runs cimport LOOKUP_RUN_MIN, DeadRun, dead_run_end, dead_run_extend, dead_run_init
 from everwrite.storage.lsm cimport Lsm, Pin, pin_init, pin_release
@@ -80,7 +81,7 @@ cdef int visible_kind(Lsm lsm, Slice key, Head* head, int64_t now_ms) noexcept n
     cdef int kind = head_kind(head)
     cdef Collection* fields = <Collection*>head_find(head, KIND_MAP)
     cdef uint64_t count
-    if kind != KIND_MAP or not fields_due(head, now_ms) or head_count(head, KIND_FIELD_TTL) < fields.count:
+    if not TRAITS[kind].expiring or not fields_due(head, now_ms) or head_count(head, KIND_FIELD_TTL) < fields.count:
         return kind
     cdef FieldTally* tally = _find_tally(lsm, key, head.sum, now_ms)
     cdef int64_t found = 0 if tally != NULL and tally.next_ms > now_ms else _finds_later_field(lsm, key, head, now_ms)

@@ -4,8 +4,8 @@ from libc.stdint cimport uint8_t
 from libc.string cimport memcpy, memmove
 
 from everwrite.crdt.change cimport PART_ELEMENT, Change, Part, change_parse, floor_at, part_next
-from everwrite.crdt.state cimport KIND_MAP, KIND_SET, KIND_SORTED_SET, KIND_STREAM, Row, head_row
-from everwrite.crdt.stream_format cimport STREAM_ENTRY, STREAM_SUMMARY
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, KindFormat, is_summary
+from everwrite.crdt.state cimport Row, head_row
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.util.coding cimport (
@@ -50,11 +50,14 @@ cdef int _coalescing_shape(const Change* change) noexcept nogil:
     if change.flags or change.basis or change.parts.size > COALESCED_BYTES_MAX:
         return 0
     while part_next(&r, &part) == 1:
-        if part.tag != PART_ELEMENT or part.kind not in (KIND_SET, KIND_MAP, KIND_SORTED_SET, KIND_STREAM):
+        if part.tag != PART_ELEMENT or not TRAITS[part.kind].coalesced:
             return 0
-        if part.kind == KIND_STREAM:
-            if not part.flags or part.name.data[0] != (STREAM_ENTRY if shape else STREAM_SUMMARY):
-                return 0
+        # The summary comes first, and then only new items.
+        if TRAITS[part.kind].summary and not (
+            part.flags
+            and ((<KindFormat>DATA_TYPES[part.kind]).is_item(part.name) if shape else is_summary(part.kind, part.name))
+        ):
+            return 0
         found = part.kind if part.flags else -part.kind
         if shape and found != shape:
             return 0
@@ -78,17 +81,13 @@ cdef size_t _find_previous(Keyspace keys, const Change* change, Change* earlier)
     return 0
 
 
-cdef inline bint _is_summary_part(const Part* part) noexcept nogil:
-    return part.kind == KIND_STREAM and part.name.data[0] == STREAM_SUMMARY
-
-
 cdef bint _can_share_dot(const Change* earlier, const Change* change) noexcept nogil:
     cdef Reader r = reader_of(change.parts), others
     cdef Part part, other
     if earlier.parts.size + change.parts.size > COALESCED_BYTES_MAX:
         return False
     while part_next(&r, &part) == 1:
-        if _is_summary_part(&part):
+        if is_summary(part.kind, part.name):
             if part.dot_count != 1:
                 return False    # it also replaces the records of other origins
             continue
@@ -122,7 +121,7 @@ cdef int _put_coalesced(Buffer* into, const Change* earlier, const Change* chang
     cdef Slice body = earlier.body
     cdef Part old, new
     part_next(&before, &old)
-    if not _is_summary_part(&old):
+    if not is_summary(old.kind, old.name):
         return put_bytes(into, body.data, body.size) or put_bytes(into, later.at, reader_left(&later))
     part_next(&later, &new)
     # One byte of flags stands between a name and its value.

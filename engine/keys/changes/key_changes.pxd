@@ -26,7 +26,7 @@ cdef struct KeyChange:
     uint64_t position       # the end of the log when the key changed
     uint64_t timestamp      # 0: a full state or a purge
     int64_t deadline        # Unix ms; 0: no TTL
-    int64_t growth          # of the sum of `element_footprint`; see sizes.pxd
+    int64_t growth          # of the sum of `DataType.footprint`; see sizes.pxd
     uint64_t elements       # live ones of all kinds, afterwards
     uint64_t value_bytes    # of the register, and the `table_footprint` of the collections
     uint32_t key_bytes

@@ -11,7 +11,7 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_get
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.join cimport Seen, seen_covers
-from everwrite.crdt.ttl.lifetimes cimport no_ttl_write, ttl_of_survivors
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.positions cimport Segment, segment_next
 from everwrite.crdt.scores cimport SCORE_SIZE, score_of, score_of_bits
 from everwrite.crdt.state cimport (
@@ -19,13 +19,14 @@ from everwrite.crdt.state cimport (
     KIND_SORTED_SET, KIND_STREAM, KIND_STRING, Head, Row, TtlWrite, head_context, head_count, head_deadline, head_kind,
     row_live, rows_find,
 )
-from everwrite.crdt.stream_format cimport STREAM_ENTRY, STREAM_GROUP
-from everwrite.keys.races.assumptions cimport ASSUMED_PRESENT, ASSUMED_TTL, ASSUMED_TYPE, element_cell, key_cell
+from everwrite.crdt.ttl.lifetimes cimport no_ttl_write, ttl_of_survivors
 from everwrite.keys.conflicts cimport kinds_alive
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.races.assumptions cimport ASSUMED_PRESENT, ASSUMED_TTL, ASSUMED_TYPE, element_cell, key_cell
 from everwrite.keys.races.race_checks cimport is_removed_here
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.streams.stream_format cimport STREAM_ENTRY, STREAM_GROUP
 from everwrite.util.coding cimport Reader, Slice, load_u64, reader_of
 
 
@@ -362,8 +363,7 @@ cdef uint64_t _follow_value_change(Keyspace keys, const Change* change, uint64_t
             min(read_at, keys.assumptions.get(Effect.OVERLAPPED_AT, target)) >= change.dot.timestamp
         ):
             keys.assumptions.report(Effect.EFFECT_ON_TARGET, keys.loaded_key(), change.dot.origin)
-    # A stream's count includes its summary.
-    if kind and head_count(&keys.head, kind) > keys.assumptions.get(Effect.LIMIT_SIZE, key) + (kind == KIND_STREAM):
+    if kind and head_count(&keys.head, kind) > keys.assumptions.get(Effect.LIMIT_SIZE, key) + TRAITS[kind].summary:
         return effect_bit(Effect.EFFECT_ON_TARGET) | effect_bit(Effect.EFFECT_OVER_CAP)
     return effect_bit(Effect.EFFECT_ON_TARGET)
 

@@ -9,26 +9,28 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.join cimport Seen, seen_covers
-from everwrite.crdt.json_format cimport JSON_ARRAY, JSON_MASK, JSON_RUN, json_container_of, json_is_trace, json_tag_of
 from everwrite.crdt.state cimport (
     IF_GREATER, KIND_BITS, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET,
     KIND_STREAM, KIND_STRING, Element, ElementDot, Head, Row, element_live, head_context, head_count, head_deadline,
     head_expired, head_kind, head_ttl_dot, row_live, rows_find,
 )
-from everwrite.crdt.stream_format cimport (
-    STREAM_ENTRY, STREAM_GROUP, STREAM_PENDING, StreamId, id_less, load_id, stream_id,
-)
+from everwrite.crdt.ttl.field_expiry cimport field_deadline
+from everwrite.keys.delete_wins cimport is_defeated
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.races.assumptions cimport (
     ASSUMED_ABSENT, ASSUMED_DELETED, ASSUMED_HAS_TTL, ASSUMED_ID, ASSUMED_NX, ASSUMED_POP, ASSUMED_PRESENT,
     ASSUMED_TAIL, ASSUMED_TAIL_SEQUENCE, ASSUMED_TAKE, ASSUMED_TTL, ASSUMED_TYPE, ASSUMED_UPDATE, element_cell,
     key_cell,
 )
-from everwrite.keys.delete_wins cimport is_defeated
-from everwrite.types.json.json_runs cimport json_implied_write
-from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.json.json_format cimport (
+    JSON_ARRAY, JSON_MASK, JSON_RUN, json_container_of, json_is_trace, json_tag_of,
+)
+from everwrite.types.json.json_runs cimport json_implied_write
+from everwrite.types.streams.stream_format cimport (
+    STREAM_ENTRY, STREAM_GROUP, STREAM_PENDING, StreamId, id_less, load_id, stream_id,
+)
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, load_u64, reader_of, slice_of
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
 

@@ -5,15 +5,15 @@ from libc.stdint cimport int64_t, uint8_t
 from everwrite.crdt.change cimport PART_ELEMENT_STATE, PART_HEAD, PART_LIFETIMES, Change, change_parse
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.kind_traits cimport TRAITS
+from everwrite.crdt.state cimport (
+    KIND_FIELD_TTL, SPACE_USER, ContextWalk, Element, Head, Lifetimes, Row, TtlWrite, context_next, context_walk,
+    element_encode, head_decode, head_encode, head_evicted, head_free, head_init, head_kind, head_row, row_live,
+)
 from everwrite.crdt.ttl.lifetimes cimport (
     ENDED_STATE_BYTES_MAX, FIELD_EXPIRY, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl, field_fingerprint,
     is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, next_lifetime_end, put_lifetime_end,
     ttl_after_resets,
-)
-from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_STRING, SPACE_USER, ContextWalk, Element, Head, Lifetimes, Row,
-    TtlWrite, context_next, context_walk, element_encode, head_decode, head_encode, head_evicted, head_free, head_init,
-    head_kind, head_row, row_live,
 )
 from everwrite.keys.elements cimport encode_elements
 from everwrite.keys.keyspace cimport Keyspace
@@ -197,8 +197,7 @@ cdef int _put_unstable_elements(Keyspace keys, Buffer* into) noexcept nogil:
     cdef int kind = head_kind(&keys.head)
     cdef Walk walk
     cdef Slice name
-    # The elements of these depend on others.
-    if kind in (KIND_STRING, KIND_BOUNDED, KIND_JSON) or keys.head.field_deadline:
+    if TRAITS[kind].whole or keys.head.field_deadline:
         return Status.OK
     cdef int status = keys.walk_elements(kind, &walk)
     while status >= 0 and into.size <= ENDED_STATE_BYTES_MAX and (status := walk_next(&walk, keys.lsm, &name)) > 0:

@@ -106,7 +106,7 @@ cdef const char* _newer_in_change(Slice body) noexcept nogil:
         return NULL
     if part.tag > PartTag.PART_LIFETIMES:
         return "the type of a change"
-    if part.tag != PartTag.PART_CLEAR and part.kind > KIND_LAST:
+    if part.kind >> KIND_LAST > 1 if part.tag == PartTag.PART_CLEAR else part.kind > KIND_LAST:
         return "the data type of an element"
     if (
         part.tag == PartTag.PART_REGISTER and part.flags > RegisterFlag.REGISTER_FOLD

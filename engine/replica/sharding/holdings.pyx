@@ -8,16 +8,15 @@ partition is said to be filled.
 from libc.stdint cimport int64_t
 from libc.string cimport memcmp
 
-from everwrite.crdt.databases cimport count_reserved
-from everwrite.crdt.digest cimport LEAF_BITS, DigestKey, digest_key, head_item, leaf_replace, no_sum
+from everwrite.crdt.digest cimport LEAF_BITS, DigestKey, digest_key, head_item, no_sum
 from everwrite.crdt.partitions cimport PartitionSet, leaf_set_has, leaf_set_put
 from everwrite.crdt.state cimport (
     SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_USER, collection_key, head_deadline, head_kind,
 )
-from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.keys.changes.key_changes cimport KeyChange
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport index_expiry
+from everwrite.keys.ttl.expired_tally cimport tally_head
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, reader_left, reader_of,
@@ -98,10 +97,8 @@ cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
         status = keys.lsm.remove(buffer_slice(&keys.key))
     if status < 0:
         return keys.errors.fail(status)
-    leaf_replace(&keys.leaves[keys.placement.leaf(key)], head_item(&keys.head, place), no_sum())
-    keys.live_keys -= kind != 0
+    keys.replace_head(key, keys.placement.leaf(key), head_item(&keys.head, place), no_sum(), -1 if kind else 0)
     tally_head(keys, -1)
-    count_reserved(keys.reserved_keys, key, -1 if kind else 0)
     keys.changes.append(key, &gone)
     return 1
 

@@ -6,11 +6,9 @@ from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_ELEMENT, Change, Part, change_parse, dot_at, part_next,
 )
 from everwrite.crdt.clock cimport vector_covers
-from everwrite.crdt.json_format cimport json_is_run, json_is_trace
-from everwrite.crdt.kind_traits cimport JOINED_KINDS
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport KIND_JSON
 from everwrite.keys.delete_wins cimport is_defeated
-from everwrite.types.json.json_runs cimport json_run_item_names
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.replica.ttl.expiry_repairs cimport (
@@ -22,6 +20,8 @@ from everwrite.replica.ttl.lifetime_conflicts cimport is_recorded, merge_recorde
 from everwrite.replica.ttl.renumbering_repairs cimport may_renumber, renumbering_repair
 from everwrite.replica.ttl.repair_table cimport RepairTable
 from everwrite.replica.ttl.unrecorded_conflicts cimport merge_unrecorded
+from everwrite.types.json.json_format cimport json_is_run, json_is_trace
+from everwrite.types.json.json_runs cimport json_run_item_names
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status
@@ -122,7 +122,7 @@ cdef class ExpiryConflicts:
         cdef Extension repair
         try:
             repair = self.find_extension()
-            if repair is None or 1 << repair.kind & JOINED_KINDS:
+            if repair is None or TRAITS[repair.kind].joined:
                 return Status.OK
             while part_next(&r, &part) == 1:
                 if part.tag != PART_ELEMENT or part.kind != repair.kind or part.flags & ELEMENT_TOTAL:

@@ -9,29 +9,29 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.ttl.field_expiry cimport field_deadline
-from everwrite.crdt.json_format cimport json_is_trace
-from everwrite.crdt.kind_traits cimport JOINED_KINDS, element_counts
-from everwrite.crdt.ttl.lifetimes cimport (
-    explicit_ttl, has_passed, is_repaired, newest_reset, no_ttl_write, ttl_after_resets, ttl_of_survivors,
-)
+from everwrite.crdt.kind_traits cimport TRAITS, element_counts
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, PLAIN_BYTES, PLAIN_REGISTER,
     SHOWN_BYTES, Element, Head, Row, TtlWrite, element_add_dot, element_decode, element_encode, element_live,
     head_count, head_deadline, head_decode, head_kind, head_write_dot, row_live, rows_find, show,
 )
+from everwrite.crdt.ttl.field_expiry cimport field_deadline
+from everwrite.crdt.ttl.lifetimes cimport (
+    explicit_ttl, has_passed, is_repaired, newest_reset, no_ttl_write, ttl_after_resets, ttl_of_survivors,
+)
 from everwrite.crdt.ttl.ttl_writes cimport ttl_setter
-from everwrite.keys.races.assumptions cimport ASSUMED_TTL
-from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
-from everwrite.types.hashes.field_ttls cimport put_field_ttl
-from everwrite.types.json.json_runs cimport json_implied_write
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.lifetime_writes cimport record_leftovers, record_ttl_repair
+from everwrite.keys.races.assumptions cimport ASSUMED_TTL
 from everwrite.keys.races.order_checks cimport note_ttl_repair
+from everwrite.keys.ttl.lifetime_writes cimport record_leftovers, record_ttl_repair
 from everwrite.storage.lsm cimport pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.hashes.field_ttls cimport put_field_ttl
+from everwrite.types.json.json_format cimport json_is_trace
+from everwrite.types.json.json_runs cimport json_implied_write
+from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_slice, empty_slice, get_slice, put_bytes, reader_left, reader_of,
@@ -237,7 +237,7 @@ cdef class Extension(Repair):
             checked(keys, keys.begin(bytes_slice(self.key)))
 
     cdef int _restore_page(self, Keyspace keys, list page) except -1:
-        cdef bint joined = (1 << self.kind & JOINED_KINDS) != 0
+        cdef bint joined = TRAITS[self.kind].joined
         cdef bint begun = False
         cdef int made = 0
         previous = None

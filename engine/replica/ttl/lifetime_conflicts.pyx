@@ -9,19 +9,19 @@ from everwrite.crdt.change cimport (
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.join cimport Seen, seen_covers
-from everwrite.crdt.kind_traits cimport element_name_fits, element_value_fits
+from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits, element_value_fits
+from everwrite.crdt.state cimport (
+    SPACE_USER, Element, Head, Lifetimes, TtlWrite, element_decode, head_clear, head_deadline, head_kind,
+    head_write_dot,
+)
 from everwrite.crdt.ttl.lifetimes cimport (
     FIELD_EXPIRY, KEY_EVICTION, LifetimeEnd, explicit_ttl, has_passed, head_lifetimes, is_repaired, lifetimes_decode,
     newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
 )
-from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_MULTI, SPACE_USER, Element, Head, Lifetimes, TtlWrite, element_decode, head_clear, head_deadline,
-    head_kind, head_write_dot,
-)
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.lifetime_writes cimport newest_lifetime_end, put_ended_state, records_lifetimes
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.swept cimport is_sweep_offered
+from everwrite.keys.ttl.lifetime_writes cimport newest_lifetime_end, put_ended_state, records_lifetimes
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.ttl.expiry_repairs cimport (
     Extension, SurvivorsTtl, begin_extension, checked, copied, has_own_ttl, has_unstable_updates, is_own,
@@ -29,6 +29,7 @@ from everwrite.replica.ttl.expiry_repairs cimport (
 )
 from everwrite.replica.ttl.lapses cimport Standing, follow_lapse, may_lapse, standing_of
 from everwrite.replica.ttl.unrecorded_conflicts cimport shows_unrecorded_end
+from everwrite.types.strings.siblings cimport is_set_anew
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, reader_of
 from everwrite.util.status cimport Status
@@ -298,13 +299,13 @@ cdef int _merge_keeping_extended(ExpiryConflicts conflicts, const Change* change
             break
     if repair is None:
         return checked(keys, merge_change(keys, change))
-    entries = repair.copy_entries(keys) if repair.kind != KIND_BOUNDED else {}
+    entries = repair.copy_entries(keys) if not TRAITS[repair.kind].rights else {}
     for each in ends if change.flags else ():
         if _is_new_update(keys, (<NewEnd>each).dot) and dot_compare((<NewEnd>each).ttl, repair.ttl) <= 0:
             _add_unseen_elements(keys, repair.kind, (<NewEnd>each).state, entries)
     checked(keys, merge_change(keys, change))
     checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
-    if repair.kind == KIND_MULTI and keys.keeps_siblings(keys.loaded_key()) and head_kind(&keys.head):
+    if is_set_anew(keys, repair.kind):
         return 0    # a SET, which replaces value and TTL
     repair.keep_removed(keys, entries)
     if dot_compare(explicit_ttl(&keys.head).dot, repair.ttl) <= 0:

@@ -9,16 +9,15 @@ from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_WRITE, PART_ELEMENT, PART_ELEMENT_STATE, Change, Part, dot_at, floor_at, part_next,
 )
 from everwrite.crdt.clock cimport Dot, vector_dict
-from everwrite.crdt.json_format cimport json_is_trace
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS
 from everwrite.crdt.state cimport (
-    KIND_JSON, KIND_SEQUENCE, Head, Row, element_add_dot, element_decode, element_live, head_context_dict, head_decode,
-    row_live,
+    Head, Row, element_add_dot, element_decode, element_live, head_context_dict, head_decode, row_live,
 )
-from everwrite.keys.races.assumptions cimport ASSUMED_UPDATE
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport put_written
-from everwrite.types.json.json_view cimport json_sliced, json_steps_of
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.races.assumptions cimport ASSUMED_UPDATE
 from everwrite.replica.ttl.expiry_repairs cimport Repair, checked, copied, is_own
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Reader, buffer_slice, empty_slice, get_slice, reader_left, reader_of
@@ -61,7 +60,7 @@ cdef class MovedItems(Repair):
 
 cdef inline bint _may_be_moved(const Part* part) noexcept nogil:
     return (
-        part.tag == PART_ELEMENT_STATE and part.kind in (KIND_SEQUENCE, KIND_JSON)
+        part.tag == PART_ELEMENT_STATE and TRAITS[part.kind].positional
         and part.name.size >= MOVED_NAME_BYTES_MIN
     )
 
@@ -77,21 +76,10 @@ cdef bint may_renumber(const Change* change) noexcept nogil:
         return False
     if change.parts.size < LONGEST_MOVED_BYTES_MIN or change.parts.data[0] != PART_ELEMENT:
         return False
-    while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT and part.kind in (KIND_SEQUENCE, KIND_JSON):
+    while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT and TRAITS[part.kind].positional:
         removes |= part.flags == 0 and part.name.size >= LONGEST_MOVED_BYTES_MIN
         writes |= part.flags == ELEMENT_WRITE and part.name.size >= MOVED_NAME_BYTES_MIN
     return removes and writes
-
-
-cdef tuple _path_of(int kind, bytes name):
-    return tuple(json_steps_of(name)) if kind == KIND_JSON else (b"[" + name,)
-
-
-cdef bytes _name_of_path(int kind, tuple path):
-    *parents, last = path
-    if kind != KIND_JSON:
-        return last[1:]
-    return b"".join([bytes([len(path)]), *[json_sliced(step) for step in parents], last])
 
 
 cdef tuple _path_identity(tuple path):
@@ -112,7 +100,7 @@ cdef dict _live_elements(Keyspace keys, int kind, entries):
         dots, writes = set(), set()
         for i in range(keys.element.size):
             dots.add(dot := (keys.element.dots[i].dot.origin, keys.element.dots[i].dot.timestamp))
-            if kind != KIND_JSON or not json_is_trace(keys.element.dots[i].value):
+            if not (<DataType>DATA_TYPES[kind]).is_trace(keys.element.dots[i].value):
                 writes.add(dot)
         for i in range(keys.element.row_count):
             if row_live(&keys.element.rows[i]):
@@ -121,7 +109,7 @@ cdef dict _live_elements(Keyspace keys, int kind, entries):
         checked(keys, put_written(kind, empty_slice(), &keys.element, &keys.encoded))
         r = reader_of(buffer_slice(&keys.encoded))
         get_slice(&r)
-        found[_path_of(kind, name)] = LiveElement(copied(get_slice(&r)), dots, writes)
+        found[(<DataType>DATA_TYPES[kind]).path_of(name)] = LiveElement(copied(get_slice(&r)), dots, writes)
     return found
 
 
@@ -143,7 +131,7 @@ cdef class Renumbering:
         self.removed, self.written, self.moves = {}, {}, {}
         while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT and part.kind == (self.kind or part.kind):
             self.is_repair |= not (self.kind or part.flags)
-            self.kind, path = part.kind, _path_of(part.kind, copied(part.name))
+            self.kind, path = part.kind, (<DataType>DATA_TYPES[part.kind]).path_of(copied(part.name))
             if part.flags == ELEMENT_WRITE:
                 self.written[_path_identity(path)] = path, copied(part.value)
             elif part.flags == 0:
@@ -171,6 +159,7 @@ cdef class Renumbering:
 
     cdef bint plan(self, Keyspace keys, MovedItems repair) except -1:
         """Fill in the repair. Returns whether its result may fit no serial order."""
+        cdef DataType data_type = <DataType>DATA_TYPES[self.kind]
         depth, targets = len(self.array), {identity_of(new): new for new in self.moves.values()}
         held = self.held(keys)
         positions = {path[depth][1:] for path in held}
@@ -196,9 +185,9 @@ cdef class Renumbering:
                 inexact = True
                 if not any([is_own(keys, origin) for origin, _ in unseen]):
                     continue
-                repair.writes[_name_of_path(self.kind, home)] = value
-            repair.removals.append(_name_of_path(self.kind, path))
-        repair.removals += [_name_of_path(self.kind, path) for path, _ in self.written.values() if path not in kept]
+                repair.writes[data_type.name_of(home)] = value
+            repair.removals.append(data_type.name_of(path))
+        repair.removals += [data_type.name_of(path) for path, _ in self.written.values() if path not in kept]
         return inexact or bool(twins and repair.removals)
 
 
@@ -242,10 +231,11 @@ cdef object _plan_for_state(Keyspace keys, const Change* change, MovedItems repa
         lambda dot: bool(deletes and (theirs.unseen(deletes) or dot[1] <= deletes[0][1])),
     )
     plan.make()
-    repair.removals, repair.causes = [_name_of_path(repair.kind, path) for path in plan.removals], plan.causes
+    repair.causes = plan.causes
+    repair.removals = [(<DataType>DATA_TYPES[repair.kind]).name_of(path) for path in plan.removals]
     for target, (source, value) in plan.moves.items():
-        name = _name_of_path(repair.kind, target)
-        repair.writes[name], repair.sources[name] = value, _name_of_path(repair.kind, source)
+        name = (<DataType>DATA_TYPES[repair.kind]).name_of(target)
+        repair.writes[name], repair.sources[name] = value, (<DataType>DATA_TYPES[repair.kind]).name_of(source)
     return min(mine.unseen(plan.causes), default=(None,))[0] if plan.inexact else None
 
 

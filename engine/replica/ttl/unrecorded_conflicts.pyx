@@ -7,10 +7,10 @@ from everwrite.crdt.change cimport (
     REGISTER_TOMBSTONE, Change, Part, part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    IF_FIRST, IF_GREATER, IF_LESS, IF_SET, KIND_BOUNDED, KIND_FLAG, KIND_MULTI, KIND_STRING, SPACE_USER, Collection,
-    Element, Head, Row, element_decode, head_context, head_deadline, head_find, head_kind, head_write_dot, row_live,
-    rows_find,
+    IF_FIRST, IF_GREATER, IF_LESS, IF_SET, KIND_FLAG, KIND_MULTI, KIND_STRING, SPACE_USER, Collection, Element, Head,
+    Row, element_decode, head_context, head_deadline, head_find, head_kind, head_write_dot, row_live, rows_find,
 )
 from everwrite.crdt.ttl.ttl_writes cimport ttl_setter
 from everwrite.keys.keyspace cimport Keyspace
@@ -20,6 +20,7 @@ from everwrite.replica.ttl.expiry_repairs cimport (
     Extension, Leftovers, LostTtl, begin_extension, checked, copied, has_own_ttl, load_their_head, outlives,
     shows_survivors,
 )
+from everwrite.types.strings.siblings cimport is_set_anew
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Reader, reader_of
 from everwrite.util.status cimport Status
@@ -111,13 +112,13 @@ cdef int _merge_extended(ExpiryConflicts conflicts, const Change* change, Dot en
             repair = begin_extension(keys)
             # If the lifetime has ended here, too, only the TTL is at stake.
             restores = state or not _includes_end(&keys.head, ended)
-        before = repair.copy_entries(keys) if restores and repair.kind != KIND_BOUNDED else {}
+        before = repair.copy_entries(keys) if restores and not TRAITS[repair.kind].rights else {}
         status = merge_change(keys, change)
         # The floor of an earlier lifetime can be new here, too, but no content is as old as that.
         if status < 0 or (state and repair.kind != KIND_STRING and not _began_by(keys, before, ended.timestamp)):
             return status
         checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
-        if repair.kind == KIND_MULTI and keys.keeps_siblings(keys.loaded_key()) and head_kind(&keys.head):
+        if is_set_anew(keys, repair.kind):
             return status    # a SET, which replaces value and TTL
         repair.keep_removed(keys, before)
         if state and not repair.content:

@@ -4,11 +4,11 @@ from libc.stdint cimport uint8_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Change, Part, part_next
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.json_format cimport json_container_of, json_is_run, json_is_trace
 from everwrite.crdt.state cimport KIND_JSON, Element, ElementDot, Replacement
 from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, Written, note_path
-from everwrite.types.json.json_view cimport JsonNode, JsonView, json_has_dot, json_root_node, json_sliced, json_steps_of
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.types.json.json_format cimport json_container_of, json_is_run, json_is_trace
+from everwrite.types.json.json_view cimport JsonNode, JsonView, json_has_dot, json_root_node, json_sliced, json_steps_of
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, buffer_slice, empty_slice, get_slice, get_u64, put_bytes, put_slice, put_u64, reader_left,
@@ -16,8 +16,8 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status
 
-from everwrite.types.json.json_text import dump_json
 from everwrite.errors import JsonError, TooLargeError
+from everwrite.types.json.json_text import dump_json
 from everwrite.types.json.json_view import location_of
 
 
@@ -51,18 +51,19 @@ cdef int mark_json_losers(Keyspace keys) noexcept nogil:
         if _loses_to(write, winner) and (
             _write_with(&keys.their_element, write.dot) != NULL or _write_with(&keys.their_element, winner.dot) != NULL
         ):
-            failed |= put_slice(&keys.notes.json_losers, keys.name)
-            failed |= put_u64(&keys.notes.json_losers, write.dot.origin)
-            failed |= put_u64(&keys.notes.json_losers, write.dot.timestamp)
+            keys.notes.losers_kind = KIND_JSON
+            failed |= put_slice(&keys.notes.losers, keys.name)
+            failed |= put_u64(&keys.notes.losers, write.dot.origin)
+            failed |= put_u64(&keys.notes.losers, write.dot.timestamp)
     return Status.ERR_MEMORY if failed else Status.OK
 
 
 cdef int note_json_losers(Keyspace keys, const Change* change) noexcept with gil:
     cdef JsonView view = JsonView.__new__(JsonView)
-    cdef Reader r = reader_of(buffer_slice(&keys.notes.json_losers))
+    cdef Reader r = reader_of(buffer_slice(&keys.notes.losers))
     cdef Dot dot
     view.keys = keys
-    keys.notes.json_losers.size = 0
+    keys.notes.losers.size = 0
     try:
         while reader_left(&r):
             name = slice_bytes(get_slice(&r))
@@ -105,7 +106,7 @@ cdef int _note_json_loser(JsonView view, const Change* change, bytes name, Dot d
         return 0    # such as the repair of an expiry that restores traces alone
     cdef Written won = Written(newest, False, bytes_slice(shown))
     cdef Written loser = Written(dot, False, empty_slice() if content is None else bytes_slice(content))
-    return view.check(note_path(view.keys, &won, &loser))
+    return view.check(note_path(view.keys, KIND_JSON, &won, &loser))
 
 
 cdef JsonView _bounded_view(Keyspace keys):

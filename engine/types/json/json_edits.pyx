@@ -6,11 +6,6 @@ from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.clock cimport Dot, vector_covers
-from everwrite.crdt.json_format cimport (
-    JSON_ARRAY, JSON_BITMAP_BYTES, JSON_DEPTH_MAX, JSON_MASK, JSON_OBJECT, JSON_RUN_ITEMS, JSON_RUN_PATH_MAX,
-    JSON_TEXT_MAX, JSON_VALUES_MAX, json_has_bit, json_is_trace, json_order_of, json_step_valid, json_tag_of,
-    json_text_of,
-)
 from everwrite.crdt.positions cimport Place, place_at_end, place_between, place_name
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_JSON, KIND_NONE, MAX_KEY, Element, ElementDot, Row, element_clear, element_live, head_count,
@@ -20,23 +15,28 @@ from everwrite.keys.changes.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals, put_tombstone,
 )
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.walk cimport Walk, walk_free
+from everwrite.types.json.json_format cimport (
+    JSON_ARRAY, JSON_BITMAP_BYTES, JSON_DEPTH_MAX, JSON_MASK, JSON_OBJECT, JSON_RUN_ITEMS, JSON_RUN_PATH_MAX,
+    JSON_TEXT_MAX, JSON_VALUES_MAX, json_has_bit, json_is_trace, json_order_of, json_step_valid, json_tag_of,
+    json_text_of,
+)
 from everwrite.types.json.json_runs cimport (
     RunMask, json_add_mask, json_masks_of, json_run_name, json_run_write, json_runs_for,
 )
 from everwrite.types.json.json_view cimport (
     JsonNode, JsonView, json_counted, json_has_dot, json_root_node, json_sliced,
 )
-from everwrite.keys.keyspace cimport Keyspace
-from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, slice_of, store_varint
 
 from fractions import Fraction
 
 from everwrite import errors
-from everwrite.types.json.json_text import dump_json, parse_json
 from everwrite.crdt.positions import renumbering
 from everwrite.errors import JsonError, TooLargeError
+from everwrite.types.json.json_text import dump_json, parse_json
 from everwrite.types.json.json_view import JSON_UNIT
 
 __all__ = ["JsonDocument", "checked_number"]

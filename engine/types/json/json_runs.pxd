@@ -10,10 +10,10 @@ Thread safety: needs the lock.
 from libc.stdint cimport uint8_t
 
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.json_format cimport JSON_BITMAP_BYTES, JSON_RUN_ITEMS
 from everwrite.crdt.positions cimport Segment
 from everwrite.crdt.state cimport Element, ElementDot
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.types.json.json_format cimport JSON_BITMAP_BYTES, JSON_RUN_ITEMS
 from everwrite.util.coding cimport Buffer, Slice
 
 

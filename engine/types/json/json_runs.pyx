@@ -7,22 +7,22 @@ from libc.string cimport memchr, memcpy, memset
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.element_cursor cimport find_element
-from everwrite.crdt.json_format cimport (
-    JSON_ARRAY, JSON_BITMAP_BYTES, JSON_MASK, JSON_RUN, JSON_RUN_ARRAY_MAX, JSON_RUN_ARRAY_MIN, JSON_RUN_ITEMS,
-    json_has_bit, json_last_step, json_order_of, json_tag_of, json_text_of, json_written_item,
-)
 from everwrite.crdt.positions cimport Place, Segment, place_name
 from everwrite.crdt.state cimport KIND_JSON, Element, ElementDot, element_free, element_init, head_count
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
+from everwrite.types.json.json_format cimport (
+    JSON_ARRAY, JSON_BITMAP_BYTES, JSON_MASK, JSON_RUN, JSON_RUN_ARRAY_MAX, JSON_RUN_ARRAY_MIN, JSON_RUN_ITEMS,
+    json_has_bit, json_last_step, json_order_of, json_tag_of, json_text_of, json_written_item,
+)
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, put_u8, put_varint, slice_of,
 )
 from everwrite.util.status cimport Status
 
-from everwrite.types.json.json_text import decode_json, dump_json
 from everwrite.errors import JsonError
+from everwrite.types.json.json_text import decode_json, dump_json
 
 cdef enum:
     RUN_COMMA = 10

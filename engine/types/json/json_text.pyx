@@ -2,7 +2,7 @@
 
 from libc.stdint cimport uint8_t
 
-from everwrite.crdt.json_format cimport JSON_DEPTH_MAX, JSON_TEXT_MAX, JSON_VALUES_MAX
+from everwrite.types.json.json_format cimport JSON_DEPTH_MAX, JSON_TEXT_MAX, JSON_VALUES_MAX
 
 from everwrite.errors import JsonError, TooLargeError
 

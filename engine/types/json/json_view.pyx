@@ -6,20 +6,20 @@ from libc.string cimport memcmp
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.json_format cimport (
-    JSON_ARRAY, JSON_DEPTH_MAX, JSON_OBJECT, JSON_RUN, json_container_of, json_is_trace, json_last_step, json_order_of,
-    json_text_of,
-)
 from everwrite.crdt.state cimport (
     KIND_JSON, SPACE_USER, Element, ElementDot, Replacement, Row, element_add_dot, element_has_increments,
     element_live, head_count, head_kind, row_fraction, row_live,
 )
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.types.json.json_runs cimport JsonRun, json_implied_write, json_run_of, json_run_write
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_find, rank_of
 from everwrite.keys.sizes cimport element_bytes
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.json.json_format cimport (
+    JSON_ARRAY, JSON_DEPTH_MAX, JSON_OBJECT, JSON_RUN, json_container_of, json_is_trace, json_last_step, json_order_of,
+    json_text_of,
+)
+from everwrite.types.json.json_runs cimport JsonRun, json_implied_write, json_run_of, json_run_write
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, put_bytes, put_slice, put_u8,
@@ -30,8 +30,8 @@ from everwrite.util.status cimport Status
 from bisect import bisect_left
 from fractions import Fraction
 
-from everwrite.types.json.json_text import decode_json, dump_json
 from everwrite.errors import ClosedError, JsonError, TooLargeError
+from everwrite.types.json.json_text import decode_json, dump_json
 
 __all__ = ["ROOT_LOCATION", "JsonNode", "JsonView", "location_of"]
 

@@ -11,10 +11,10 @@ Thread safety: needs the lock.
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.stream_format cimport StreamId
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.streams.streams cimport EntryWalk, Summary
 from everwrite.storage.walk cimport Walk
+from everwrite.types.streams.stream_format cimport StreamId
+from everwrite.types.streams.streams cimport EntryWalk, Summary
 from everwrite.util.coding cimport Buffer, Slice
 
 

@@ -7,16 +7,16 @@ from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.clock cimport vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport KIND_STREAM, MAX_KEY
-from everwrite.crdt.stream_format cimport (
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.streams.stream_format cimport (
     STREAM_ACKNOWLEDGED, STREAM_CONSUMER, STREAM_GROUP, STREAM_ID_BYTES, STREAM_PENDING, TWO_NUMBERS_BYTES, StreamId,
     id_equal, id_higher, id_less, id_lower, id_max, load_id, put_scope, store_id, store_ordered, stream_id,
 )
-from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
-from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.streams.streams cimport (
     EntryWalk, Summary, Writer, entries_next, entries_open, entries_take, op_stream_load, stream_delta_begin,
 )
-from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_reserve, buffer_slice, empty_slice, get_bytes, get_slice, get_u8,
     load_u64, put_bytes, put_slice, put_u8, put_u64, put_varint, reader_left, reader_of,

@@ -7,10 +7,10 @@ Thread safety: needs the lock.
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.stream_format cimport REFERENCE_BYTES, StreamId
-from everwrite.types.streams.consumer_groups cimport ConsumerGroup
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk
+from everwrite.types.streams.consumer_groups cimport ConsumerGroup
+from everwrite.types.streams.stream_format cimport REFERENCE_BYTES, StreamId
 from everwrite.util.coding cimport Buffer, Slice
 
 

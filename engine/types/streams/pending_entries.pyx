@@ -6,19 +6,19 @@ from libc.string cimport memcpy
 
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport KIND_STREAM
-from everwrite.crdt.stream_format cimport (
-    ENTRY_NAME_BYTES, REFERENCE_BYTES, STREAM_ACKNOWLEDGED, STREAM_ENTRY, STREAM_PENDING, TWO_NUMBERS_BYTES, StreamId,
-    id_less, id_max, load_id, pending_owner, store_entry_name, stream_id,
-)
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
 from everwrite.types.streams.consumer_groups cimport (
     ConsumerGroup, group_has_acknowledgements, record_load, record_stage, record_stage_empty, record_stage_removal,
     records_count, records_open,
 )
-from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.streams.pending_index cimport (
     has_pending_index, pending_index_make, put_count_key, put_owned_prefix,
 )
-from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
+from everwrite.types.streams.stream_format cimport (
+    ENTRY_NAME_BYTES, REFERENCE_BYTES, STREAM_ACKNOWLEDGED, STREAM_ENTRY, STREAM_PENDING, TWO_NUMBERS_BYTES, StreamId,
+    id_less, id_max, load_id, pending_owner, store_entry_name, stream_id,
+)
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, empty_slice, load_u64, put_bytes, put_slice, put_varint, slice_compare,
     slice_equal, slice_of,

@@ -20,7 +20,7 @@ cdef inline bint has_pending_index(Keyspace keys) noexcept nogil:
 
 # 1, 0 if this store cannot write, or an error.
 cdef int pending_index_make(Keyspace keys) noexcept nogil
-# Around the join of a stream's element, as `element_before` and `element_after`.
+# Around the join of a stream's element, as `DataType.before_join` and `reindex`.
 cdef int pending_index_before(Keyspace keys, bint live) noexcept nogil
 cdef int pending_index_after(Keyspace keys, bint live) noexcept nogil
 # Whether the invariants hold: 1, 0 or an error.

@@ -6,13 +6,13 @@ from everwrite.crdt.state cimport (
     KIND_STREAM, MAX_KEY, SPACE_RANK, Element, collection_key, element_decode, element_free, element_init, element_key,
     head_collection, head_count,
 )
-from everwrite.crdt.stream_format cimport (
-    REFERENCE_BYTES, STREAM_ACKNOWLEDGED, STREAM_PENDING, pending_owner, put_scope,
-)
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport RANKED_LARGE, put_ranked_head, rank_drop
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
+from everwrite.types.streams.stream_format cimport (
+    REFERENCE_BYTES, STREAM_ACKNOWLEDGED, STREAM_PENDING, pending_owner, put_scope,
+)
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_slice, empty_slice, load_u32_big, load_u64, put_bytes, put_u8, slice_equal, slice_of,
     store_u64,

@@ -12,9 +12,9 @@ Invariants:
 
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.stream_format cimport StreamId
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk
+from everwrite.types.streams.stream_format cimport StreamId
 from everwrite.util.coding cimport Slice
 
 

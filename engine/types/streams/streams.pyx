@@ -6,13 +6,13 @@ from libc.string cimport memset
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport KIND_STREAM, MAX_VALUE, element_clear, element_key, head_count
-from everwrite.crdt.stream_format cimport (
-    ENTRY_NAME_BYTES, STREAM_ID_BYTES, STREAM_SUMMARY, StreamId, id_equal, id_higher, id_less, id_max, load_id,
-    store_entry_name, stream_id,
-)
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport walk_free, walk_next
+from everwrite.types.streams.stream_format cimport (
+    ENTRY_NAME_BYTES, STREAM_ID_BYTES, STREAM_SUMMARY, StreamId, id_equal, id_higher, id_less, id_max, load_id,
+    store_entry_name, stream_id,
+)
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_u64, get_varint, load_u64_big,
     put_bytes, put_slice, put_u64, put_varint, reader_left, reader_of, slice_of, store_u64,

@@ -40,5 +40,5 @@ cdef int op_fold_bits(Keyspace keys) noexcept nogil
 cdef int op_extend_bits(Keyspace keys, Slice value) noexcept nogil
 # Write a plain string again if another region may be evicting it, and unless it is 0 the expiry time, which that ends.
 cdef int op_outlast_eviction(Keyspace keys, int64_t deadline) noexcept nogil
-# The `element_footprint` of the bit writes, or an error.
+# The `DataType.footprint` of the bit writes, or an error.
 cdef int64_t bit_write_bytes(Keyspace keys) noexcept nogil

@@ -7,15 +7,16 @@ from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_FOLD, Patch, put_expi
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_get
 from everwrite.crdt.digest cimport digest_key, head_item
 from everwrite.crdt.element_cursor cimport walk_element
+from everwrite.crdt.kind_traits cimport DATA_TYPES
 from everwrite.crdt.state cimport (
     BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, Sum, element_free, element_init,
     head_count, head_deadline, head_expired, head_write_dot, rows_sum, show, wide_t,
 )
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals, takes_updates
-from everwrite.keys.footprint cimport element_footprint
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.strings.strings cimport load_string
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.strings.strings cimport load_string
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_reserve, buffer_slice, empty_slice, get_slice, load_u32_big, load_u64, put_bytes,
     put_slice, put_u64, put_u8, reader_left, reader_of, slice_of, store_u32_big, store_u64,
@@ -216,7 +217,7 @@ cdef int64_t bit_write_bytes(Keyspace keys) noexcept nogil:
         return 0
     cdef int status = keys.walk_elements(KIND_BITS, &walk)
     while status >= 0 and (status := _next_word(keys, &walk, &name, &keys.element)) > 0:
-        total += element_footprint(KIND_BITS, &keys.element, name)
+        total += (<DataType>DATA_TYPES[<int>KIND_BITS]).footprint(&keys.element, name)
     walk_free(&walk, keys.lsm)
     return status or total
 

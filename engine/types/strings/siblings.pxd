@@ -3,6 +3,7 @@
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.clock cimport Vector
+from everwrite.crdt.state cimport KIND_MULTI, KIND_STRING, Head, head_kind
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 
@@ -14,3 +15,17 @@ cdef int one_sibling(Keyspace keys, Slice key, Slice* value) noexcept nogil  # a
 cdef int op_sibling_write(
     Keyspace keys, Slice key, Slice value, int flags, int64_t deadline_ms, const Vector* seen, Slice* old, bint* found
 ) noexcept nogil
+
+
+cdef inline bint shows_siblings(const Head* head) noexcept nogil:
+    return head_kind(head) == KIND_MULTI
+
+
+cdef inline bint acts_as_string(Keyspace keys, int kind) noexcept nogil:
+    """Where there are policies, a multi-value register is the siblings of a string."""
+    return kind == KIND_STRING or (kind == KIND_MULTI and keys.has_policies)
+
+
+cdef inline bint is_set_anew(Keyspace keys, int kind) noexcept nogil:
+    """Whether what the loaded key holds, after the removal of a `kind`, is a SET under the policy `siblings`."""
+    return kind == KIND_MULTI and keys.keeps_siblings(keys.loaded_key()) and head_kind(&keys.head) != 0

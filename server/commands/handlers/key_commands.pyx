@@ -5,12 +5,11 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport strlen, strncasecmp
 
-from everwrite.crdt.kind_traits cimport element_counts
-from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, IF_LESS, IF_SET, Kind, head_count
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, element_counts
+from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, IF_LESS, IF_SET, KIND_LAST, Kind, head_count
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_finish
-from everwrite.types.strings.bit_writes cimport bit_write_bytes, op_bits_begin
 from everwrite.keys.collections cimport op_cardinality
-from everwrite.keys.footprint cimport element_footprint, table_footprint
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.generic cimport (
     op_clear, op_deadline, op_delete, op_delete_unseen, op_expire_at, op_persist, op_type,
 )
@@ -19,6 +18,7 @@ from everwrite.keys.scans cimport Elements, elements_close, elements_next, eleme
 from everwrite.keys.sizes cimport head_written_at
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.noop_writes cimport NoopProbe, noop_probe, noop_record
+from everwrite.server.commands.races.steps cimport StepFlag, note_deletion, step_flags
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup
 from everwrite.server.commands.resp.memory_limits cimport ENTRY_OVERHEAD_BYTES, MemoryLimits
 from everwrite.server.commands.resp.replies cimport (
@@ -33,15 +33,15 @@ from everwrite.server.commands.resp.replies cimport (
 from everwrite.server.commands.resp.resp cimport (
     reply_bulk, reply_error, reply_integer, reply_null, reply_ok, reply_raw, reply_simple,
 )
-from everwrite.server.commands.races.steps cimport StepFlag, note_deletion, step_flags
+from everwrite.types.strings.bit_writes cimport bit_write_bytes, op_bits_begin
 from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, last_fault
 
-from everwrite.crdt.kinds import REDIS_NAMES
+from everwrite.types.table import REDIS_NAMES
 
 _TYPE_NAMES = [name.encode() for name in REDIS_NAMES]
-cdef const char* type_names[16]
+cdef const char* type_names[KIND_LAST + 1]
 for _kind, _name in enumerate(_TYPE_NAMES):
     type_names[_kind] = PyBytes_AS_STRING(_name)
 
@@ -270,16 +270,17 @@ cdef int64_t _elements_bytes(Keyspace keys, Slice key, int kind, int64_t samples
     status = elements_open(keys, key, kind, &it)
     if status <= 0:
         return status
-    if kind == Kind.KIND_STREAM and (status := elements_next(keys, it, &name, &value)) > 0:
-        summary, count = element_footprint(kind, &it.element, name), head_count(&keys.head, kind) - 1
+    if TRAITS[kind].summary and (status := elements_next(keys, it, &name, &value)) > 0:
+        summary, count = (<DataType>DATA_TYPES[kind]).footprint(&it.element, name), head_count(&keys.head, kind) - 1
     while status > 0 and seen < min(samples or count, count) and (status := elements_next(keys, it, &name, &value)) > 0:
         if element_counts(kind, name):
-            total += element_footprint(kind, &it.element, name)
+            total += (<DataType>DATA_TYPES[kind]).footprint(&it.element, name)
             seen += 1
     elements_close(keys, it)
     if status < 0:
         return status
-    return summary + (total * count // seen if 0 < seen < count else total) + table_footprint(kind, count)
+    total = total * count // seen if 0 < seen < count else total
+    return summary + total + (<DataType>DATA_TYPES[kind]).table_footprint(count)
 
 
 cdef int64_t stored_key_bytes(Store store, Slice key, int kind, int64_t samples) noexcept nogil:

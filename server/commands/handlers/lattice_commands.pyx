@@ -4,17 +4,19 @@ from cpython.bytes cimport PyBytes_AS_STRING
 from libc.stdint cimport INT64_MIN, int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
-from everwrite.crdt.state cimport KIND_BOUNDED, KIND_MULTI, KIND_STRING, head_deadline, head_count, row_live, wide_t
+from everwrite.crdt.state cimport (
+    KIND_BOUNDED, KIND_LAST, KIND_MULTI, KIND_STRING, head_count, head_deadline, row_live, wide_t,
+)
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.generic cimport op_expire_at, op_type
 from everwrite.keys.keyspace cimport SetFlag
-from everwrite.types.strings.siblings cimport op_sibling_write, op_siblings
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup
 from everwrite.server.commands.resp.replies cimport is_word, reply_not_integer, reply_status, reply_syntax_error
 from everwrite.server.commands.resp.resp cimport (
     reply_array, reply_error, reply_integer, reply_null, reply_ok, reply_raw, reply_simple,
 )
+from everwrite.types.strings.siblings cimport op_sibling_write, op_siblings
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
@@ -24,11 +26,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from everwrite.bindings.siblings import siblings
-from everwrite.crdt.kinds import KIND_NAMES
 from everwrite.errors import EverwriteError, TokenError
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.token_keys import tokens_of
 from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.types.table import KIND_NAMES
 
 
 class Want(NamedTuple):
@@ -47,13 +49,12 @@ quota_shares: dict[int, Callable[[bytes, int], int]] = {}
 reclaimable: dict[int, Callable[[], int | None]] = {}
 
 cdef enum:
-    KIND_NAMES_MAX = 16
     # Of the amount that was taken last: with fewer rights than so many times as much, others are asked for some.
     RIGHTS_AHEAD = 20
     QUOTA_SECONDS_MAX = 366 * 86400
 
 _LATTICES = [name.encode() for name in KIND_NAMES]
-cdef const char* lattices[KIND_NAMES_MAX]
+cdef const char* lattices[KIND_LAST + 1]
 for _lattice_kind, _lattice_name in enumerate(_LATTICES):
     lattices[_lattice_kind] = PyBytes_AS_STRING(_lattice_name)
 

@@ -5,17 +5,18 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint64_t
 from libc.string cimport memcpy
 
 from everwrite.crdt.clock cimport vector_get
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.scores cimport score_bits
-from everwrite.crdt.state cimport KIND_STREAM, head_context, head_count, head_deadline, head_kind
-from everwrite.keys.races.assumptions cimport AssumptionKind, element_cell, key_cell
+from everwrite.crdt.state cimport head_context, head_count, head_deadline, head_kind
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.races.assumptions cimport AssumptionKind, element_cell, key_cell
 from everwrite.keys.races.order_checks cimport Effect, current_time, depend_on, effect_bit
-from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, KeyWalk, keys_begin, keys_next
-from everwrite.server.commands.resp.replies cimport is_word
-from everwrite.server.commands.resp.resp cimport read_double
 from everwrite.server.commands.races.steps cimport (
     Deferred, StepFlag, defer_dependency, has_steps, mark_step, step_flags,
 )
+from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.replies cimport is_word
+from everwrite.server.commands.resp.resp cimport read_double
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.decimals cimport parse_integer
 
@@ -267,7 +268,7 @@ cdef void _depend(
     elif rule.scope == OF_HIGHEST:
         made.effects |= _limit_scores(keys, key, keys.order.score_before, INFINITY)
     elif rule.scope >= OF_KEPT_RANKS:
-        made.effects |= _trim_effects(keys, call, rule.scope, key, head_count(&keys.head, kind) - (kind == KIND_STREAM))
+        made.effects |= _trim_effects(keys, call, rule.scope, key, head_count(&keys.head, kind) - TRAITS[kind].summary)
     if made.effects:
         _record_dependency(keys, made)
 

@@ -1,4 +1,4 @@
-"""Estimates what a value will count for under `maxmemory`; engine/keys/footprint.pyx counts the stored one."""
+"""Estimates what a value will count for under `maxmemory`; `DataType.footprint` counts the stored one."""
 
 from __future__ import annotations
 

@@ -20,7 +20,6 @@ from everwrite.crdt.database_keys import (
     database_of,
     recorded_key,
 )
-from everwrite.crdt.kinds import EVENT_NAMES, KIND_NAMES
 from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
@@ -44,6 +43,7 @@ from everwrite.server.control.database_moves.overview import Overview
 from everwrite.server.replication.protocol.wire.request_kinds import INSTANCES
 from everwrite.server.requests.homes.moves import name_of
 from everwrite.server.requests.rpc.rpc import InTurn, Request, call_peers
+from everwrite.types.table import EVENT_NAMES, KIND_NAMES
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:

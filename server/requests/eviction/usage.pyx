@@ -8,16 +8,16 @@ from libc.string cimport memcpy, memset
 from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, DATABASES, database_number, reserved_range_of
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.key_map cimport KeyMap, owning_instance
-from everwrite.crdt.kind_traits cimport element_counts
+from everwrite.crdt.kind_traits cimport DATA_TYPES, element_counts
 from everwrite.crdt.state cimport (
     SPACE_USER, element_live, head_decode, head_free, head_init, put_entry_key, put_expiry_key,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.changes.change_cursor cimport ChangeCursor
-from everwrite.keys.footprint cimport element_footprint
 from everwrite.keys.changes.key_changes cimport (
     KEY_CLEARED, KEY_EVICTED, KEY_LIVE, KEY_OWN, KEY_WAS_LIVE, KeyChange, changed_key,
 )
+from everwrite.keys.data_type cimport DataType
 from everwrite.keys.sizes cimport describe_head, first_unmeasured, head_written_at, mark_unmeasured
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.memory_limits cimport ENTRY_OVERHEAD_BYTES
@@ -371,7 +371,7 @@ cdef class Usage:
             if walk_element(&walk, self.keys.lsm, &self.keys.element) < 0:
                 status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
             elif element_live(&self.keys.element) and element_counts(kind, name):
-                total[0] += element_footprint(kind, &self.keys.element, name)
+                total[0] += (<DataType>DATA_TYPES[kind]).footprint(&self.keys.element, name)
         walk_free(&walk, self.keys.lsm)
         return status
 

@@ -4,9 +4,10 @@ cimport cython
 from libc.errno cimport EAGAIN, errno
 from libc.stdint cimport uint8_t
 
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    KIND_MAP, KIND_SET, KIND_SORTED_SET, SPACE_USER, element_key, head_decode, head_free, head_init,
-    head_is_all_packed, head_is_plain, head_kind, put_entry_key,
+    SPACE_USER, element_key, head_decode, head_free, head_init, head_is_all_packed, head_is_plain, head_kind,
+    put_entry_key,
 )
 from everwrite.fs.files cimport set_errno
 from everwrite.replica.store cimport Store
@@ -92,7 +93,7 @@ cdef class Readahead:
         cdef int kind = head_kind(&self.head)
         cdef Slice stored
         cdef size_t i
-        if kind != KIND_MAP and kind != KIND_SET and kind != KIND_SORTED_SET:
+        if not TRAITS[kind].named:
             return
         for i in range(min(count, <size_t>PROBED_NAMES_MAX)):
             if self.started >= self.reads_max:

@@ -12,9 +12,9 @@ from everwrite.api.expiry import reap_stable
 from everwrite.bindings import access, ordered_access, register_access
 from everwrite.crdt.batch import decode_batch
 from everwrite.crdt.clock import merge
-from everwrite.crdt.kinds import KIND_NUMBERS
 from everwrite.errors import InsufficientRightsError, NotAnIntegerError, OverflowError, WrongTypeError
 from everwrite.reconcile import Initiator, Responder
+from everwrite.types.table import KIND_NUMBERS
 from tests.reference.model import KeyState
 from tests.reference.model_store import USER
 from tests.reference.state_format import read_full_state, read_pushed_states

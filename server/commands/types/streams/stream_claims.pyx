@@ -3,17 +3,12 @@
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memcpy
 
-from everwrite.crdt.stream_format cimport REFERENCE_BYTES, StreamId, id_equal, id_less, id_max, stream_id
-from everwrite.types.streams.consumer_groups cimport (
-    ConsumerGroup, ConsumerTimes, consumer_load, group_load_stream, group_save, group_select, group_skip_to,
-)
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.streams.pending_entries cimport (
-    PendingEntry, PendingWalk, pending_body, pending_load, pending_next, pending_open, pending_owners, pending_stage,
-    pending_stage_removal,
-)
-from everwrite.types.streams.streams cimport EntryWalk, entries_next, entries_open
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.server.commands.resp.replies cimport is_word, reply_error_about
+from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_integer, reply_null
+from everwrite.server.commands.resp.values cimport integer_argument, reply_null_array
 from everwrite.server.commands.types.streams.stream_commands cimport (
     distinct_ids, id_argument, insert_header, interval_arguments, move_to_front, parse_stream_id, reply_entry,
     reply_stream_id, start_argument,
@@ -21,11 +16,16 @@ from everwrite.server.commands.types.streams.stream_commands cimport (
 from everwrite.server.commands.types.streams.stream_groups cimport (
     ACTIVITY_POLLED, ACTIVITY_SERVED, REPEATS_MAX, open_group, refuse_with, run_with_group, save_with_consumer,
 )
-from everwrite.server.commands.resp.dispatch cimport Call
-from everwrite.server.commands.resp.replies cimport is_word, reply_error_about
-from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_integer, reply_null
-from everwrite.server.commands.resp.values cimport integer_argument, reply_null_array
 from everwrite.storage.walk cimport walk_free
+from everwrite.types.streams.consumer_groups cimport (
+    ConsumerGroup, ConsumerTimes, consumer_load, group_load_stream, group_save, group_select, group_skip_to,
+)
+from everwrite.types.streams.pending_entries cimport (
+    PendingEntry, PendingWalk, pending_body, pending_load, pending_next, pending_open, pending_owners, pending_stage,
+    pending_stage_removal,
+)
+from everwrite.types.streams.stream_format cimport REFERENCE_BYTES, StreamId, id_equal, id_less, id_max, stream_id
+from everwrite.types.streams.streams cimport EntryWalk, entries_next, entries_open
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_slice, empty_slice, get_slice, get_varint, put_bytes, reader_left, reader_of, slice_of,
 )

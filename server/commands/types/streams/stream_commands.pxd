@@ -2,11 +2,11 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.stream_format cimport StreamId
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.resp.resp cimport Reply
+from everwrite.types.streams.stream_format cimport StreamId
 from everwrite.util.coding cimport Slice
 
 

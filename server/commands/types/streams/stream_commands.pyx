@@ -5,20 +5,11 @@ from libc.stdlib cimport qsort
 from libc.string cimport memchr, memcpy, memmove, memset
 
 from everwrite.crdt.state cimport KIND_STREAM, head_count
-from everwrite.crdt.stream_format cimport StreamId, id_decrement, id_equal, id_increment, id_less, id_max, stream_id
-from everwrite.keys.races.assumptions cimport ASSUMED_TAIL, ASSUMED_TAIL_SEQUENCE, key_cell
 from everwrite.keys.deltas cimport delta_end
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.streams.streams cimport (
-    TRIM_BLOCK, AddOutcome, EntryWalk, IdMode, Summary, Trim, TrimRule, entries_next, entries_open, entries_take,
-    op_stream_add, op_stream_delete, op_stream_load, op_stream_trim, stream_delta_begin,
-)
+from everwrite.keys.races.assumptions cimport ASSUMED_TAIL, ASSUMED_TAIL_SEQUENCE, key_cell
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.reply_sizes cimport reply_may_outgrow
-from everwrite.server.commands.types.streams.stream_deletion cimport REFERENCES_KEPT, references_option, trim_referenced
-from everwrite.server.commands.types.streams.stream_idempotence cimport (
-    MessageId, message_id, message_lookup, message_record,
-)
 from everwrite.server.commands.resp.dispatch cimport Call, client_key, note_lookup
 from everwrite.server.commands.resp.replies cimport (
     is_word, reply_count, reply_status, reply_syntax_error, reply_wrong_arity,
@@ -27,7 +18,18 @@ from everwrite.server.commands.resp.resp cimport (
     REPLY_BYTES_MAX, Reply, ReplyFailure, reply_array, reply_bulk, reply_error, reply_header, reply_null, reply_ok,
 )
 from everwrite.server.commands.resp.values cimport integer_argument, reply_null_array
+from everwrite.server.commands.types.streams.stream_deletion cimport REFERENCES_KEPT, references_option, trim_referenced
+from everwrite.server.commands.types.streams.stream_idempotence cimport (
+    MessageId, message_id, message_lookup, message_record,
+)
 from everwrite.storage.walk cimport walk_free
+from everwrite.types.streams.stream_format cimport (
+    StreamId, id_decrement, id_equal, id_increment, id_less, id_max, stream_id,
+)
+from everwrite.types.streams.streams cimport (
+    TRIM_BLOCK, AddOutcome, EntryWalk, IdMode, Summary, Trim, TrimRule, entries_next, entries_open, entries_take,
+    op_stream_add, op_stream_delete, op_stream_load, op_stream_trim, stream_delta_begin,
+)
 from everwrite.util.coding cimport Reader, Slice, buffer_reserve, get_slice, get_varint, reader_of, slice_of
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, fault_corrupt

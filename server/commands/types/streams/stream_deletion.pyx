@@ -2,26 +2,26 @@
 
 from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 
-from everwrite.crdt.stream_format cimport (
-    STREAM_GROUP, StreamId, id_equal, id_higher, id_increment, id_less, id_max, stream_id,
-)
 from everwrite.keys.atomic cimport atomic_begin, atomic_finish
-from everwrite.types.streams.consumer_groups cimport (
-    ConsumerGroup, group_free, group_init, group_load_stream, group_save, group_select, records_open,
-)
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.streams.pending_entries cimport PendingWalk, pending_next, pending_open
-from everwrite.types.streams.streams cimport (
-    TRIM_BLOCK, EntryWalk, Trim, TrimRule, entries_next, entries_open, op_stream_delete, op_stream_trim,
-)
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.types.streams.stream_commands cimport id_argument, parse_stream_id
-from everwrite.server.commands.types.streams.stream_delivery cimport stage_acknowledgement
-from everwrite.server.commands.types.streams.stream_groups cimport refuse_with, run_with_group
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.resp.replies cimport is_word
 from everwrite.server.commands.resp.resp cimport reply_array, reply_integer
+from everwrite.server.commands.types.streams.stream_commands cimport id_argument, parse_stream_id
+from everwrite.server.commands.types.streams.stream_delivery cimport stage_acknowledgement
+from everwrite.server.commands.types.streams.stream_groups cimport refuse_with, run_with_group
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.streams.consumer_groups cimport (
+    ConsumerGroup, group_free, group_init, group_load_stream, group_save, group_select, records_open,
+)
+from everwrite.types.streams.pending_entries cimport PendingWalk, pending_next, pending_open
+from everwrite.types.streams.stream_format cimport (
+    STREAM_GROUP, StreamId, id_equal, id_higher, id_increment, id_less, id_max, stream_id,
+)
+from everwrite.types.streams.streams cimport (
+    TRIM_BLOCK, EntryWalk, Trim, TrimRule, entries_next, entries_open, op_stream_delete, op_stream_trim,
+)
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_slice, get_slice, put_slice, reader_left, reader_of
 from everwrite.util.decimals cimport parse_integer

@@ -2,11 +2,11 @@
 
 from libc.stdint cimport int64_t
 
-from everwrite.crdt.stream_format cimport StreamId
-from everwrite.types.streams.consumer_groups cimport ConsumerGroup
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.types.streams.consumer_groups cimport ConsumerGroup
+from everwrite.types.streams.stream_format cimport StreamId
 
 
 # Stage the acknowledgement of the pending entries with an ID, and add their number to `count`. A Status.

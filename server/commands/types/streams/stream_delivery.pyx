@@ -3,18 +3,12 @@
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint64_t
 from libc.stdlib cimport qsort
 
-from everwrite.crdt.stream_format cimport (
-    REFERENCE_BYTES, STREAM_PENDING, StreamId, id_equal, id_increment, id_less, id_max, stream_id,
-)
-from everwrite.types.streams.consumer_groups cimport (
-    ConsumerGroup, Delivery, delivery_close, delivery_next, delivery_open, group_load_stream, group_save, group_select,
-    record_stage_mention,
-)
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.streams.pending_entries cimport (
-    PendingEntry, PendingWalk, pending_body, pending_next, pending_open, pending_stage, pending_stage_removal,
-)
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport Call, client_key
+from everwrite.server.commands.resp.replies cimport is_word
+from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_integer
+from everwrite.server.commands.resp.values cimport integer_argument, reply_null_array
 from everwrite.server.commands.types.streams.stream_commands cimport (
     block_argument, distinct_ids, id_argument, insert_header, is_symbol, parse_stream_id, reply_entry, reply_stream_id,
 )
@@ -22,11 +16,17 @@ from everwrite.server.commands.types.streams.stream_groups cimport (
     ACTIVITY_BLOCKED, ACTIVITY_POLLED, ACTIVITY_SERVED, REPEATS_MAX, open_group, refuse_with, run_with_group,
     save_with_consumer,
 )
-from everwrite.server.commands.resp.dispatch cimport Call, client_key
-from everwrite.server.commands.resp.replies cimport is_word
-from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_integer
-from everwrite.server.commands.resp.values cimport integer_argument, reply_null_array
 from everwrite.storage.walk cimport walk_free
+from everwrite.types.streams.consumer_groups cimport (
+    ConsumerGroup, Delivery, delivery_close, delivery_next, delivery_open, group_load_stream, group_save, group_select,
+    record_stage_mention,
+)
+from everwrite.types.streams.pending_entries cimport (
+    PendingEntry, PendingWalk, pending_body, pending_next, pending_open, pending_stage, pending_stage_removal,
+)
+from everwrite.types.streams.stream_format cimport (
+    REFERENCE_BYTES, STREAM_PENDING, StreamId, id_equal, id_increment, id_less, id_max, stream_id,
+)
 from everwrite.util.coding cimport Slice, put_bytes, slice_compare, slice_equal, slice_of
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status

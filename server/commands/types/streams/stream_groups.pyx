@@ -3,20 +3,20 @@
 from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport strlen
 
-from everwrite.crdt.stream_format cimport STREAM_CONSUMER, StreamId, id_max, stream_id
-from everwrite.types.streams.consumer_groups cimport (
-    COUNT_UNKNOWN, ConsumerGroup, ConsumerTimes, consumer_load, group_changed, group_destroy, group_free, group_init,
-    group_load_stream, group_save, group_select, group_start_at, record_stage, record_stage_removal,
-)
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.streams.pending_entries cimport PendingWalk, pending_next, pending_open, pending_stage_removal
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.types.streams.stream_commands cimport id_argument, is_symbol
 from everwrite.server.commands.resp.dispatch cimport Call, client_key
 from everwrite.server.commands.resp.replies cimport is_word, reply_sent, reply_status
 from everwrite.server.commands.resp.resp cimport Reply, reply_error, reply_integer, reply_ok, reply_raw
 from everwrite.server.commands.resp.values cimport integer_argument
+from everwrite.server.commands.types.streams.stream_commands cimport id_argument, is_symbol
 from everwrite.storage.walk cimport walk_free
+from everwrite.types.streams.consumer_groups cimport (
+    COUNT_UNKNOWN, ConsumerGroup, ConsumerTimes, consumer_load, group_changed, group_destroy, group_free, group_init,
+    group_load_stream, group_save, group_select, group_start_at, record_stage, record_stage_removal,
+)
+from everwrite.types.streams.pending_entries cimport PendingWalk, pending_next, pending_open, pending_stage_removal
+from everwrite.types.streams.stream_format cimport STREAM_CONSUMER, StreamId, id_max, stream_id
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, empty_slice, slice_of
 from everwrite.util.status cimport Status

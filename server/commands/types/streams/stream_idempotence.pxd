@@ -5,9 +5,9 @@ Functions take the stream from `call.args[1]`, use `call.scratch`, and return a 
 
 from libc.stdint cimport uint8_t
 
-from everwrite.crdt.stream_format cimport StreamId
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.types.streams.stream_format cimport StreamId
 from everwrite.util.coding cimport Slice
 
 

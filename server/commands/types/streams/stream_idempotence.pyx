@@ -2,12 +2,12 @@
 
 from libc.stdint cimport uint8_t, uint64_t
 
-from everwrite.crdt.stream_format cimport StreamId, id_equal, stream_id
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.streams.streams cimport Summary, op_stream_load
-from everwrite.types.strings.strings cimport op_get, op_set
 from everwrite.server.commands.handlers.internal.once_commands cimport ID_BYTES, put_record_key
 from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.types.streams.stream_format cimport StreamId, id_equal, stream_id
+from everwrite.types.streams.streams cimport Summary, op_stream_load
+from everwrite.types.strings.strings cimport op_get, op_set
 from everwrite.util.coding cimport Slice, buffer_slice, load_u64, slice_of, store_u64
 from everwrite.util.hashing cimport hash64
 

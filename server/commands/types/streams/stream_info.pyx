@@ -3,26 +3,26 @@
 from libc.stdint cimport INT64_MAX, INT64_MIN, UINT64_MAX, int64_t, uint64_t
 from libc.string cimport strlen
 
-from everwrite.crdt.stream_format cimport STREAM_CONSUMER, STREAM_GROUP, StreamId, id_max, stream_id
-from everwrite.types.streams.consumer_groups cimport (
-    ConsumerGroup, ConsumerTimes, consumer_load, group_find_first, group_lag, group_load_stream, group_select,
-    records_count, records_open,
-)
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.streams.pending_entries cimport PendingWalk, pending_next, pending_open, pending_owners
-from everwrite.types.streams.streams cimport TRIM_BLOCK, EntryWalk, entries_next, entries_open
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.server.commands.resp.replies cimport is_word
+from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_integer, reply_map, reply_null
+from everwrite.server.commands.resp.values cimport integer_argument
 from everwrite.server.commands.types.streams.stream_commands cimport (
     insert_header, reply_entry, reply_entry_range, reply_stream_id,
 )
 from everwrite.server.commands.types.streams.stream_groups cimport (
     open_named_group, refuse_subcommand, refuse_with, run_with_group,
 )
-from everwrite.server.commands.resp.dispatch cimport Call
-from everwrite.server.commands.resp.replies cimport is_word
-from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_integer, reply_map, reply_null
-from everwrite.server.commands.resp.values cimport integer_argument
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.types.streams.consumer_groups cimport (
+    ConsumerGroup, ConsumerTimes, consumer_load, group_find_first, group_lag, group_load_stream, group_select,
+    records_count, records_open,
+)
+from everwrite.types.streams.pending_entries cimport PendingWalk, pending_next, pending_open, pending_owners
+from everwrite.types.streams.stream_format cimport STREAM_CONSUMER, STREAM_GROUP, StreamId, id_max, stream_id
+from everwrite.types.streams.streams cimport TRIM_BLOCK, EntryWalk, entries_next, entries_open
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_slice, get_slice, get_varint, reader_left, reader_of, slice_compare, slice_of,
 )

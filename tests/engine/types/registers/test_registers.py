@@ -15,7 +15,7 @@ import everwrite
 from everwrite.api.database import Database
 from everwrite.bindings import access, register_access
 from everwrite.crdt.batch import CHANGES, STATES, encode_batch
-from everwrite.crdt.kinds import KIND_NAMES
+from everwrite.types.table import KIND_NAMES
 from tests.reference.model_store import USER
 from tests.reference.sketch import estimate, groups_of
 from tests.reference.state_format import read_full_state

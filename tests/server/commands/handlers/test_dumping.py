@@ -8,10 +8,10 @@ from typing import get_args
 
 import pytest
 
-from everwrite.crdt.kinds import TYPE_NAMES
 from everwrite.server.commands.rdb import payloads, types
 from everwrite.server.commands.rdb.kernels import crc64
 from everwrite.server.commands.rdb.values import Hash, List, RdbError, SortedSet, TooLarge, Value
+from everwrite.types.table import TYPE_NAMES
 from tests.support.differential import Both, decode
 
 NUMBERS = [0, 127, 128, -1, 4095, -4096, 4096, -32768, 8388607, -2147483648, 2**63 - 1]

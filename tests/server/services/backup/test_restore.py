@@ -13,7 +13,6 @@ import redis
 import everwrite
 from everwrite import Client
 from everwrite.bindings import access, contents, ordered_access
-from everwrite.crdt.kinds import TYPE_NAMES
 from everwrite.errors import BackupError
 from everwrite.server.commands.handlers.internal import loading
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES
@@ -26,6 +25,7 @@ from everwrite.server.services.backup.repository import Archive, Backup, Entry, 
 from everwrite.server.services.backup.restoring import catch_up
 from everwrite.server.tools.cmdline.data.backup import _parse_time
 from everwrite.server.tools.cmdline.support.node_api import node_session
+from everwrite.types.table import TYPE_NAMES
 from tests.server.services.backup.conftest import moment, serving
 from tests.support import eventually
 from tests.support.stores import open_store, send_changes

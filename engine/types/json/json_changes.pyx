@@ -3,25 +3,25 @@
 from libc.stdint cimport INT64_MAX, int64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, Change, Part, part_next
-from everwrite.crdt.json_format cimport JSON_OBJECT, json_is_trace
 from everwrite.crdt.state cimport KIND_JSON, ElementDot, head_count
-from everwrite.types.json.json_view cimport JSON_OVERHEAD_MAX, JsonNode, JsonView, json_steps_of
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.types.json.json_format cimport JSON_OBJECT, json_is_trace
+from everwrite.types.json.json_view cimport JSON_OVERHEAD_MAX, JsonNode, JsonView, json_steps_of
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Reader, reader_of
 
-from everwrite.types.json.json_text import dump_json
 from everwrite.errors import TooLargeError
+from everwrite.types.json.json_text import dump_json
 
 
-cdef JsonView _view_of(Keyspace keys):
+cdef JsonView _loaded_view(Keyspace keys):
     cdef JsonView view = JsonView.__new__(JsonView)
     view.keys = keys
     return view
 
 
 cdef bytes document_text(Keyspace keys, int64_t bytes_max):
-    cdef JsonView view = _view_of(keys)
+    cdef JsonView view = _loaded_view(keys)
     # A value and its separator take two bytes at least.
     if <int64_t>head_count(&keys.head, KIND_JSON) > bytes_max // 2 + 1:
         return None
@@ -33,8 +33,8 @@ cdef bytes document_text(Keyspace keys, int64_t bytes_max):
     return text if len(text) <= bytes_max else None
 
 
-cdef dict edited_values(Keyspace keys, const Change* change):
-    cdef JsonView view = _view_of(keys)
+cdef dict json_edited_values(Keyspace keys, const Change* change):
+    cdef JsonView view = _loaded_view(keys)
     cdef JsonNode root = view.load_root(), node = None
     cdef Reader r
     cdef Part part

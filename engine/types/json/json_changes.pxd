@@ -1,4 +1,4 @@
-"""What a change has done to a JSON document, for the feed. Like page.pxd, it ignores the clock.
+"""What a change has done to a JSON document, for the feed. Like feed/page.pxd, it ignores the clock.
 
 An edit is reported as the current value at a JSON Pointer of member names. The pointer ends at the first array,
 because an index may have shifted since. It also ends at an object that only a trace keeps, which the edit may have
@@ -16,4 +16,4 @@ from everwrite.keys.keyspace cimport Keyspace
 # The text of the loaded document; None if it has more than `bytes_max`.
 cdef bytes document_text(Keyspace keys, int64_t bytes_max)
 # The texts of the loaded document's edited values by pointer, with None for a removed one. None: it is the root.
-cdef dict edited_values(Keyspace keys, const Change* change)
+cdef dict json_edited_values(Keyspace keys, const Change* change)

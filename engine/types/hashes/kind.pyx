@@ -1,0 +1,62 @@
+"""Hashes and the TTLs of their fields in the table of kinds; see keys/data_type.pxd."""
+
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.join cimport Seen
+from everwrite.crdt.state cimport KIND_MAP, Element, ElementDot, element_decode
+from everwrite.crdt.ttl.field_expiry cimport put_field_index_key, ttl_deadline
+from everwrite.keys.data_type cimport DataType, text_footprint
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.arguments cimport slice_bytes
+from everwrite.util.coding cimport Buffer, Slice, buffer_slice, load_u64, slice_of
+from everwrite.util.status cimport Status
+
+
+cdef class HashType(DataType):
+    """An element is a field."""
+
+    name, event_name, unit, packed_max = "map", "hash", "fields", 64
+    traits = "counters decimal expiring named coalesced large listed"
+    rule = "map: per field, the newest write that no remove has seen, plus its increments"
+
+    cdef int64_t footprint(self, const Element* element, Slice name) noexcept nogil:
+        return DataType.footprint(self, element, name) + text_footprint(name)
+
+
+cdef class FieldTtlPart(DataType):
+    """See field_expiry.pxd, which also describes the index."""
+
+    part_of, traits, value_bytes = KIND_MAP, "conditions large", 8
+
+    cdef bint is_item(self, Slice name) noexcept nogil:
+        return False
+
+    cdef int before_join(self, Keyspace keys, bint live, const Seen* seen) noexcept nogil:
+        keys.order.deadline_before = ttl_deadline(&keys.element)
+        return Status.OK
+
+    cdef int reindex(self, Keyspace keys, bint live) noexcept nogil:
+        cdef int64_t before = keys.order.deadline_before
+        cdef int64_t after = 0
+        cdef Buffer* entry = &keys.order.order_key
+        cdef int status = Status.OK
+        if live:
+            if element_decode(&keys.element, buffer_slice(&keys.encoded)) < 0:
+                return Status.ERR_MEMORY
+            after = ttl_deadline(&keys.element)
+        if before and before != after:
+            keys.order.earliest_removed |= before == keys.head.field_deadline
+            status = put_field_index_key(entry, keys.loaded_key(), before, keys.name)
+            if status == 0:
+                status = keys.lsm.remove(buffer_slice(entry))
+        if after and before != after and status >= 0:
+            if not 0 < keys.head.field_deadline <= after:
+                keys.head.field_deadline = after
+            status = put_field_index_key(entry, keys.loaded_key(), after, keys.name)
+            if status == 0:
+                status = keys.lsm.put(buffer_slice(entry), slice_of(NULL, 0))
+        return status
+
+    cdef bytes restamped_value(self, const ElementDot* write, restamper):
+        deadline = restamper.deadline(write.dot.timestamp, load_u64(write.value.data))
+        return deadline.to_bytes(8, "little", signed=deadline < 0) + slice_bytes(write.value)[8:]

@@ -1,0 +1,1 @@
+"""Sets. They share their operations with hashes, in keys/collections.pyx."""

@@ -1,0 +1,32 @@
+"""The table of data types. A kind's index in `KINDS` is its number in `state.Kind`, in stores and in changes."""
+
+from everwrite.crdt.kind_traits cimport TRAITS, install_kinds
+from everwrite.keys.data_type cimport DataType
+
+from everwrite.types.bounded_counters.kind import BoundedCounterType
+from everwrite.types.hashes.kind import FieldTtlPart, HashType
+from everwrite.types.hyperloglog.kind import HyperLogLogType
+from everwrite.types.json.kind import JsonType
+from everwrite.types.lists.kind import ListType
+from everwrite.types.registers.kind import FlagType, MaxType, MinType, MultiType
+from everwrite.types.sets.kind import SetType
+from everwrite.types.sorted_sets.kind import SortedSetType
+from everwrite.types.streams.kind import StreamType
+from everwrite.types.strings.kind import BitsPart, StringType
+
+KINDS = (
+    DataType(), StringType(), SetType(), HashType(), MultiType(), FlagType(), MaxType(), MinType(), HyperLogLogType(),
+    BoundedCounterType(), SortedSetType(), ListType(), StreamType(), FieldTtlPart(), JsonType(), BitsPart(),
+)
+install_kinds(KINDS)
+
+KIND_NAMES = ("none", *[kind.name for kind in KINDS[1:]])
+EVENT_NAMES = tuple([kind.event_name or KIND_NAMES[kind.kind] for kind in KINDS])
+REDIS_NAMES = tuple([kind.redis_name or EVENT_NAMES[kind.kind] for kind in KINDS])
+KIND_NUMBERS = {name: number for number, name in enumerate(KIND_NAMES) if name}
+TYPE_NAMES = tuple(KIND_NUMBERS)[1:]
+
+
+def types_with(str trait):
+    """The names of the types that have a flag of `KindTraits`."""
+    return frozenset([name for name in TYPE_NAMES if (<dict>TRAITS[KIND_NUMBERS[name]])[trait]])
