@@ -26,9 +26,9 @@ import redis
 import everwrite
 from bench.harness.processes import running_lab
 from everwrite import Database
-from everwrite.api.stream_groups import Stream
 from everwrite.bindings import stream_access
 from tests.cluster.processes import REGIONS, Lab
+from tests.reference.stream_groups import Stream
 
 KEY = b"queue"
 ROUNDS = 9

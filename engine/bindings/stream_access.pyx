@@ -1,4 +1,4 @@
-"""Streams for Python: entries, the summary, and the records that api/stream_groups.py keeps in a stream.
+"""Streams for Python: entries, the summary, and the records of its consumer groups.
 
 An ID is 16 bytes that sort as IDs do: milliseconds and sequence, both big-endian. An entry's *reference* is its ID
 followed by 8 bytes that name its writer; it differs even between entries that two regions gave the same ID.

@@ -16,7 +16,7 @@ __all__ = ["ManualRepair"]
 
 
 class ManualRepair:
-    """The `RepairHost` of a running node."""
+    """Starts the repairs that an operator asks for, and reports on them."""
 
     def __init__(self, transport: Transport, healer: Healer, scrubber: Scrubber) -> None:
         self._transport, self._healer, self._scrubber = transport, healer, scrubber

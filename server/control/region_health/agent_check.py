@@ -6,16 +6,22 @@ stays until it is told otherwise, so that each line says everything.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Final, Protocol
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.placement.steering import ramp
 from everwrite.server.common.util.accepting import serve
 from everwrite.server.common.util.fair_shares import ConnectionLimit, OnOveruse, ignore_overuse
 from everwrite.server.control.region_health.health import Finding, State
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.common.placement.ring import Ring
+    from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.control.region_health.health_agent import HealthAgent
+    from everwrite.server.requests.homes.homes import Homes
 
 __all__ = ["AgentCheck", "CheckedNode", "line"]
 
@@ -37,35 +43,6 @@ def line(*, down: str = "", drained: str = "", share: float = 1.0) -> bytes:
     return b"up ready %d%%\n" % max(1, round(share * 100))
 
 
-class _Config(Protocol):
-    @property
-    def region(self) -> str: ...
-    @property
-    def node(self) -> str: ...
-
-
-class _Store(Protocol):
-    @property
-    def read_only_because(self) -> object: ...
-
-
-class _Standings(Protocol):
-    def states(self) -> Mapping[str, State]: ...
-
-
-class _Health(Protocol):
-    @property
-    def found(self) -> tuple[Finding, Sequence[str]]: ...
-    @property
-    def health(self) -> _Standings: ...
-    @property
-    def share(self) -> float: ...
-
-
-class _Homes(Protocol):
-    def drained(self) -> Mapping[str, str]: ...
-
-
 class _RingHost(Protocol):
     @property
     def ring(self) -> Ring | None: ...
@@ -74,16 +51,13 @@ class _RingHost(Protocol):
 class CheckedNode(Protocol):
     """The part of a node that says how it is."""
 
-    @property
-    def config(self) -> _Config: ...
+    config: NodeConfig
+    store: Database
+    health: HealthAgent
+    homes: Homes
+
     @property
     def state(self) -> str: ...
-    @property
-    def store(self) -> _Store: ...
-    @property
-    def health(self) -> _Health: ...
-    @property
-    def homes(self) -> _Homes: ...
     @property
     def ring(self) -> _RingHost: ...
     def ready_reasons(self) -> list[str]:

@@ -108,7 +108,7 @@ class LocalComparing:
 
 
 class LocalRegions:
-    """What `region_routes.RegionsHost` asks for, of a running node. `violation` is that of `Planner`."""
+    """The regions as a running node shows and changes them. `violation` is that of `Planner`."""
 
     def __init__(
         self,

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
-
-from everwrite.server.services.admin.info import InfoHost
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.settings.consistency import Level
+    from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.common.settings.policies import Policies
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.reactor.frontend import Frontend
@@ -34,9 +33,11 @@ class Leveled(Protocol):
         ...
 
 
-class Host(InfoHost, Protocol):
+class Host(Protocol):
     """What a node offers to the commands."""
 
+    @property
+    def config(self) -> NodeConfig: ...
     @property
     def frontend(self) -> Frontend: ...
     @property
@@ -59,6 +60,7 @@ class Host(InfoHost, Protocol):
         """Takes the commands with keys that the reactor defers."""
         ...
 
+    def status(self) -> Mapping[str, Any]: ...
     def wait_for_regions(
         self,
         timestamp: int,

@@ -9,16 +9,19 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
-from everwrite.crdt.placement import PlacementRule
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import REDIS_VERSION, software_version
 from everwrite.server.control.region_health.endpoints import ClientEndpoint, place_lines
 from everwrite.server.replication.leadership.leadership import Leadership
 from everwrite.util.resources import private_memory
 
-__all__ = ["SECTIONS", "InfoHost", "RegionInfo", "Totals", "human_bytes", "info_text"]
+if TYPE_CHECKING:
+    from everwrite.server.control.rings.ring_host import LocalRing
+    from everwrite.server.services.admin.host import Host
+
+__all__ = ["SECTIONS", "RegionInfo", "Totals", "human_bytes", "info_text"]
 
 RUN_ID = secrets.token_hex(20)
 RATE_SECONDS_MIN = 0.1
@@ -40,54 +43,6 @@ TOTALS = {
 }
 
 Lines = dict[str, object]
-
-
-class _Settings(Protocol):
-    @property
-    def region(self) -> str: ...
-    @property
-    def node(self) -> str: ...
-    @property
-    def durability(self) -> str: ...
-    @property
-    def consistency(self) -> str: ...
-    @property
-    def redis_port(self) -> int: ...
-    @property
-    def redis_cluster(self) -> bool: ...
-    @property
-    def idle_timeout_seconds(self) -> int: ...
-    @property
-    def redis_socket(self) -> Path | None: ...
-
-
-class _Frontend(Protocol):
-    @property
-    def loading(self) -> bool: ...
-    def statistics(self) -> Mapping[str, Any]: ...
-
-
-class _Store(Protocol):
-    def statistics(self) -> Mapping[str, int]: ...
-
-
-class _Ring(Protocol):
-    @property
-    def placement(self) -> PlacementRule: ...
-    def left_out(self) -> str: ...
-    def leadership(self) -> Leadership: ...
-
-
-class InfoHost(Protocol):
-    """What of a node INFO tells."""
-
-    @property
-    def config(self) -> _Settings: ...
-    @property
-    def frontend(self) -> _Frontend: ...
-    @property
-    def store(self) -> _Store: ...
-    def status(self) -> Mapping[str, Any]: ...
 
 
 def _resident_bytes() -> int:
@@ -114,7 +69,7 @@ def human_bytes(count: int) -> str:
     return ""
 
 
-def _server(host: InfoHost) -> Lines:
+def _server(host: Host) -> Lines:
     uptime = int(host.status()["uptime_seconds"])
     return {
         "redis_version": REDIS_VERSION,
@@ -131,7 +86,7 @@ def _server(host: InfoHost) -> Lines:
     }
 
 
-def _clients(host: InfoHost) -> Lines:
+def _clients(host: Host) -> Lines:
     figures = host.frontend.statistics()
     return {
         "connected_clients": figures["connected_clients"],
@@ -143,7 +98,7 @@ def _clients(host: InfoHost) -> Lines:
     }
 
 
-def _memory(host: InfoHost) -> Lines:
+def _memory(host: Host) -> Lines:
     resident, peak = _resident_bytes(), _peak_bytes()
     system = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
     used = min(private_memory() or resident, resident)
@@ -161,7 +116,7 @@ def _memory(host: InfoHost) -> Lines:
     }
 
 
-def _persistence(host: InfoHost) -> Lines:
+def _persistence(host: Host) -> Lines:
     failed = host.frontend.statistics()["failed"]
     return {
         "loading": int(host.frontend.loading),
@@ -175,7 +130,7 @@ def _persistence(host: InfoHost) -> Lines:
 class Totals:
     """INFO stats. CONFIG RESETSTAT only moves their zero, because the metrics need counters that never fall."""
 
-    def __init__(self, host: InfoHost) -> None:
+    def __init__(self, host: Host) -> None:
         self._host = host
         self._zero: Mapping[str, Any] = {}
         self._rate = 0
@@ -209,8 +164,8 @@ class RegionInfo:
 
     def __init__(
         self,
-        host: InfoHost,
-        ring: _Ring,
+        host: Host,
+        ring: LocalRing,
         places: Callable[[], Sequence[ClientEndpoint]],
         levels: Callable[[], Mapping[bytes, Level]],
     ) -> None:
@@ -273,7 +228,7 @@ def _leadership(leadership: Leadership) -> Lines:
     return lines | leadership.statistics()
 
 
-def _cpu(host: InfoHost) -> Lines:
+def _cpu(host: Host) -> Lines:
     lines: Lines = {}
     for suffix, who in ("", resource.RUSAGE_SELF), ("_children", resource.RUSAGE_CHILDREN):
         usage = resource.getrusage(who)
@@ -281,19 +236,19 @@ def _cpu(host: InfoHost) -> Lines:
     return lines
 
 
-def _cluster(host: InfoHost) -> Lines:
+def _cluster(host: Host) -> Lines:
     return {"cluster_enabled": 0}
 
 
-def _no_fields(host: InfoHost) -> Lines:
+def _no_fields(host: Host) -> Lines:
     return {}
 
 
-def _everwrite(host: InfoHost) -> Lines:
+def _everwrite(host: Host) -> Lines:
     return {f"store_{name}": value for name, value in host.store.statistics().items()}
 
 
-SECTIONS: dict[str, Callable[[InfoHost], Mapping[str, object]]] = {
+SECTIONS: dict[str, Callable[[Host], Mapping[str, object]]] = {
     "server": _server,
     "clients": _clients,
     "memory": _memory,
@@ -313,9 +268,7 @@ SECTIONS: dict[str, Callable[[InfoHost], Mapping[str, object]]] = {
 _NOT_BY_DEFAULT = {"commandstats", "latencystats", "everwrite", "nodes"}
 
 
-def info_text(
-    host: InfoHost, wanted: list[str], more: Mapping[str, Sequence[Callable[[], Mapping[str, object]]]]
-) -> str:
+def info_text(host: Host, wanted: list[str], more: Mapping[str, Sequence[Callable[[], Mapping[str, object]]]]) -> str:
     """The sections named in `wanted` (any case; none: the usual ones; "all" and "everything": all), in INFO's form.
 
     Unknown sections are left out, as in Redis. `more` has functions that give further fields, by section.

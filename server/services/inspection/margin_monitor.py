@@ -52,24 +52,16 @@ FAILED_INDEXES_MAX: Final = 10
 class MeasuredParts(Protocol):
     """The parts of a node that have limits."""
 
-    @property
-    def config(self) -> NodeConfig: ...
-    @property
-    def store(self) -> Database: ...
-    @property
-    def replicator(self) -> Replicator: ...
-    @property
-    def frontend(self) -> Frontend: ...
-    @property
-    def coordination(self) -> Coordination: ...
-    @property
-    def ring(self) -> LocalRing: ...
-    @property
-    def health(self) -> HealthAgent: ...
-    @property
-    def monitor(self) -> Monitor: ...
-    @property
-    def search(self) -> Search: ...
+    config: NodeConfig
+    store: Database
+    replicator: Replicator
+    frontend: Frontend
+    coordination: Coordination
+    ring: LocalRing
+    health: HealthAgent
+    monitor: Monitor
+    search: Search
+
     @property
     def status(self) -> Callable[[], Mapping[str, Any]]: ...
 

@@ -6,9 +6,8 @@ so that `/v1/keys/a%2Fwhy` is the key `a/why` and never the route `why` of the k
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cache
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from starlette.applications import Starlette
 from starlette.convertors import Convertor, register_url_convertor
@@ -19,110 +18,34 @@ from starlette.routing import BaseRoute, Match, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from everwrite.errors import EverwriteError
-from everwrite.server.control.rings.ring_changes import Pin, RingHost, Traffic
-from everwrite.server.services.feed.service import Feed
-from everwrite.server.services.inspection.monitor import Monitor
 from everwrite.server.services.web import metrics
 from everwrite.server.services.web.bodies import error_response, json_response, response_of
-from everwrite.server.services.web.data.data_routes import DataHost, data_routes
-from everwrite.server.services.web.data.execution import Buckets
+from everwrite.server.services.web.data.data_routes import data_routes
 from everwrite.server.services.web.error_responses import ApiError, response_to
 from everwrite.server.services.web.openapi import openapi_document
-from everwrite.server.services.web.routes.backup_routes import BackupNode, backup_routes
-from everwrite.server.services.web.routes.cluster_routes import ClusterNode, cluster_routes
-from everwrite.server.services.web.routes.config_routes import ConfigurationHost, config_routes
-from everwrite.server.services.web.routes.conflict_routes import JournalHost, conflict_routes
+from everwrite.server.services.web.routes.backup_routes import backup_routes
+from everwrite.server.services.web.routes.cluster_routes import cluster_routes
+from everwrite.server.services.web.routes.config_routes import config_routes
+from everwrite.server.services.web.routes.conflict_routes import conflict_routes
 from everwrite.server.services.web.routes.dashboard_routes import dashboard_routes
-from everwrite.server.services.web.routes.database_routes import StandbyHost, database_routes
-from everwrite.server.services.web.routes.erasure_routes import ErasingNode, erasure_routes
-from everwrite.server.services.web.routes.failover_routes import FailingHost
+from everwrite.server.services.web.routes.database_routes import database_routes
+from everwrite.server.services.web.routes.erasure_routes import erasure_routes
 from everwrite.server.services.web.routes.feed_routes import feed_routes
-from everwrite.server.services.web.routes.home_routes import HomesHost, MoverHost, home_routes
+from everwrite.server.services.web.routes.home_routes import home_routes
 from everwrite.server.services.web.routes.lab_routes import lab_routes
-from everwrite.server.services.web.routes.operation_routes import OperatingNode, operation_routes
-from everwrite.server.services.web.routes.plan_routes import PlanningNode, plan_routes
-from everwrite.server.services.web.routes.region_routes import HealthHost, RegionsHost, region_routes
-from everwrite.server.services.web.routes.repair_routes import RepairHost, repair_routes
+from everwrite.server.services.web.routes.operation_routes import operation_routes
+from everwrite.server.services.web.routes.plan_routes import plan_routes
+from everwrite.server.services.web.routes.region_routes import region_routes
+from everwrite.server.services.web.routes.repair_routes import repair_routes
 from everwrite.server.services.web.routes.ring_routes import ring_routes
-from everwrite.server.services.web.routes.upgrade_routes import UpgradingNode, upgrade_routes
+from everwrite.server.services.web.routes.upgrade_routes import upgrade_routes
 from everwrite.server.services.web.specs import describe
 from everwrite.server.services.web.transport.connection import FAILURE
 
-__all__ = ["HttpNode", "make_app", "routes_of"]
+if TYPE_CHECKING:
+    from everwrite.server.services.web.node import HttpNode
 
-
-class HttpCoordination(Buckets, Protocol):
-    """The part of `coordinator.Coordination` that HTTP uses."""
-
-    @property
-    def recovering(self) -> bool: ...
-
-
-class HttpHomes(HomesHost, Protocol):
-    """The part of `homes.Homes` that HTTP uses."""
-
-    @property
-    def home_of(self) -> Callable[[bytes], str | None]: ...
-
-
-class HttpHealth(metrics.MeasuredHealth, HealthHost, Protocol):
-    """The part of `health_agent.HealthAgent` that HTTP uses."""
-
-    def recovering_from(self) -> list[str]: ...
-
-
-class HttpJournal(metrics.MeasuredJournal, JournalHost, Protocol):
-    """The part of `journal.Journal` that HTTP uses."""
-
-
-class HttpNode(
-    metrics.MeasuredNode,
-    DataHost,
-    ClusterNode,
-    BackupNode,
-    ErasingNode,
-    UpgradingNode,
-    PlanningNode,
-    OperatingNode,
-    Protocol,
-):
-    """The part of a node that HTTP serves."""
-
-    @property
-    def monitor(self) -> Monitor: ...
-    @property
-    def coordination(self) -> HttpCoordination: ...
-    @property
-    def feed(self) -> Feed: ...
-    @property
-    def repairs(self) -> RepairHost: ...
-    @property
-    def ring(self) -> RingHost: ...
-    @property
-    def multi_key_traffic(self) -> Traffic: ...
-    @property
-    def pin(self) -> Pin: ...
-    @property
-    def regions(self) -> RegionsHost: ...
-    @property
-    def health(self) -> HttpHealth: ...
-    @property
-    def failing(self) -> FailingHost: ...
-    @property
-    def homes(self) -> HttpHomes: ...
-    @property
-    def mover(self) -> MoverHost: ...
-    @property
-    def configuration(self) -> ConfigurationHost: ...
-    @property
-    def standby(self) -> StandbyHost: ...
-    @property
-    def journal(self) -> HttpJournal: ...
-    @property
-    def state(self) -> str: ...
-    def ready_reasons(self) -> list[str]:
-        """Why the node can't serve now; empty when it can."""
-        ...
+__all__ = ["make_app", "routes_of"]
 
 
 class _SegmentConvertor(Convertor[str]):

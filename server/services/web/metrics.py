@@ -8,9 +8,9 @@ answer, never shown as 0. `docs/reference.py` generates `docs/reference/metrics.
 from __future__ import annotations
 
 import platform
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import HistogramMetricFamily, Metric
@@ -18,147 +18,20 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from everwrite.crdt.key_map import KeyMap
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import software_version
-from everwrite.server.replication.leadership.leadership import Leadership
-from everwrite.server.services.conflicts.unsafe_sharing import Sharing
-from everwrite.server.services.inspection.cluster_status import Vitals
-from everwrite.server.services.inspection.inspector import Inspector
 from everwrite.server.services.inspection.problems import PROBLEMS
 from everwrite.server.services.web.transport.adapter import HttpStatistics
 
-__all__ = ["CONTENT_TYPE", "FAMILIES", "Family", "MeasuredNode", "render"]
+if TYPE_CHECKING:
+    from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.services.conflicts.unsafe_sharing import UnsafeSharing
+    from everwrite.server.services.inspection.monitor import Monitor
+    from everwrite.server.services.web.node import HttpNode
+
+__all__ = ["CONTENT_TYPE", "FAMILIES", "Family", "render"]
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
-
-
-class MeasuredStore(Protocol):
-    """The part of `Store` that is measured."""
-
-    def statistics(self) -> Mapping[str, int]: ...
-
-
-class MeasuredFrontend(Protocol):
-    """The part of the Redis frontend that is measured, and its database ids."""
-
-    @property
-    def databases(self) -> list[int]: ...
-    @property
-    def key_map(self) -> KeyMap: ...
-    def statistics(self) -> Mapping[str, Any]: ...
-    def latency(self) -> tuple[Sequence[float], Mapping[str, Sequence[int]]]: ...
-    def latency_sums(self) -> Mapping[str, float]: ...
-
-
-class MeasuredHttp(Protocol):
-    """The part of the HTTP server that is measured."""
-
-    def statistics(self) -> HttpStatistics: ...
-
-
-class MeasuredCoordination(Protocol):
-    """The part of the coordination of levels that is measured."""
-
-    @property
-    def refusals(self) -> Mapping[str, int]: ...
-
-
-class MeasuredJournal(Protocol):
-    """The part of `journal.Journal` that is measured."""
-
-    @property
-    def kept(self) -> Mapping[tuple[str, str], int]:
-        """How many conflicts were kept, by bucket and rule."""
-        ...
-
-
-class MeasuredHealth(Protocol):
-    """The part of `health_agent.HealthAgent` that is measured."""
-
-    @property
-    def changes(self) -> Mapping[tuple[str, str], int]:
-        """How often each region has got into each state."""
-        ...
-
-    def codes(self) -> Mapping[str, int]:
-        """How each region counts, as a number."""
-        ...
-
-
-class MeasuredForwarder(Protocol):
-    """The part of `forwarding.HomeForwarder` with figures."""
-
-    @property
-    def round_trips(self) -> Mapping[str, int]: ...
-    @property
-    def writes(self) -> Mapping[str, int]: ...
-    @property
-    def seconds(self) -> Mapping[str, float]: ...
-
-
-class MeasuredRing(Protocol):
-    """The part of a node's ring that is measured."""
-
-    def leadership(self) -> Leadership: ...
-
-
-class MeasuredMonitor(Protocol):
-    """The part of `Monitor` that is measured."""
-
-    def totals(self) -> tuple[int, Mapping[str, int]]: ...
-    def vitals(self) -> Vitals: ...
-
-
-class MeasuredSharing(Protocol):
-    """The part of `UnsafeSharing` that is measured."""
-
-    @property
-    def counts(self) -> Mapping[Sharing, int]: ...
-    def active(self) -> list[Sharing]: ...
-
-
-class MeasuredSearch(Protocol):
-    """The part of `Search` that is measured."""
-
-    def statistics(self) -> Mapping[str, int]: ...
-
-
-class MeasuredNode(Protocol):
-    """The part of a node that is measured."""
-
-    @property
-    def forwarded(self) -> Mapping[str, int]:
-        """Commands sent to other nodes of the region, by node."""
-        ...
-
-    @property
-    def health(self) -> MeasuredHealth: ...
-    @property
-    def forwarder(self) -> MeasuredForwarder: ...
-    @property
-    def journal(self) -> MeasuredJournal: ...
-    @property
-    def sharing(self) -> MeasuredSharing: ...
-    @property
-    def store(self) -> MeasuredStore: ...
-    @property
-    def frontend(self) -> MeasuredFrontend: ...
-    @property
-    def http(self) -> MeasuredHttp: ...
-    @property
-    def coordination(self) -> MeasuredCoordination: ...
-    @property
-    def ring(self) -> MeasuredRing: ...
-    @property
-    def monitor(self) -> MeasuredMonitor: ...
-    @property
-    def search(self) -> MeasuredSearch: ...
-    @property
-    def inspector(self) -> Inspector: ...
-    @property
-    def missed_writes(self) -> Callable[[], Mapping[str, int]]: ...
-    def status(self) -> Mapping[str, Any]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -619,7 +492,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
 )
 
 
-def render(node: MeasuredNode) -> bytes:
+def render(node: HttpNode) -> bytes:
     """The answer to a scrape, of the type `CONTENT_TYPE`."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_NodeCollector(node))
@@ -629,7 +502,7 @@ def render(node: MeasuredNode) -> bytes:
 
 
 class _NodeCollector(Collector):
-    def __init__(self, node: MeasuredNode) -> None:
+    def __init__(self, node: HttpNode) -> None:
         self.node = node
 
     def collect(self) -> Iterator[Metric]:
@@ -675,7 +548,7 @@ def _node(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield from _plain({"uptime_seconds": UPTIME}, status)
 
 
-def _frontend(frontend: MeasuredFrontend) -> Iterator[Metric]:
+def _frontend(frontend: Frontend) -> Iterator[Metric]:
     figures = frontend.statistics()
     yield from _plain(FRONTEND, figures)
     yield from _plain(CACHE, figures)
@@ -695,7 +568,7 @@ def _frontend(frontend: MeasuredFrontend) -> Iterator[Metric]:
     yield histogram
 
 
-def _monitor(monitor: MeasuredMonitor) -> Iterator[Metric]:
+def _monitor(monitor: Monitor) -> Iterator[Metric]:
     (replies, errors), vitals = monitor.totals(), monitor.vitals()
     yield from _labelled(REPLIES, [((), replies)])
     yield from _labelled(ERRORS, (((code,), count) for code, count in errors.items()))
@@ -742,7 +615,7 @@ def _plain(families: Mapping[str, Family], figures: Mapping[str, Any]) -> Iterat
             yield from _labelled(family, [((), figures[name] * _SCALE.get(name, 1))])
 
 
-def _sharing(sharing: MeasuredSharing) -> Iterator[Metric]:
+def _sharing(sharing: UnsafeSharing) -> Iterator[Metric]:
     labels = {each: (str(each.database), each.prefix, each.kind, each.setting) for each in sharing.counts}
     active = sharing.active()
     yield from _labelled(UNSAFE_SHARING, ((labels[each], count) for each, count in sharing.counts.items()))

@@ -7,7 +7,7 @@ import binascii
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -17,23 +17,13 @@ from starlette.routing import Route
 
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.fair_shares import ByteBudget
-from everwrite.server.control.planning.planner import Planner
-from everwrite.server.requests.scatter.key_pages import KeyPages
 from everwrite.server.services.inspection.key_rules import key_rules
 from everwrite.server.services.web.bodies import json_response, response_of
-from everwrite.server.services.web.data.execution import (
-    OPERATIONS,
-    TOKEN_HEADER,
-    Commands,
-    DataNode,
-    Execution,
-    decoded,
-)
+from everwrite.server.services.web.data.execution import OPERATIONS, TOKEN_HEADER, Execution, decoded
 from everwrite.server.services.web.data.operations import Operation, json_reply
 from everwrite.server.services.web.data.type_operations import Page
 from everwrite.server.services.web.error_responses import ApiError, bad_request
 from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
-from everwrite.server.services.web.routes.conflict_routes import PoliciesHost
 from everwrite.server.services.web.specs import (
     CONSISTENCY,
     DATABASE,
@@ -51,30 +41,13 @@ from everwrite.server.services.web.specs import (
 from everwrite.server.services.web.transport.text import Reply
 from everwrite.util.json_bytes import shown_bytes
 
-__all__ = ["VALUE_BYTES_MAX", "DataHost", "data_routes"]
+if TYPE_CHECKING:
+    from everwrite.server.services.web.node import HttpNode
+
+__all__ = ["VALUE_BYTES_MAX", "data_routes"]
 
 VALUE_BYTES_MAX: Final = 64 << 20
 JSON_BYTES_MAX: Final = 16 << 20
-
-
-class _Intake(Commands, Protocol):
-    async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]: ...
-
-
-class DataHost(DataNode, Protocol):
-    """The part of a node that these routes use."""
-
-    @property
-    def intake(self) -> _Intake: ...
-    @property
-    def policies(self) -> PoliciesHost: ...
-    @property
-    def key_pages(self) -> KeyPages: ...
-    @property
-    def http_buffers(self) -> ByteBudget: ...
-    @property
-    def planner(self) -> Planner: ...
-    def origin_names(self) -> Mapping[int, tuple[str, str]]: ...
 
 
 def _last_key(cursor: str) -> bytes:
@@ -97,7 +70,7 @@ _SCAN_QUERY: Final = (
 )
 
 
-def data_routes(node: DataHost) -> list[Route]:
+def data_routes(node: HttpNode) -> list[Route]:
     """The routes of /v1/keys and /v1/batch."""
 
     @describe(query=_SCAN_QUERY, response=Page[Binary])
@@ -143,7 +116,7 @@ def data_routes(node: DataHost) -> list[Route]:
     ]
 
 
-def _endpoint(node: DataHost, operation: Operation) -> Callable[[Request], Awaitable[Response]]:
+def _endpoint(node: HttpNode, operation: Operation) -> Callable[[Request], Awaitable[Response]]:
     async def endpoint(request: Request) -> Response:
         scope, kind = request.scope, operation.spec.body
         headers = dict(scope["headers"])

@@ -7,16 +7,14 @@ Idempotency-Key, errors, and the headers for caches.
 from __future__ import annotations
 
 import hashlib
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import hiredis
 
 from everwrite import errors
 from everwrite.client.replies import ErrorReply
-from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers.command_table import keys_of, row_of, with_stored_keys
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
@@ -31,12 +29,14 @@ from everwrite.server.services.web.specs import UNPARSED, decode_json, parse_key
 from everwrite.server.services.web.transport.responses import etag_of
 from everwrite.server.services.web.transport.text import Reply
 
+if TYPE_CHECKING:
+    from everwrite.server.services.web.node import HttpNode
+
 __all__ = [
     "OPERATIONS",
     "REVALIDATE",
     "TAGGED_BYTES_MAX",
     "TOKEN_HEADER",
-    "DataNode",
     "Execution",
     "decoded",
 ]
@@ -61,56 +61,6 @@ _VARY: Final = b"vary", b"Authorization, X-Everwrite-Token"
 _SERIAL: Final = Level.SERIAL
 
 
-class Buckets(Protocol):
-    """The part of `coordinator.Coordination` that data routes use."""
-
-    @property
-    def refusals(self) -> Counter[str]: ...
-    def level_of(self, keys: Iterable[bytes]) -> Level: ...
-    def replica_counts(self, key: bytes, level: Level) -> tuple[int, int]: ...
-    def max_age_ms(self, key: bytes) -> int: ...
-    def cached_age_ms(self, key: bytes, request: bytes, level: Level) -> int: ...
-
-
-class Commands(Protocol):
-    """The part of `Intake` that runs commands."""
-
-    async def execute(
-        self,
-        words: Sequence[bytes],
-        level: Level,
-        positions: dict[int, int] | None,
-        *,
-        within_ms: int = ...,
-        cached: bool = ...,
-    ) -> Result: ...
-
-
-class _Homes(Protocol):
-    @property
-    def home_of(self) -> Callable[[bytes], str | None]: ...
-
-
-class _Frontend(Protocol):
-    @property
-    def key_map(self) -> KeyMap: ...
-
-
-class DataNode(Protocol):
-    """The part of a node that data routes use."""
-
-    @property
-    def store(self) -> Any: ...
-    @property
-    def intake(self) -> Commands: ...
-    @property
-    def coordination(self) -> Buckets: ...
-    @property
-    def homes(self) -> _Homes: ...
-    @property
-    def frontend(self) -> _Frontend: ...
-
-
 def decoded(reply: bytes) -> Any:
     """The value of a RESP3 reply. Raises the exception for an error reply."""
     reader = hiredis.Reader(replyError=ErrorReply)
@@ -133,7 +83,7 @@ class Execution:
         "positions", "within_ms",
     )  # fmt: skip
 
-    def __init__(self, node: DataNode, operation: Operation) -> None:
+    def __init__(self, node: HttpNode, operation: Operation) -> None:
         self._node, self._operation = node, operation
         self.level = _SERIAL
         self.positions: dict[int, int] | None = None

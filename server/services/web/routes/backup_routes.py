@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -18,11 +18,9 @@ from everwrite.server.services.web.guard import USER_KEY
 from everwrite.server.services.web.specs import Parameter, describe, parse_query
 
 if TYPE_CHECKING:
-    from everwrite.server.services.admin.access import Access
-    from everwrite.server.services.backup.source import BackupSource
-    from everwrite.server.services.inspection.monitor import Monitor
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["BackupNode", "backup_routes"]
+__all__ = ["backup_routes"]
 
 T = TypeVar("T")
 
@@ -31,24 +29,13 @@ NEEDED: Final = frozenset({b"dump", b"acl|getuser"})
 _COMPLETED: Final = (Parameter("at_ms", "The time of the backup's state, in Unix ms.", parse=int, required=True),)
 
 
-class BackupNode(Protocol):
-    """The part of a node that backups use."""
-
-    @property
-    def access(self) -> Access: ...
-    @property
-    def backups(self) -> BackupSource: ...
-    @property
-    def monitor(self) -> Monitor: ...
-
-
 def _relayed(kind: type[messages.Request]) -> Callable[[T], T]:
     names = ("node", *kind.__struct_fields__)
     query = [Parameter(name, "Set by `everwrite backup`.") for name in names]
     return describe(query=query, response=bytes, media_type=MSGPACK)
 
 
-def backup_routes(node: BackupNode) -> list[Route]:
+def backup_routes(node: HttpNode) -> list[Route]:
     """The routes below /v1/backup."""
 
     async def relay(request: Request, kind: type[messages.Request]) -> Response:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
 from starlette.exceptions import HTTPException
@@ -12,7 +12,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.crdt.database_keys import database_prefix
-from everwrite.server.control.planning.planner import Planner
 from everwrite.server.services.inspection.key_report import PREVIEWS, preview_command
 from everwrite.server.services.inspection.key_rules import key_rules
 from everwrite.server.services.web.bodies import json_response
@@ -21,12 +20,10 @@ from everwrite.server.services.web.specs import DATABASE, Parameter, describe, p
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
-    from everwrite.server.services.admin.access import Access
-    from everwrite.server.services.inspection.inspector import Inspector
-    from everwrite.server.services.inspection.workload import Workload
+    from everwrite.server.services.web.node import HttpNode
     from everwrite.server.services.web.routes.lab_routes import LabHost
 
-__all__ = ["ClusterNode", "cluster_routes"]
+__all__ = ["cluster_routes"]
 
 # The key is not a path segment, because browsers remove the segments . and ..
 _KEY_QUERY: Final = (
@@ -36,22 +33,7 @@ _KEY_QUERY: Final = (
 )
 
 
-class ClusterNode(Protocol):
-    """The parts of a node that these routes use. `lab` is None outside `everwrite lab`."""
-
-    @property
-    def access(self) -> Access: ...
-    @property
-    def inspector(self) -> Inspector: ...
-    @property
-    def planner(self) -> Planner: ...
-    @property
-    def workload(self) -> Workload: ...
-    @property
-    def lab(self) -> LabHost | None: ...
-
-
-def cluster_routes(node: ClusterNode) -> list[Route]:
+def cluster_routes(node: HttpNode) -> list[Route]:
     """The routes of /v1/cluster."""
 
     def sees_clients(request: Request) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -12,7 +12,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.errors import VersionError
-from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.settings.global_config import Document
 from everwrite.server.common.settings.global_settings import Value, differences, flat, nested, taken
 from everwrite.server.common.settings.instance_settings import SECTION
@@ -22,24 +21,10 @@ from everwrite.server.services.web.bodies import error_response, json_body, json
 from everwrite.server.services.web.guard import USER_KEY
 from everwrite.server.services.web.specs import describe
 
-__all__ = ["ConfigurationHost", "config_routes"]
+if TYPE_CHECKING:
+    from everwrite.server.control.config_sync.config_agent import ConfigAgent
 
-
-class ConfigurationHost(Protocol):
-    """What a node gives of the configuration; see `config_agent.ConfigAgent`."""
-
-    @property
-    def document(self) -> Document:
-        """What the node goes by."""
-        ...
-
-    def change_of(self, wish: Wish) -> Change:
-        """What a wish would change."""
-        ...
-
-    async def change(self, wish: Wish) -> Document:
-        """Have something else hold."""
-        ...
+__all__ = ["config_routes"]
 
 
 class ConfigChange(msgspec.Struct, forbid_unknown_fields=True):
@@ -69,7 +54,7 @@ class ConfigLeader(msgspec.Struct, forbid_unknown_fields=True):
     force: bool = False
 
 
-def config_routes(host: ConfigurationHost, audit: Callable[[bytes, str, bytes], object]) -> list[Route]:
+def config_routes(host: ConfigAgent, audit: Callable[[bytes, str, bytes], object]) -> list[Route]:
     """The routes of /v1/config, and /v1/weights: the part that name servers read without an admin right."""
 
     async def show(_request: Request) -> Response:

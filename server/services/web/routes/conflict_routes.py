@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import trio
@@ -19,48 +19,19 @@ from everwrite.crdt.database_keys import database_number
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.common.settings.global_settings import NO_POLICY, taken
 from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
-from everwrite.server.common.settings.policies import Policy
 from everwrite.server.control.config_sync.config_agent import Wish
-from everwrite.server.services.conflicts.journal import Conflict
 from everwrite.server.services.web.bodies import error_response, json_body, json_response
 from everwrite.server.services.web.specs import LIMIT, Parameter, choice, describe, parse_query
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
-    from everwrite.server.services.web.routes.config_routes import ConfigurationHost
+    from everwrite.server.common.settings.policies import Policies
+    from everwrite.server.control.config_sync.config_agent import ConfigAgent
+    from everwrite.server.services.conflicts.journal import Journal
 
-__all__ = ["JournalHost", "PoliciesHost", "conflict_routes", "content_of"]
+__all__ = ["conflict_routes", "content_of"]
 
 RULES = (*RULE_NAMES.values(), *VOID_RULES)
-
-
-class PoliciesHost(Protocol):
-    """What a node gives of its buckets."""
-
-    def shown(self) -> list[dict[str, Any]]:
-        """Every bucket with a policy, see docs/reference/http.md."""
-        ...
-
-    def policy_of(self, key: bytes) -> Policy:
-        """The policy that holds for a key."""
-        ...
-
-
-class JournalHost(Protocol):
-    """What a node gives of its journal; see `journal.Journal`."""
-
-    def find(
-        self,
-        *,
-        prefix: bytes = ...,
-        region: str | None = ...,
-        rule: str | None = ...,
-        since_ms: int = ...,
-        until_ms: int | None = ...,
-        limit: int = ...,
-    ) -> list[Conflict]: ...
-    def get(self, name: str) -> Conflict | None: ...
-    def shown(self, conflict: Conflict, *, whole: bool = ...) -> dict[str, Any]: ...
 
 
 class BucketPolicy(msgspec.Struct, forbid_unknown_fields=True):
@@ -91,9 +62,9 @@ _FILTERS = (
 
 
 def conflict_routes(
-    policies: PoliciesHost,
-    journal: JournalHost,
-    configuration: ConfigurationHost,
+    policies: Policies,
+    journal: Journal,
+    configuration: ConfigAgent,
     key_map: Callable[[], KeyMap] = KeyMap,
 ) -> list[Route]:
     """The routes of /v1/buckets and /v1/conflicts."""

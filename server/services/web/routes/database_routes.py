@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from typing import Annotated, Final, Protocol
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 from starlette.requests import Request
@@ -16,24 +16,13 @@ from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.error_responses import bad_request
 from everwrite.server.services.web.specs import Parameter, choice, describe, parse_query
 
-__all__ = ["StandbyHost", "database_routes"]
+if TYPE_CHECKING:
+    from everwrite.server.control.database_moves.service import Standby
+
+__all__ = ["database_routes"]
 
 Number = Annotated[int, msgspec.Meta(ge=0, lt=DATABASES)]
 RegionName = Annotated[str, msgspec.Meta(min_length=1, max_length=100)]
-
-
-class StandbyHost(Protocol):
-    """The part of `standby.service.Standby` that HTTP uses."""
-
-    region: str
-
-    def check(self, order: Transfer) -> None:
-        """Raise `ConfigError` unless the instance and the regions of an order exist."""
-        ...
-
-    async def order(self, order: Order) -> bytes | None:
-        """The result of an order in JSON; None while it runs."""
-        ...
 
 
 class InstanceChoice(msgspec.Struct, forbid_unknown_fields=True):
@@ -90,7 +79,7 @@ _RUNNING: Final = {202: "Still running: repeat the request to wait for its resul
 _EXAMPLE: Final = '{"database": 1, "region": "apac"}'
 
 
-def database_routes(host: StandbyHost) -> list[Route]:
+def database_routes(host: Standby) -> list[Route]:
     """The routes of /v1/ownership and /v1/databases."""
 
     async def answer(order: Order) -> Response:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
@@ -16,31 +16,20 @@ from starlette.routing import Route
 from everwrite.crdt.database_keys import client_key, database_number, database_of
 from everwrite.errors import ConfigError
 from everwrite.server.commands.handlers.internal.erasures import Order
-from everwrite.server.control.erasure.service import Erasures, ErasureStatus
+from everwrite.server.control.erasure.service import ErasureStatus
 from everwrite.server.services.web.bodies import error_response, json_body, json_response
 from everwrite.server.services.web.guard import USER_KEY
 from everwrite.server.services.web.specs import Parameter, describe, parse_query
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
-    from everwrite.server.services.admin.access import Access
     from everwrite.server.services.inspection.inspector import Inspector
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["ErasingNode", "erasure_routes", "share_dry_runs"]
+__all__ = ["erasure_routes", "share_dry_runs"]
 
 _ID: Final = (Parameter("id", "The id of an erasure.", required=True),)
 _DRY_RUNS: Final = "dry runs"
-
-
-class ErasingNode(Protocol):
-    """The part of a node that erasures use."""
-
-    @property
-    def access(self) -> Access: ...
-    @property
-    def erasures(self) -> Erasures: ...
-    @property
-    def inspector(self) -> Inspector: ...
 
 
 class ErasureRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -77,13 +66,13 @@ def _caller(request: Request) -> tuple[bytes, str]:
     return request.scope[USER_KEY], "{}:{}".format(*request.client or ("unknown", 0))
 
 
-def share_dry_runs(node: ErasingNode) -> None:
+def share_dry_runs(node: HttpNode) -> None:
     """Have a node tell its peers the names that its dry runs have found."""
     node.inspector.topics[_DRY_RUNS] = lambda: node.erasures.agent.listed
     node.inspector.redactions[_DRY_RUNS] = _without
 
 
-def erasure_routes(node: ErasingNode) -> list[Route]:
+def erasure_routes(node: HttpNode) -> list[Route]:
     """The routes of /v1/erasures."""
 
     def refusal(request: Request) -> Response | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -15,34 +15,10 @@ from everwrite.server.control.region_health.plan import Action
 from everwrite.server.services.web.bodies import error_response, json_body, json_response
 from everwrite.server.services.web.specs import describe
 
-__all__ = ["FailingHost", "failing_routes"]
+if TYPE_CHECKING:
+    from everwrite.server.control.region_health.manual_failover import Failing
 
-
-class MissedHost(Protocol):
-    """What a node knows of what had not left regions."""
-
-    def shown(self) -> list[dict[str, Any]]:
-        """See docs/reference/http.md."""
-        ...
-
-
-class FailingHost(Protocol):
-    """What a node does about regions by hand; see `manual_failover.Failing`."""
-
-    @property
-    def missed(self) -> MissedHost: ...
-
-    def fail(self, region: str, *, by: str, reason: str, force: bool) -> str | None:
-        """Declare a region failed; why that isn't done, or None."""
-        ...
-
-    async def restore(self, region: str, *, force: bool) -> list[str]:
-        """Take back that a region is drained, or declared failed. Returns warnings."""
-        ...
-
-    def plan(self, action: Action, region: str, to: str | None) -> dict[str, Any]:
-        """What something would do, and what would prevent it."""
-        ...
+__all__ = ["failing_routes"]
 
 
 class RegionRestore(msgspec.Struct, forbid_unknown_fields=True):
@@ -67,7 +43,7 @@ class RegionPlan(msgspec.Struct, forbid_unknown_fields=True):
     to: Annotated[str, msgspec.Meta(min_length=1)] | None = None
 
 
-def failing_routes(host: FailingHost, shown: Callable[[], list[dict[str, Any]]]) -> list[Route]:
+def failing_routes(host: Failing, shown: Callable[[], list[dict[str, Any]]]) -> list[Route]:
     """The routes of /v1/regions that are about failures; `shown` gives what /v1/regions shows."""
 
     @describe(body=RegionFailure)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 from starlette.requests import Request
@@ -14,23 +14,11 @@ from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.specs import describe
 
-__all__ = ["HomesHost", "MoverHost", "home_routes"]
+if TYPE_CHECKING:
+    from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.homes.mover import Mover
 
-
-class HomesHost(Protocol):
-    """What a node gives of the homes."""
-
-    def shown(self) -> list[dict[str, Any]]:
-        """Every bucket that has a home, see docs/reference/http.md."""
-        ...
-
-
-class MoverHost(Protocol):
-    """The part of `mover.Mover` that HTTP uses."""
-
-    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, fenced: bool) -> bool:
-        """Move a home."""
-        ...
+__all__ = ["home_routes"]
 
 
 class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
@@ -53,7 +41,7 @@ class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
         return database_prefix(self.database or 0) + (self.prefix or "").encode()
 
 
-def home_routes(host: HomesHost, mover: MoverHost) -> list[Route]:
+def home_routes(host: Homes, mover: Mover) -> list[Route]:
     """The routes of /v1/homes."""
 
     async def show(_request: Request) -> Response:

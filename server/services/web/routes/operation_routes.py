@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -15,16 +15,9 @@ from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.specs import describe
 
 if TYPE_CHECKING:
-    from everwrite.server.services.inspection.inspector import Inspector
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["OperatingNode", "operation_routes"]
-
-
-class OperatingNode(Protocol):
-    """The parts of a node that these routes use."""
-
-    @property
-    def inspector(self) -> Inspector: ...
+__all__ = ["operation_routes"]
 
 
 class OperationList(msgspec.Struct):
@@ -40,7 +33,7 @@ class Cancellation(msgspec.Struct, forbid_unknown_fields=True):
     id: str
 
 
-def operation_routes(node: OperatingNode) -> list[Route]:
+def operation_routes(node: HttpNode) -> list[Route]:
     """The routes of /v1/operations."""
 
     @describe(response=OperationList)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 from starlette.requests import Request
@@ -15,28 +15,17 @@ from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.error_responses import ApiError, bad_request
-from everwrite.server.services.web.routes.config_routes import ConfigChange, ConfigurationHost
-from everwrite.server.services.web.routes.database_routes import InstanceChoice, InstanceTakeover, StandbyHost
+from everwrite.server.services.web.routes.config_routes import ConfigChange
+from everwrite.server.services.web.routes.database_routes import InstanceChoice, InstanceTakeover
 from everwrite.server.services.web.routes.failover_routes import RegionRestore
 from everwrite.server.services.web.routes.home_routes import HomeMove
 from everwrite.server.services.web.routes.region_routes import Drain, Expulsion
 from everwrite.server.services.web.specs import describe
 
 if TYPE_CHECKING:
-    from everwrite.server.control.planning.planner import Planner
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["PlanningNode", "plan_routes"]
-
-
-class PlanningNode(Protocol):
-    """The parts of a node that plans use."""
-
-    @property
-    def planner(self) -> Planner: ...
-    @property
-    def configuration(self) -> ConfigurationHost: ...
-    @property
-    def standby(self) -> StandbyHost: ...
+__all__ = ["plan_routes"]
 
 
 class PlanRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -56,7 +45,7 @@ class PlanRequest(msgspec.Struct, forbid_unknown_fields=True):
             raise ValueError("give one change")
 
 
-def plan_routes(node: PlanningNode) -> list[Route]:
+def plan_routes(node: HttpNode) -> list[Route]:
     """The route /v1/plan."""
 
     @describe(body=PlanRequest, response=ChangePlan)
@@ -68,7 +57,7 @@ def plan_routes(node: PlanningNode) -> list[Route]:
     return [Route("/v1/plan", plan, methods=["POST"])]
 
 
-def _change_of(body: PlanRequest, node: PlanningNode) -> Change:
+def _change_of(body: PlanRequest, node: HttpNode) -> Change:
     state = node.planner.state()
     if choice := body.take_over or body.hand_back:
         node.standby.check(order := choice.transfer(node.standby.region))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from starlette.requests import Request
@@ -10,59 +10,15 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.server.services.web.bodies import error_response, json_body, json_response, task_response
-from everwrite.server.services.web.routes.failover_routes import FailingHost, failing_routes
+from everwrite.server.services.web.routes.failover_routes import failing_routes
 from everwrite.server.services.web.specs import describe
 
-__all__ = ["HealthHost", "RegionsHost", "region_routes"]
+if TYPE_CHECKING:
+    from everwrite.server.control.region_health.health_agent import HealthAgent
+    from everwrite.server.control.region_health.manual_failover import Failing
+    from everwrite.server.control.rings.ring_host import LocalRegions
 
-
-class RegionsHost(Protocol):
-    """What a node gives of the regions."""
-
-    def shown(self) -> list[dict[str, Any]]:
-        """Every region that is known, see docs/reference/http.md."""
-        ...
-
-    def expel(self, region: str, *, force: bool, dry_run: bool = False) -> str | None:
-        """Expel a region, or with `dry_run` only check. Returns the reason for a refusal, or None."""
-        ...
-
-    def drain(self, region: str, to: str, *, force: bool) -> None:
-        """Begin to have another region write for one; see `drains.Drains.start`."""
-        ...
-
-    def draining(self) -> dict[str, Any]:
-        """See `drains.Drains.status`."""
-        ...
-
-    def prove(self) -> None:
-        """Begin to prove that all regions are equal, unless that is under way."""
-        ...
-
-    def proof(self) -> dict[str, Any]:
-        """See `convergence.Convergence.status`."""
-        ...
-
-
-class HealthHost(Protocol):
-    """What a node gives of the regions' health."""
-
-    def status(self) -> dict[str, Any]:
-        """See docs/reference/http.md."""
-        ...
-
-    def listeners(self) -> list[dict[str, str]]:
-        """Where each node takes clients, as far as it is known."""
-        ...
-
-    @property
-    def share(self) -> float:
-        """What part of its clients the node is to get, as its operator says."""
-        ...
-
-    def set_share(self, share: float) -> bool:
-        """Change that. False: nobody would hear of it."""
-        ...
+__all__ = ["region_routes"]
 
 
 class Expulsion(msgspec.Struct, forbid_unknown_fields=True):
@@ -87,7 +43,7 @@ class Share(msgspec.Struct, forbid_unknown_fields=True):
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
-def region_routes(host: RegionsHost, health: HealthHost, failing: FailingHost) -> list[Route]:
+def region_routes(host: LocalRegions, health: HealthAgent, failing: Failing) -> list[Route]:
     """The routes below /v1/regions, /v1/health, /v1/listeners and /v1/share."""
 
     async def show(_request: Request) -> Response:

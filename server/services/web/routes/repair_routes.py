@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 from starlette.requests import Request
@@ -12,19 +12,10 @@ from starlette.routing import Route
 from everwrite.server.services.web.bodies import error_response, json_body, task_response
 from everwrite.server.services.web.specs import describe
 
-__all__ = ["RepairHost", "repair_routes"]
+if TYPE_CHECKING:
+    from everwrite.server.control.healing.manual_repair import ManualRepair
 
-
-class RepairHost(Protocol):
-    """What a node gives of its repairs."""
-
-    def start(self, *, dry_run: bool, thorough: bool) -> bool:
-        """Begin one; False when one is under way."""
-        ...
-
-    def status(self) -> dict[str, Any]:
-        """See `repairs.Repairs.status`."""
-        ...
+__all__ = ["repair_routes"]
 
 
 class RepairOptions(msgspec.Struct, forbid_unknown_fields=True):
@@ -34,7 +25,7 @@ class RepairOptions(msgspec.Struct, forbid_unknown_fields=True):
     thorough: bool = False
 
 
-def repair_routes(host: RepairHost) -> list[Route]:
+def repair_routes(host: ManualRepair) -> list[Route]:
     """The routes of /v1/repair."""
 
     async def show(_request: Request) -> Response:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
@@ -16,24 +15,15 @@ from everwrite.server.services.web.bodies import error_response, json_response
 from everwrite.server.services.web.specs import describe
 
 if TYPE_CHECKING:
-    from everwrite.server.services.inspection.inspector import Inspector
+    from everwrite.server.services.web.node import HttpNode
 
-__all__ = ["UpgradingNode", "upgrade_routes"]
+__all__ = ["upgrade_routes"]
 
 CONFIRM_SECONDS: Final = 10.0
 POLL_SECONDS: Final = 0.2
 
 
-class UpgradingNode(Protocol):
-    """The part of a node that upgrades use."""
-
-    @property
-    def inspector(self) -> Inspector: ...
-    @property
-    def finalize_upgrade(self) -> Callable[[], None]: ...
-
-
-def upgrade_routes(node: UpgradingNode) -> list[Route]:
+def upgrade_routes(node: HttpNode) -> list[Route]:
     """The routes of /v1/upgrade."""
 
     @describe(response=UpgradeStatus)

@@ -13,9 +13,9 @@ import pytest
 
 import everwrite
 from everwrite.api.database import Database
-from everwrite.api.stream_groups import Consumer, Group, Pending, Stream
 from everwrite.bindings import access, contents, stream_access
 from everwrite.bindings.stream_access import MIN_ID
+from tests.reference.stream_groups import Consumer, Group, Pending, Stream
 from tests.support.sampling import seeds, sized
 from tests.support.stores import exchange, open_store
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 import everwrite
-from everwrite.api.stream_groups import Stream
 from everwrite.bindings import stream_access
 from everwrite.fs.files import PosixFiles
 from everwrite.storage.lsm import Lsm
+from tests.reference.stream_groups import Stream
 from tests.support.differential import Both, Error, decode, random_commands
 from tests.support.sampling import seeds
 from tests.support.serving import Peer, Serving, served

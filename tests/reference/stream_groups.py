@@ -1,4 +1,4 @@
-"""Consumer groups of a stream, kept as records among its elements (docs/internals/formats/stream.md).
+"""A Python twin of a stream's consumer groups, as records among its elements (docs/internals/formats/stream.md).
 
 A group has one cursor per writer instead of one last delivered ID. A writer's entries arrive in order at every
 replica, so an entry that arrives late is still ahead of its writer's cursor.

@@ -1,1 +1,0 @@
-"""Blocking pops: nothing of it is for Python."""

@@ -1,1 +1,0 @@
-"""Commands on sets and hashes: nothing of it is for Python."""

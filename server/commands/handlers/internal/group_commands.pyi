@@ -1,1 +1,0 @@
-"""Groups of commands: nothing of it is for Python."""

@@ -1,1 +1,0 @@
-"""Writes that change nothing visible in a watched key: native functions only."""

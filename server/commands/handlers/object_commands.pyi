@@ -1,1 +1,0 @@
-"""OBJECT ENCODING, REFCOUNT and FREQ: native handlers only."""

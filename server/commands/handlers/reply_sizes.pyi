@@ -1,1 +1,0 @@
-"""Lower bounds of replies: nothing of it is for Python."""

@@ -1,1 +1,0 @@
-"""Commands on hash fields that need the newer encodings: TTLs and float increments: native handlers only."""

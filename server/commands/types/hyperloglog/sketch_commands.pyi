@@ -1,1 +1,0 @@
-"""HyperLogLog commands: native handlers only."""

@@ -1,1 +1,0 @@
-"""Native handlers of the commands on flags and registers; there is no Python interface."""

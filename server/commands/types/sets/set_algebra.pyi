@@ -1,1 +1,0 @@
-"""Intersections, unions and differences of sets: native handlers only."""

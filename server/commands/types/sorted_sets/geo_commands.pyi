@@ -1,1 +1,0 @@
-"""The geo commands: native handlers only."""

@@ -1,1 +1,0 @@
-"""Lists of members with scores: native functions only."""

@@ -1,1 +1,0 @@
-"""Unions, intersections and differences of sorted sets: native handlers only."""

@@ -1,1 +1,0 @@
-"""Native handlers of the sorted-set commands; there is no Python interface."""

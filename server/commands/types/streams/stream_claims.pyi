@@ -1,1 +1,0 @@
-"""XPENDING, XCLAIM and XAUTOCLAIM: native handlers only."""

@@ -1,1 +1,0 @@
-"""The commands on the entries of a stream: native handlers only."""

@@ -1,1 +1,0 @@
-"""XDELEX and XACKDEL: native handlers only."""

@@ -1,1 +1,0 @@
-"""XREADGROUP and XACK: native handlers only."""

@@ -1,1 +1,0 @@
-"""XGROUP: native handlers only."""

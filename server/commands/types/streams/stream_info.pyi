@@ -1,1 +1,0 @@
-"""XINFO: native handlers only."""

@@ -1,1 +1,0 @@
-"""Commands on the bits of strings: native handlers only."""

@@ -1,1 +1,0 @@
-"""INCREX: native handlers only."""

@@ -1,1 +1,0 @@
-"""LCS, the longest common subsequence of two strings: native handlers only."""

@@ -1,1 +1,0 @@
-"""Commands on strings and counters: nothing of it is for Python."""

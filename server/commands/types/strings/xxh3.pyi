@@ -1,1 +1,0 @@
-"""XXH3: native functions only."""

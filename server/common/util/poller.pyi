@@ -1,1 +1,0 @@
-"""Readiness by epoll(7). A kqueue version replaces this file and nothing else: nothing of it is for Python."""

@@ -1,1 +1,0 @@
-"""TLS on client connections. It has no Python interface."""
