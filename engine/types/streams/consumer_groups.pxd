@@ -1,8 +1,8 @@
 """Consumer groups of a stream, kept as records among its elements (docs/internals/formats/stream.md).
 
 A group has one cursor per writer instead of one last delivered ID. A writer's entries arrive in order at every
-replica, so an entry that arrives late is still ahead of its writer's cursor. The tests have a twin in
-Python, and the tests compare the two.
+replica, so an entry that arrives late is still ahead of its writer's cursor. The tests compare this with a twin in
+Python, tests/reference/stream_groups.py.
 
 A `ConsumerGroup` serves one command. Its stream must stay the loaded key. Changes are staged, and neither visible nor
 logged until `group_save`. Functions return a negative `Status` on error.

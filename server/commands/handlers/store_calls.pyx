@@ -18,10 +18,9 @@ from everwrite.util.status cimport Status
 
 import logging
 
-import hiredis
-
 from everwrite.errors import CorruptionError, EverwriteError, ReadOnlyError, WrongTypeError
 from everwrite.server.commands.resp.arguments import WRONG_TYPE, CommandError
+from everwrite.server.commands.resp.decoding import decode, error_text
 from everwrite.server.commands.resp.resp import Error, encode, format_float
 from everwrite.storage.checked_table import is_damage
 
@@ -149,10 +148,8 @@ cdef class StoreCall:
         """
         reply = self._run([_argument(word) for word in words], protocol, True)
         if reply.startswith(b"-"):
-            raise CommandError(reply[1 : len(reply) - 2].decode("utf-8", "replace"))
-        reader = hiredis.Reader()
-        reader.feed(reply)
-        return reader.gets()
+            raise CommandError(error_text(reply))
+        return decode(reply)
 
     def run_raw(self, words, int protocol, *, bint internal=True):
         """Run a command (a list of bytes) and return its encoded reply. Not `internal`: a client has asked for it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 
 from everwrite.server.commands.handlers.command_table import key_positions, row_of
+from everwrite.server.commands.resp.decoding import error_text
 from everwrite.server.commands.resp.resp import Error, encode, reply_elements
 from everwrite.server.requests.scatter.scatter import GONE
 
@@ -53,7 +54,7 @@ def failure_of(replies: Sequence[bytes], *, writes: bool) -> bytes | None:
         return unknown
     if writes and (len(failures) < len(replies) or b"" in failures):
         done = len(replies) - len(failures)
-        reason = next((reply[1:].decode("utf-8", "replace").strip() for reply in failures if reply), "no answer")
+        reason = next((error_text(reply) for reply in failures if reply), "no answer")
         return encode(
             Error(
                 "WRITETIMEOUT the command's keys are on several nodes, and not all of them applied it: try "

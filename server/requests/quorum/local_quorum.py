@@ -9,6 +9,7 @@ import trio
 
 from everwrite.errors import Recovering
 from everwrite.server.commands.handlers.command_table import keys_of
+from everwrite.server.commands.resp.decoding import error_text
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.wire.request_flags import ASK, LEADERLESS
 from everwrite.server.requests.rpc.error_replies import exception_of
@@ -88,4 +89,4 @@ def _check(reply: bytes) -> None:
     if not reply:
         raise no_answer(writes=False)
     if reply.startswith(b"-"):
-        raise exception_of(reply[1:].decode("utf-8", "replace").rstrip())
+        raise exception_of(error_text(reply))

@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.errors import EverwriteError, WriteTimeout
+from everwrite.server.commands.resp.decoding import error_text
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.callers import CALLER, call_for
@@ -203,7 +204,7 @@ class Remote:
             return data
         if outcomes and outcomes[-1].refused and reply.startswith(b"-UNAVAILABLE"):
             raise not_done(outcomes[-1].refused)
-        raise exception_of(reply[1:].decode().rstrip()) if reply[:1] == b"-" else no_answer(writes=writes)
+        raise exception_of(error_text(reply)) if reply[:1] == b"-" else no_answer(writes=writes)
 
     def run_commands(
         self,

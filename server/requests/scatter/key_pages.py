@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import hiredis
-
+from everwrite.server.commands.resp.decoding import decode, error_text
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.rpc.error_replies import exception_of
 
@@ -42,10 +41,8 @@ class KeyPages:
 
 def _page_in(reply: bytes) -> _Page:
     if reply.startswith(b"-"):
-        raise exception_of(reply[1:-2].decode(errors="replace"))
-    reader = hiredis.Reader()
-    reader.feed(reply)
-    last, keys = reader.gets()
+        raise exception_of(error_text(reply))
+    last, keys = decode(reply)
     return keys, last
 
 

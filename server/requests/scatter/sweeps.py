@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import hiredis
 import trio
 
 from everwrite.server.commands.handlers.command_table import has_flag
 from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, CommandError, word
+from everwrite.server.commands.resp.decoding import decode, error_text
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.batches import batches_of
@@ -176,10 +176,8 @@ class Sweeps:
         cursor, failures = b"0", 0
         while True:
             try:
-                reader = hiredis.Reader()
                 command = [b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"%d" % PAGE_KEYS]
-                reader.feed(_checked(await self._run_anywhere(scope, command)))
-                cursor, keys = reader.gets()
+                cursor, keys = decode(_checked(await self._run_anywhere(scope, command)))
                 if scope.partitions is not None:
                     stored = partial(self._frontend.key_map.stored, scope.database)
                     keys = [key for key in keys if self.partition_of(stored(key)) in scope.partitions]
@@ -212,5 +210,5 @@ class Sweeps:
 def _checked(reply: bytes) -> bytes:
     """A reply that is no error. Raises `CommandError` for any other."""
     if not reply or reply.startswith(b"-"):
-        raise CommandError((reply or NO_ANSWER)[1:].decode("utf-8", "replace").strip())
+        raise CommandError(error_text(reply or NO_ANSWER))
     return reply

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from everwrite.errors import Unavailable
+from everwrite.server.commands.resp.decoding import error_text
 from everwrite.server.common.process.descriptors import ClientBudget
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.client_tls import ClientTls
@@ -212,7 +213,7 @@ class Web:
         seconds = self.config.request_timeout_ms / 1000
         reply = await self.remote.run_anywhere(request_of([b"DEL", key]), Level.LOCAL_QUORUM, 2, seconds)
         if not reply.startswith(b":"):
-            cause = reply[1:].decode(errors="replace").strip()
+            cause = error_text(reply)
             raise Unavailable(f"the key {key.decode()} is left, so delete it: {cause}", required=1, alive=0)
 
     async def _alert(self, alert: Mapping[str, Any]) -> bool:

@@ -15,6 +15,7 @@ from everwrite.server.commands.auth.passwords import SALT_BYTES
 from everwrite.server.commands.auth.rules import CATEGORIES, DEFAULT, OPEN_DEFAULT, RuleError, User, apply_rules
 from everwrite.server.commands.handlers.command_table import TABLE, row_of
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, shown, word, wrong_arity
+from everwrite.server.commands.resp.decoding import error_text
 from everwrite.server.commands.resp.resp import Error, encode
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ class AclCommands:
                     changed = encode_user(await edit(_readable(record)))
                     reply = await self._run(encode([b"EW.PUTUSER", name, record, changed]))
                     if reply.startswith(b"-"):
-                        raise CommandError(reply[1:-2].decode("utf-8", "replace"))
+                        raise CommandError(error_text(reply))
                     if reply.startswith(b"+"):
                         return bool(record)
                     record = reply.partition(b"\r\n")[2][:-2]

@@ -11,12 +11,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-import hiredis
 import msgspec
 import trio
 
 from everwrite.crdt.database_keys import database_number, database_of, database_prefix
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, WriteTimeout
+from everwrite.server.commands.resp.decoding import decode
 from everwrite.server.common.placement.residency import recovery_lag
 from everwrite.server.common.placement.view import ring_shown
 from everwrite.server.common.settings.consistency import Level
@@ -376,10 +376,8 @@ class Inspector:
         node = self._node
 
         async def run(words: list[bytes]) -> Any:
-            reader = hiredis.Reader(replyError=EverwriteError)
-            reader.feed(await node.remote.run_here(request_of(words), Level.ONE, 2, seconds) or b"$-1\r\n")
-            reply = reader.gets()
-            return None if isinstance(reply, EverwriteError) else reply
+            reply = await node.remote.run_here(request_of(words), Level.ONE, 2, seconds)
+            return None if not reply or reply.startswith(b"-") else decode(reply)
 
         report = await key_report(node.store.why(key), origin_names(node.store), previews, run)
         return {"node": node.config.node, "policy": node.policies.policy_of(key).name, **report}

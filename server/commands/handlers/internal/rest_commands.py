@@ -15,6 +15,7 @@ from everwrite.crdt.content import KeyContent
 from everwrite.errors import ProtocolError
 from everwrite.server.commands.handlers.replacing import Replacing
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
+from everwrite.server.commands.resp.decoding import error_text
 from everwrite.server.commands.resp.resp import Raw
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ def batch(call: StoreCall) -> object:
         reply = call.run_raw(words, call.protocol, internal=False)
         if reply.startswith(b"-"):
             call.abort()
-            raise CommandError(batch_failure(len(replies), reply[1:-2].decode(errors="replace")))
+            raise CommandError(batch_failure(len(replies), error_text(reply)))
         replies.append(reply)
         used += len(reply)
         if not call.has_room(used, len(replies), commands):
