@@ -90,12 +90,10 @@ def _load() -> dict[Row, str]:
     found = {row: group for family, group in FAMILIES.items() for row in _rows_of(family)}
     # A family may add subcommands to a container of another.
     groups = {row: found[row] for row in sorted(found, key=lambda row: "|" in row.name)}
-    rules = importlib.import_module("everwrite.server.commands.table.assumptions")
-    dependencies = importlib.import_module("everwrite.server.commands.table.dependencies").DEPENDENCIES
     for row in groups:
         index = dispatch.define(row, _handler_of(row))
-        assuming.define_assumptions(index, row, rules.ASSUMPTIONS.get(row.name, ()), rules.COUNT_USES.get(row.name, ""))
-        depending.define_dependencies(index, dependencies.get(row.name, ()))
+        assuming.define_assumptions(index, row)
+        depending.define_dependencies(index, row)
         if callable(row.run):
             store_calls.HANDLERS[index] = row.run
     return groups

@@ -1,15 +1,20 @@
-"""The row type of the command table: what routing, COMMAND and the command reference know about a command."""
+"""`Row`, the definition of a command, from which dispatch, routing, ACLs, COMMAND and the reference derive."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 if TYPE_CHECKING:
+    from everwrite.server.commands.handlers.events import EventRule
     from everwrite.server.commands.handlers.merges import Merge
     from everwrite.server.commands.handlers.store_calls import StoreCall
+    from everwrite.server.commands.races.rules import Assumption, Dependency
 
-__all__ = ["KeySpec", "Native", "Row", "key", "key_after", "key_count", "key_range", "keys_after"]
+__all__ = ["TTL_OPTIONS", "KeySpec", "Native", "Row", "key", "key_after", "key_count", "key_range", "keys_after"]
+
+# A part of the syntax of several commands.
+TTL_OPTIONS: Final = "EX seconds|PX milliseconds|EXAT unix-seconds|PXAT unix-milliseconds"
 
 # Flags that COMMAND does not show, because Redis does not have them.
 OWN_FLAGS = {
@@ -114,13 +119,20 @@ class Row:
         categories: ACL categories; those that follow from the flags are added.
         since: The version of Redis, or for an extension of Everwrite, that introduced it.
         summary: One line.
+        syntax: The arguments, for COMMAND DOCS. Upper case is literal. `[a]` is optional, `(a b)` a group, `a|b` a
+            choice within brackets, and `a...` may be repeated. `command_arguments.py` gives a type to each name.
         keys: At most three key specifications.
-        run: The handler, which runs under the store's lock. None: `Control` answers at the client's node.
+        run: The handler, which runs under the store's lock at the node of its keys: `Native`, or a Python function.
+            None: the client's node answers, with the function that `Control.add` has registered for the name.
         shortcut: Runs in place of a Python handler, and calls `run_python` for all but the common forms.
-        merge: What concurrent writes in different regions give. Required for writes.
+        merge: What concurrent writes in different regions give. Required for writes; see `merges.py`.
+        assumes: What its result relies on, which another region's write could falsify; see `races/rules.py`.
+        depends: The changes by other regions that would have altered its result; see `races/rules.py`.
+        count_use: How it shows that a client acts on a count: it `poll`s a queue, `push`es to one, or writes (`act`).
         differs: How the command deliberately differs from Redis.
         split: How the replies combine if its keys may run at different nodes. None: they must run in one place.
-        event: The name of its keyspace event, by default its own. Empty: it has none.
+        event: The name of its keyspace event, by default its own. Empty: it has none. A function returns the
+            events of an irregular command; see `events.py`.
         sent_as: The client's command that an internal one stands for.
         commands_at: The position of an argument that holds encoded commands; those of a transaction are in RESP.
     """
@@ -134,13 +146,17 @@ class Row:
         since: str,
         summary: str,
         *,
+        syntax: str = "",
         keys: tuple[KeySpec, ...] = (),
         run: Native | Callable[[StoreCall], object] | None = None,
         shortcut: Native | None = None,
         merge: Merge | None = None,
+        assumes: tuple[Assumption, ...] = (),
+        depends: tuple[Dependency, ...] = (),
+        count_use: Literal["", "poll", "push", "act"] = "",
         differs: str = "",
         split: Literal["in_order", "sum", "all_ok"] | None = None,
-        event: str | None = None,
+        event: str | EventRule | None = None,
         sent_as: str = "",
         commands_at: int = 0,
     ) -> None:
@@ -149,10 +165,14 @@ class Row:
         self.flags = tuple(flags.split())
         self.since = since
         self.summary = summary
+        self.syntax = syntax
         self.keys = keys
         self.run = run
         self.shortcut = shortcut
         self.merge = merge
+        self.assumes = assumes
+        self.depends = depends
+        self.count_use = count_use
         self.differs = differs
         self.split = split
         self.event = name.replace("|", "-") if event is None else event
@@ -167,6 +187,11 @@ class Row:
 
     def __repr__(self) -> str:
         return f"<Row {self.name}>"
+
+    @property
+    def unsupported(self) -> bool:
+        """Whether it only answers that it is not supported, as its summary then says."""
+        return self.summary.startswith("Not supported")
 
     @property
     def writes(self) -> bool:

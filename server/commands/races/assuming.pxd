@@ -1,4 +1,4 @@
-"""Records the assumptions of commands (keys/races/assumptions.pxd), by the rules of table/assumptions.py.
+"""Records the assumptions of commands (keys/races/assumptions.pxd), by their rows' `assumes`.
 
 A read in a script becomes an assumption when the script goes on to change the value of the same key.
 The count that a removal returns is an assumption where something shows that the client acts on it: the member is then

@@ -46,7 +46,7 @@ cdef enum CountUse:
 
 
 cdef struct AssumptionRule:
-    # See table/assumptions.py.
+    # See `rules.Assumption`.
     int kind
     int target
     int when
@@ -97,14 +97,14 @@ cdef tuple ASSUMPTION_CONDITIONS = ("always", "counted", "trimmed", "ranked", "n
 cdef tuple COUNT_USES = ("", "poll", "push", "act")
 
 
-def define_assumptions(int index, row, assumptions, str count_use):
+def define_assumptions(int index, row):
     """Take the assumptions of the `rows.Row` at an index of the command table. Raises ValueError if they do not fit."""
     cdef AssumptionRules* rules = &assumption_rules[index]
     cdef AssumptionRule* rule
     cdef bytes option
     rules.is_leaf, rules.is_script = row.is_leaf, "@scripting" in row.categories and row.writes
-    rules.use = COUNT_USES.index(count_use)
-    for assumption in assumptions:
+    rules.use = COUNT_USES.index(row.count_use)
+    for assumption in row.assumes:
         for option in assumption.options.encode().split() or [b""]:
             if rules.count == ASSUMPTION_RULES_MAX or <size_t>len(option) >= sizeof(rule.option):
                 raise ValueError(f"no room in the command table for the assumptions of {row.name}")

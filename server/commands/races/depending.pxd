@@ -1,4 +1,4 @@
-"""Records the dependencies of write commands (keys/races/order_checks.pxd), by the rules of table/dependencies.py.
+"""Records the dependencies of write commands (keys/races/order_checks.pxd), by their rows' `depends`.
 
 Thread safety: needs the store's lock. The store must have assumptions.
 """

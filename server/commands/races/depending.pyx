@@ -37,7 +37,7 @@ cdef enum DependencyCondition:
 
 
 cdef struct Dependency:
-    # See table/dependencies.py.
+    # See `rules.Dependency`.
     uint64_t effects
     int scope
     int when
@@ -72,13 +72,13 @@ cdef tuple DEPENDENCY_SCOPES = (
 cdef tuple DEPENDENCY_CONDITIONS = ("always", "unchanged", "changed", "combined", "mixed")
 
 
-def define_dependencies(int index, dependencies):
-    """Take the dependencies of the command at an index of the table. Raises ValueError if they do not fit."""
+def define_dependencies(int index, row):
+    """Take the dependencies of the `rows.Row` at an index of the table. Raises ValueError if they do not fit."""
     cdef Dependencies* rules = &dependency_rules[index]
     cdef Dependency* rule
     cdef bytes option
     rules.only_in_groups, rules.count_min = True, OPTIONS_END
-    for given in dependencies:
+    for given in row.depends:
         for option in given.options.encode().split() or [b""]:
             if rules.count == DEPENDENCIES_MAX or <size_t>len(option) >= sizeof(rule.option):
                 raise ValueError(f"no room in the command table for {given}")

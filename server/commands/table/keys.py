@@ -1,97 +1,166 @@
 """Rows of the command table: commands on keys of any type."""
 
+from itertools import pairwise
+from typing import Final
+
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.commands.handlers import dumping, key_handlers, merges, sorting
+from everwrite.server.commands.handlers.events import (
+    Event,
+    Executed,
+    deletion_events,
+    expiry_events,
+    split_database,
+)
+from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_after, key_range
+from everwrite.server.commands.races import rules
+from everwrite.server.commands.races.rules import Assumption, Dependency
+from everwrite.server.commands.resp.arguments import word
 
 _KEYSPACE = Native("keyspace_commands")
 _COPIES_VALUE = "Takes time in proportion to the value, which may have about 144 MiB."
 _FLUSH = "ASYNC replies when the keys are gone, like SYNC. Not atomic above 10,000 keys or in a sharded region."
 _PATTERNS = "In a sharded region, the keys that BY and GET name need the hash tag of the sorted key."
+_RUN: Final = Native("key_commands")
+_SORT: Final = "key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC|DESC] [ALPHA]"
+_EXPIRE_DEPENDS: Final = (
+    Dependency("persist", options="NX GT LT", when="unchanged", first=3),
+    Dependency("ttl", options="NX", unless=True, when="unchanged"),
+    rules.MISSES,
+)
+_RENAME_DEPENDS: Final = (Dependency(of="sources of last"), Dependency("add remove", "first key"))
+_MOVES_KEY: Final = Merge(Outcome.RACE, "Deletes the source and replaces the target; two regions can both do so.")
+_EXPIRE: Final = merges.LAST_TTL.but("GT", merges.GREATEST).but("LT", merges.LEAST)
+
+
+def _rename_events(command: Executed) -> list[Event]:
+    verb = "rename" if command.name.startswith("rename") else "move"
+    source, target = command.keys[0], command.keys[-1]
+    if len(command.keys) == 1:
+        target = database_prefix(int(command.words[2])) + split_database(source[0])[1], False, True
+    return [("n", "new", target), ("g", f"{verb}_from", source), ("g", f"{verb}_to", target)]
+
+
+def _copy_events(command: Executed) -> list[Event]:
+    target = command.keys[1][0]
+    # Inside a transaction or script the target's key does not show its database.
+    for option, value in pairwise(command.words[3:]):
+        if word(option) == "db":
+            target = database_prefix(int(value)) + split_database(target)[1]
+    return [("g", "copy_to", (target, False, True))]
+
+
+def _restore_events(command: Executed) -> list[Event]:
+    return [("g", "restore", command.keys[0])] if command.keys[0][2] else deletion_events(command)
+
 
 ROWS: tuple[Row, ...] = (
     Row("exists", -2, "readonly fast serial cacheable no_touch", "@keyspace", "1.0.0", "Count the keys that exist",
-        keys=(key_range(1, -1, 1, "RO"),), run=Native("key_commands"), split="sum"),
+        syntax="key...", keys=(key_range(1, -1, 1, "RO"),), run=_RUN, split="sum",
+        assumes=(Assumption("update", "existence"),)),
     Row("type", 2, "readonly fast serial cacheable no_touch", "@keyspace", "1.0.0", "Get the type of a key",
-        keys=(key(1, "RO"),), run=Native("key_commands")),
+        syntax="key", keys=(key(1, "RO"),), run=_RUN, assumes=(Assumption("update", "existence"),)),
     Row("ttl", 2, "readonly fast serial no_touch", "@keyspace", "1.0.0", "Get the time to live in seconds",
-        keys=(key(1, "RO access"),), run=Native("key_commands")),
-    Row("pttl", 2, "readonly fast serial no_touch", "@keyspace", "2.6.0", "Get the time to live in ms",
-        keys=(key(1, "RO access"),), run=Native("key_commands")),
+        syntax="key", keys=(key(1, "RO access"),), run=_RUN, assumes=(Assumption("update", "existence"),)),
+    Row("pttl", 2, "readonly fast serial no_touch", "@keyspace", "2.6.0", "Get the time to live in ms", syntax="key",
+        keys=(key(1, "RO access"),), run=_RUN, assumes=(Assumption("update", "existence"),)),
     Row("expiretime", 2, "readonly fast serial no_touch", "@keyspace", "7.0.0",
-        "Get the expiry as Unix time in seconds", keys=(key(1, "RO access"),), run=Native("key_commands")),
+        "Get the expiry as Unix time in seconds", syntax="key", keys=(key(1, "RO access"),), run=_RUN,
+        assumes=(Assumption("update", "existence"),)),
     Row("pexpiretime", 2, "readonly fast serial no_touch", "@keyspace", "7.0.0", "Get the expiry as Unix time in ms",
-        keys=(key(1, "RO access"),), run=Native("key_commands")),
-    Row("del", -2, "write serial", "@keyspace", "1.0.0", "Delete keys", keys=(key_range(1, -1, 1, "RM delete"),),
-        run=Native("key_commands"), merge=merges.DELETES, split="sum"),
+        syntax="key", keys=(key(1, "RO access"),), run=_RUN, assumes=(Assumption("update", "existence"),)),
+    Row("del", -2, "write serial", "@keyspace", "1.0.0", "Delete keys", syntax="key...",
+        keys=(key_range(1, -1, 1, "RM delete"),), run=_RUN, split="sum", merge=merges.DELETES, event=deletion_events,
+        assumes=(Assumption("deleted", first=1, when="counted"),), depends=(rules.MISSES,)),
     Row("expire", -3, "write fast serial", "@keyspace", "1.0.0", "Let a key expire in seconds",
-        keys=(key(1, "RW update"),), run=Native("key_commands"), merge=merges.EXPIRE),
-    Row("pexpire", -3, "write fast serial", "@keyspace", "2.6.0", "Let a key expire in ms", keys=(key(1, "RW update"),),
-        run=Native("key_commands"), merge=merges.EXPIRE),
+        syntax="key seconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=_EXPIRE, event=expiry_events,
+        depends=_EXPIRE_DEPENDS),
+    Row("pexpire", -3, "write fast serial", "@keyspace", "2.6.0", "Let a key expire in ms",
+        syntax="key milliseconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=_EXPIRE,
+        event=expiry_events, depends=_EXPIRE_DEPENDS),
     Row("expireat", -3, "write fast serial", "@keyspace", "1.2.0", "Let a key expire at a Unix time in seconds",
-        keys=(key(1, "RW update"),), run=Native("key_commands"), merge=merges.EXPIRE),
+        syntax="key unix-seconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=_EXPIRE,
+        event=expiry_events, depends=_EXPIRE_DEPENDS),
     Row("pexpireat", -3, "write fast serial", "@keyspace", "2.6.0", "Let a key expire at a Unix time in ms",
-        keys=(key(1, "RW update"),), run=Native("key_commands"), merge=merges.EXPIRE),
+        syntax="key unix-milliseconds [NX|XX|GT|LT]", keys=(key(1, "RW update"),), run=_RUN, merge=_EXPIRE,
+        event=expiry_events, depends=_EXPIRE_DEPENDS),
     Row("persist", 2, "write fast serial quiet_at_zero", "@keyspace", "2.2.0", "Take the expiry off a key",
-        keys=(key(1, "RW update"),), run=Native("key_commands"), merge=merges.LAST_TTL),
-    Row("unlink", -2, "write fast", "@keyspace", "4.0.0", "Delete keys", keys=(key_range(1, -1, 1, "RM delete"),),
-        run=Native("key_commands", "run_del"), merge=merges.DELETES, split="sum"),
+        syntax="key", keys=(key(1, "RW update"),), run=_RUN, merge=merges.LAST_TTL, depends=(Dependency("ttl"),)),
+    Row("unlink", -2, "write fast", "@keyspace", "4.0.0", "Delete keys", syntax="key...",
+        keys=(key_range(1, -1, 1, "RM delete"),), run=Native("key_commands", "run_del"), split="sum",
+        merge=merges.DELETES, event=deletion_events, assumes=(Assumption("deleted", first=1, when="counted"),),
+        depends=(rules.MISSES,)),
     Row("touch", -2, "readonly fast", "@keyspace", "3.2.1", "Count the keys that exist, and mark them as used",
-        keys=(key_range(1, -1, 1, "RO"),), run=Native("key_commands", "run_exists"), split="sum"),
+        syntax="key...", keys=(key_range(1, -1, 1, "RO"),), run=Native("key_commands", "run_exists"), split="sum",
+        assumes=(Assumption("update", "existence"),)),
     Row("dbsize", 1, "readonly fast listing", "@keyspace", "1.0.0", "Count the keys of the database", run=_KEYSPACE),
-    Row("scan", -2, "readonly listing", "@keyspace", "2.8.0", "Iterate over the keys of the database", run=_KEYSPACE,
+    Row("scan", -2, "readonly listing", "@keyspace", "2.8.0", "Iterate over the keys of the database",
+        syntax="cursor [MATCH pattern] [COUNT count] [TYPE type]", run=_KEYSPACE,
         differs="A cursor works at any node while the one that returned it runs. "
         "A pattern has at most 1024 bytes from its first `*` on."),
     Row("keys", 2, "readonly routed sweeps", "@keyspace @dangerous", "1.0.0", "List the keys that match a pattern",
-        run=_KEYSPACE, differs="Not a snapshot above 10,000 keys or in a sharded region."),
+        syntax="pattern", run=_KEYSPACE, differs="Not a snapshot above 10,000 keys or in a sharded region."),
     Row("randomkey", 1, "readonly listing", "@keyspace", "1.0.0", "Get a random key", run=_KEYSPACE,
         differs="Uniform only up to 64 keys; beyond that, keys with rare prefixes are more likely."),
     Row("flushdb", -1, "write routed sweeps atomic flush audit", "@keyspace @dangerous", "1.0.0",
-        "Delete all keys of the database", run=_KEYSPACE, merge=merges.REMOVES_SEEN, differs=_FLUSH, event=""),
+        "Delete all keys of the database", syntax="[ASYNC|SYNC]", run=_KEYSPACE, merge=merges.REMOVES_SEEN, event="",
+        differs=_FLUSH),
     Row("flushall", -1, "write routed sweeps all_databases atomic flush audit", "@keyspace @dangerous", "1.0.0",
-        "Delete all keys of all databases", run=_KEYSPACE, merge=merges.REMOVES_SEEN, differs=_FLUSH, event=""),
+        "Delete all keys of all databases", syntax="[ASYNC|SYNC]", run=_KEYSPACE, merge=merges.REMOVES_SEEN, event="",
+        differs=_FLUSH),
     Row("swapdb", 3, "write routed fast names_databases", "@keyspace @dangerous", "4.0.0",
-        "Swap the keys of two databases", run=key_handlers.swapdb, merge=merges.SWAPS,
+        "Swap the keys of two databases", syntax="index other-index", run=key_handlers.swapdb,
+        merge=Merge(Outcome.RACE, "As a MOVE of each key: concurrent writes stay in the database that took them."),
+        assumes=(Assumption("take", "changed"),),
         differs="Refused if the two databases have more than 10,000 keys, and in a sharded region."),
-    Row("rename", 3, "write atomic", "@keyspace", "1.0.0", "Rename a key",
-        keys=(key(1, "RW access delete"), key(2, "OW update")), run=_KEYSPACE,
-        merge=merges.MOVES_KEY, differs=_COPIES_VALUE),
+    Row("rename", 3, "write atomic", "@keyspace", "1.0.0", "Rename a key", syntax="source destination",
+        keys=(key(1, "RW access delete"), key(2, "OW update")), run=_KEYSPACE, merge=_MOVES_KEY, event=_rename_events,
+        assumes=(Assumption("take", "first key"),), depends=_RENAME_DEPENDS, differs=_COPIES_VALUE),
     Row("renamenx", 3, "write fast atomic", "@keyspace", "1.0.0", "Rename a key unless the new name exists",
-        keys=(key(1, "RW access delete"), key(2, "OW insert")), run=_KEYSPACE,
-        merge=merges.MOVES_KEY, differs=_COPIES_VALUE),
+        syntax="source destination", keys=(key(1, "RW access delete"), key(2, "OW insert")), run=_KEYSPACE,
+        merge=_MOVES_KEY, event=_rename_events, assumes=(Assumption("take", "first key"), Assumption("nx", "last key")),
+        depends=_RENAME_DEPENDS, differs=_COPIES_VALUE),
     Row("copy", -3, "write denyoom atomic names_databases", "@keyspace", "6.2.0",
-        "Copy a key, also to another database",
-        keys=(key(1, "RO access"), key(2, "OW update")), run=_KEYSPACE, merge=merges.REPLACES),
+        "Copy a key, also to another database", syntax="source destination [DB index] [REPLACE]",
+        keys=(key(1, "RO access"), key(2, "OW update")), run=_KEYSPACE, merge=merges.REPLACES, event=_copy_events,
+        assumes=(Assumption("nx", "last key", "REPLACE", unless=True),), depends=_RENAME_DEPENDS),
     Row("move", 3, "write fast atomic names_databases", "@keyspace", "1.0.0", "Move a key to another database",
-        keys=(key(1, "RW access update"),), run=_KEYSPACE, merge=merges.MOVES_KEY, differs=_COPIES_VALUE),
+        syntax="key index", keys=(key(1, "RW access update"),), run=_KEYSPACE, merge=_MOVES_KEY, event=_rename_events,
+        assumes=(Assumption("take", "first key"),), differs=_COPIES_VALUE),
     Row("ew.move", 3, "write fast atomic internal", "@keyspace", "0.2.0",
         "The form in which a node routes MOVE, with both keys", keys=(key(1, "RW access delete"), key(2, "OW insert")),
-        run=_KEYSPACE, merge=merges.MOVES_KEY, sent_as="move"),
+        run=_KEYSPACE, sent_as="move", merge=_MOVES_KEY, event=_rename_events,
+        assumes=(Assumption("take", "first key"),)),
     Row("sort", -2, "write denyoom routed reads_patterns", "@set @sortedset @list @dangerous", "1.0.0",
-        "Sort a list, set or sorted set", keys=(key(1, "RO access"), key_after("STORE", 2, "OW update")),
-        run=sorting.sort, merge=merges.REPLACES, differs=f"ALPHA compares bytes. {_PATTERNS}",
-        event="sortstore"),
+        "Sort a list, set or sorted set", syntax=f"{_SORT} [STORE destination]",
+        keys=(key(1, "RO access"), key_after("STORE", 2, "OW update")), run=sorting.sort, merge=merges.REPLACES,
+        event="sortstore", depends=(Dependency(of="sources of last"),), differs=f"ALPHA compares bytes. {_PATTERNS}"),
     Row("sort_ro", -2, "readonly routed reads_patterns", "@set @sortedset @list @dangerous", "7.0.0",
-        "Sort a list, set or sorted set without storing the result", keys=(key(1, "RO access"),), run=sorting.sort_ro,
-        differs=f"ALPHA compares bytes. {_PATTERNS}"),
-    Row("dump", 2, "readonly", "@keyspace", "2.6.0", "Serialize a value in Redis's format", keys=(key(1, "RO access"),),
-        run=dumping.dump, differs="The bytes may differ: values are not packed or compressed."),
+        "Sort a list, set or sorted set without storing the result", syntax=_SORT, keys=(key(1, "RO access"),),
+        run=sorting.sort_ro, differs=f"ALPHA compares bytes. {_PATTERNS}"),
+    Row("dump", 2, "readonly", "@keyspace", "2.6.0", "Serialize a value in Redis's format", syntax="key",
+        keys=(key(1, "RO access"),), run=dumping.dump,
+        differs="The bytes may differ: values are not packed or compressed."),
     Row("restore", -4, "write denyoom", "@keyspace @dangerous", "2.6.0", "Create a key from a serialized value",
-        keys=(key(1, "OW update"),), run=dumping.restore, merge=merges.REPLACES,
+        syntax="key milliseconds payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ count]",
+        keys=(key(1, "OW update"),), run=dumping.restore, merge=merges.REPLACES, event=_restore_events,
+        assumes=(Assumption("nx", "last key", "REPLACE", unless=True),),
         differs="IDLETIME and FREQ have no effect. Consumers of a stream count as seen now. No types of modules."),
     Row("object", -2, "no_touch", "", "2.2.3", "Inspect a key"),
     Row("object|encoding", 3, "readonly", "@keyspace", "2.2.3", "Get the encoding that Redis would use for a value",
-        keys=(key(2, "RO"),), run=Native("object_commands"),
+        syntax="key", keys=(key(2, "RO"),), run=Native("object_commands"),
         differs="Derived from the current value and Redis's default thresholds; it does not describe the storage."),
     Row("object|freq", 3, "readonly", "@keyspace", "4.0.0", "Get the access counter of a key under an LFU policy",
-        keys=(key(2, "RO"),), run=Native("object_commands")),
+        syntax="key", keys=(key(2, "RO"),), run=Native("object_commands")),
     Row("object|idletime", 3, "readonly", "@keyspace", "2.2.3", "Get the seconds since a key was last used",
-        keys=(key(2, "RO"),), run=Native("key_commands"), differs="Reads count only under an eviction policy."),
-    Row("object|refcount", 3, "readonly", "@keyspace", "2.2.3", "Get the reference count of a value",
+        syntax="key", keys=(key(2, "RO"),), run=_RUN, differs="Reads count only under an eviction policy."),
+    Row("object|refcount", 3, "readonly", "@keyspace", "2.2.3", "Get the reference count of a value", syntax="key",
         keys=(key(2, "RO"),), run=Native("object_commands"), differs="Always 1."),
     # The key is that of MEMORY USAGE, which COMMAND has always shown here.
     Row("memory", -2, "no_touch", "", "4.0.0", "Inspect memory use", keys=(key(2, "RO"),)),
     Row("memory|usage", -3, "readonly", "", "4.0.0", "Estimate a key's bytes, as maxmemory counts them",
-        keys=(key(2, "RO"),), run=Native("key_commands")),
+        syntax="key [SAMPLES count]", keys=(key(2, "RO"),), run=_RUN),
     Row("memory|doctor", 2, "", "", "4.0.0", "Describe the node's memory use"),
     Row("memory|malloc-stats", 2, "", "", "4.0.0", "Answers that the allocator has no statistics"),
     Row("memory|purge", 2, "", "", "4.0.0", "Accepted; has no effect"),

@@ -11,7 +11,7 @@ from everwrite.bindings import access
 from everwrite.errors import StorageError
 from everwrite.keys.changes.change_cursor import ChangeCursor
 from everwrite.server.commands.handlers.command_table import has_flag
-from everwrite.server.requests.pubsub.notifications import split_database
+from everwrite.server.commands.handlers.events import split_database
 from everwrite.server.requests.pubsub.topics import FLUSH, TRACKING, Publication
 
 if TYPE_CHECKING:

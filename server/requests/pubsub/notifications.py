@@ -2,51 +2,23 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
-from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final
 
-from everwrite.crdt.database_keys import database_number, database_of, database_prefix, region_tag
+from everwrite.crdt.database_keys import database_number, region_tag
 from everwrite.crdt.key_map import KeyMap
+from everwrite.server.commands.handlers.events import Event, EventRule, Executed, KeyOutcome, split_database
 from everwrite.server.commands.handlers.rows import Row
-from everwrite.server.commands.resp.arguments import word
-from everwrite.server.commands.resp.resp import reply_elements
-from everwrite.server.commands.table.events import EVENT_RULES
 from everwrite.server.requests.pubsub.topics import CHANNEL, REGIONAL, Publication
 
-__all__ = ["KeyState", "Notifications", "split_database"]
-
-# A stored key, and whether it existed before and after the command.
-KeyState = tuple[bytes, bool, bool]
-# Class, name and key.
-Event = tuple[str, str, KeyState]
+__all__ = ["Notifications"]
 
 _CLASSES: Final = {
     "@string": "$", "@bitmap": "$", "@hyperloglog": "$", "@list": "l", "@set": "s", "@hash": "h", "@sortedset": "z",
     "@geo": "z", "@stream": "t", "@json": "d",
 }  # fmt: skip
 _REMOVALS: Final = frozenset({"del", "rename_from", "move_from", "json.del"})
-_EXPIRY_OPTIONS: Final = frozenset({"ex", "px", "exat", "pxat"})
-
-
-class _Command(NamedTuple):
-    """A command that has changed the store."""
-
-    name: str
-    words: Sequence[bytes]
-    keys: Sequence[KeyState]
-    reply: bytes
-
-    def has(self, option: str, start: int) -> bool:
-        return any(word(each) == option for each in self.words[start:] if len(each) == len(option))
-
-
-def split_database(stored: bytes) -> tuple[int, bytes]:
-    """The database id of a stored key, and the key as its clients name it."""
-    database = database_of(stored)
-    return database, stored[len(database_prefix(database)) :] if database else stored
 
 
 class Notifications:
@@ -73,7 +45,7 @@ class Notifications:
             self._side_effects.append((event, stored))
 
     def of_command(
-        self, row: Row, words: Sequence[bytes], keys: Sequence[KeyState], reply: bytes, *, changed: bool
+        self, row: Row, words: Sequence[bytes], keys: Sequence[KeyOutcome], reply: bytes, *, changed: bool
     ) -> Iterator[Publication]:
         """The messages for a command that has run without an error."""
         side_effects, self._side_effects = self._side_effects, []
@@ -85,7 +57,7 @@ class Notifications:
                 if not existed and key not in hidden:
                     yield from self._messages(CHANNEL, "keymiss", key)
         if changed and keys:
-            for kind, name, state in _with_lifetimes(_rule_of(row)(_Command(row.name, words, keys, reply))):
+            for kind, name, state in _with_lifetimes(_rule_of(row)(Executed(row.name, words, keys, reply))):
                 if kind in self._classes and state[0] not in hidden:
                     yield from self._messages(CHANNEL, name, state[0])
             for name, key in side_effects:
@@ -142,16 +114,16 @@ def _with_lifetimes(events: list[Event]) -> Iterator[Event]:
 
 
 @cache
-def _rule_of(row: Row) -> Callable[[_Command], list[Event]]:
+def _rule_of(row: Row) -> EventRule:
     """By default a command has one event, named after it, on its destination or else its first key."""
-    if row.name in EVENT_RULES:
-        return _RULES[EVENT_RULES[row.name]]
     name = row.event
+    if not isinstance(name, str):
+        return name
     kind = next((kind for category, kind in _CLASSES.items() if category in row.categories), "g")
     stores = len(row.keys) > 1 and any("OW" in spec.flags for spec in row.keys)
     at = -1 if stores and "OW" not in row.keys[0].flags else 0
 
-    def rule(command: _Command) -> list[Event]:
+    def rule(command: Executed) -> list[Event]:
         state = command.keys[at]
         if not name or ("quiet_at_zero" in row.flags and command.reply == b":0\r\n"):
             return []
@@ -160,116 +132,3 @@ def _rule_of(row: Row) -> Callable[[_Command], list[Event]]:
         return [(kind, name, state)]
 
     return rule
-
-
-def _set(command: _Command) -> list[Event]:
-    options = [word(each) for each in command.words[3:] if len(each) <= 4]
-    expires = command.name != "set" or not _EXPIRY_OPTIONS.isdisjoint(options)
-    return [("$", "set", command.keys[0]), *([("g", "expire", command.keys[0])] if expires else [])]
-
-
-def _set_many(command: _Command) -> list[Event]:
-    options = command.words[2 + 2 * len(command.keys) :] if command.name == "msetex" else ()
-    expiry = [] if _EXPIRY_OPTIONS.isdisjoint(map(word, options)) else [("g", "expire")]
-    return [(kind, name, state) for state in command.keys for kind, name in (*expiry, ("$", "set"))]
-
-
-def _delete(command: _Command) -> list[Event]:
-    return [("g", "del", state) for state in dict.fromkeys(command.keys) if state[1]]
-
-
-def _expire(command: _Command) -> list[Event]:
-    state = command.keys[0]
-    if not state[2]:
-        return _delete(command)
-    return [("g", "persist" if command.name == "getex" and command.has("persist", 2) else "expire", state)]
-
-
-def _increment(command: _Command) -> list[Event]:
-    """INCREX. Its handler announces a change of the TTL, which the reply does not show."""
-    state = command.keys[0]
-    return [("$", "incrbyfloat" if command.has("byfloat", 2) else "incrby", state)] if state[2] else _delete(command)
-
-
-def _rename(command: _Command) -> list[Event]:
-    verb = "rename" if command.name.startswith("rename") else "move"
-    source, target = command.keys[0], command.keys[-1]
-    if len(command.keys) == 1:
-        target = database_prefix(int(command.words[2])) + split_database(source[0])[1], False, True
-    return [("n", "new", target), ("g", f"{verb}_from", source), ("g", f"{verb}_to", target)]
-
-
-def _copy(command: _Command) -> list[Event]:
-    target = command.keys[1][0]
-    # Inside a transaction or script the target's key does not show its database.
-    for option, value in pairwise(command.words[3:]):
-        if word(option) == "db":
-            target = database_prefix(int(value)) + split_database(target)[1]
-    return [("g", "copy_to", (target, False, True))]
-
-
-def _move_item(command: _Command) -> list[Event]:
-    sides = ("right", "left") if "rpoplpush" in command.name else (word(command.words[3]), word(command.words[4]))
-    return [("l", f"{sides[1][0]}push", command.keys[1]), ("l", f"{sides[0][0]}pop", command.keys[0])]
-
-
-def _move_member(command: _Command) -> list[Event]:
-    return [("s", "srem", command.keys[0]), ("s", "sadd", command.keys[1])]
-
-
-def _pop_first(command: _Command) -> list[Event]:
-    """A pop from the first key that is not empty."""
-    name = command.name.removeprefix("b")
-    if name.endswith("mpop"):
-        side = word(command.words[len(command.keys) + (3 if command.name.startswith("b") else 2)])
-        name = f"{side[0]}pop" if name == "lmpop" else f"zpop{side}"
-    return [("z" if name[0] == "z" else "l", name, state) for state in command.keys if state[1]][:1]
-
-
-def _add_scored(command: _Command) -> list[Event]:
-    # Only the form with INCR replies with a score.
-    return [("z", "zadd" if command.reply.startswith(b":") else "zincr", command.keys[0])]
-
-
-def _expire_fields(command: _Command) -> list[Event]:
-    results = reply_elements(command.reply)
-    return [
-        ("h", name, command.keys[0]) for name, code in (("hexpire", 1), ("hdel", 2)) if b":%d\r\n" % code in results
-    ]
-
-
-def _change_fields(command: _Command) -> list[Event]:
-    """HSETEX and HGETEX, whose options may also follow the fields."""
-    words, sets = command.words, command.name == "hsetex"
-    names, at = ["hset"] if sets else [], 2
-    while at < len(words):
-        option = word(words[at])
-        if option == "fields":
-            at += 1 + int(words[at + 1]) * (2 if sets else 1)
-        elif option == "persist":
-            names.append("hpersist")
-        elif option in _EXPIRY_OPTIONS:
-            at += 1
-            now = time.time() * (1000 if option == "pxat" else 1) if option.endswith("at") else 0
-            names.append("hexpire" if int(words[at]) > now else "hdel")
-        at += 1
-    return [("h", name, command.keys[0]) for name in names]
-
-
-_RULES: Final[dict[str, Callable[[_Command], list[Event]]]] = {
-    "set": _set,
-    "set many": _set_many,
-    "set documents": lambda command: [("d", "json.mset", state) for state in command.keys],
-    "delete": _delete,
-    "expire": _expire,
-    "increment": _increment,
-    "rename": _rename,
-    "copy": _copy,
-    "restore": lambda command: [("g", "restore", command.keys[0])] if command.keys[0][2] else _delete(command),
-    "move item": _move_item,
-    "move member": _move_member,
-    "pop first": _pop_first,
-    "add scored": _add_scored,
-    "expire fields": _expire_fields,
-    "change fields": _change_fields,
-}

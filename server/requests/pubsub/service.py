@@ -12,6 +12,7 @@ import trio
 
 from everwrite.crdt.database_keys import DATABASES, instance_id, region_tag
 from everwrite.server.commands.handlers.command_table import TABLE, row_of
+from everwrite.server.commands.handlers.events import KeyOutcome, split_database
 from everwrite.server.commands.resp.arguments import LATER
 from everwrite.server.commands.resp.glob import matches
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
@@ -19,7 +20,7 @@ from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.server.replication.protocol.effects import Effect, LeadersChanged, PubSubReceived
 from everwrite.server.requests.pubsub.changes import WITH_COMMANDS, Changes, script_name
 from everwrite.server.requests.pubsub.channels import Channels
-from everwrite.server.requests.pubsub.notifications import KeyState, Notifications, split_database
+from everwrite.server.requests.pubsub.notifications import Notifications
 from everwrite.server.requests.pubsub.pushes import OutputLimit, Pushes
 from everwrite.server.requests.pubsub.recovered import decode_record, encode_record
 from everwrite.server.requests.pubsub.router import Router
@@ -225,7 +226,7 @@ class PubSub:
                 watcher(request, index, timestamp, record)
 
     def observed(
-        self, index: int, words: list[bytes], keys: list[KeyState], reply: bytes, before: int, after: int
+        self, index: int, words: list[bytes], keys: list[KeyOutcome], reply: bytes, before: int, after: int
     ) -> None:
         """A command has written, or missed a key. `before` and `after`: the store's last timestamp around it."""
         if index in _FLUSHES and self._changes.is_open:

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.resp import Simple
-from everwrite.server.commands.table.syntax import SYNTAX
 
 __all__ = ["arguments_of"]
 
@@ -30,7 +29,7 @@ _TYPES: Final = {name: kind for kind, names in _NAMES_BY_TYPE.items() for name i
 
 def arguments_of(row: Row) -> list[_Argument]:
     """Empty for a command that takes none, is internal or is refused."""
-    arguments = _sequence(deque(_WORDS.findall(SYNTAX.get(row.name, ""))))
+    arguments = _sequence(deque(_WORDS.findall(row.syntax)))
     _number_keys(arguments, len(row.keys), count())
     return arguments
 

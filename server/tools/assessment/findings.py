@@ -10,7 +10,6 @@ from typing import Any, Final, Literal, NamedTuple
 from everwrite.server.commands.auth.rules import RuleError, User, apply_rules
 from everwrite.server.commands.handlers.command_table import BY_NAME
 from everwrite.server.commands.handlers.merges import Outcome
-from everwrite.server.commands.table.assumptions import ASSUMPTIONS
 from everwrite.server.common.settings.presets.suggestions import Sample, Suggestion, prefix_of
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
 from everwrite.server.services.backup.index_copies import Described, IndexName, IndexRefused, definition_of
@@ -79,14 +78,14 @@ def of_commands(usage: Usage) -> Iterator[Finding]:
             continue
         if row is None:
             yield Finding("command", "missing", shown, f"There is no such command ({counted}).")
-        elif row.summary.startswith("Not supported"):
+        elif row.unsupported:
             yield Finding("command", "missing", shown, f"{row.summary} ({counted}).")
         else:
             if row.differs:
                 yield Finding("command", "differs", shown, _LINK.sub(r"\1 (docs/reference/\2)", row.differs))
             if not (merge := row.merge):
                 continue
-            if merge.outcome is Outcome.RACE or any(each.kind == "id" for each in ASSUMPTIONS.get(name, ())):
+            if merge.outcome is Outcome.RACE or any(each.kind == "id" for each in row.assumes):
                 yield Finding("command", "race", shown, merge.text)
             elif options := " ".join(names for names, rule in merge.options if rule.outcome is Outcome.RACE):
                 yield Finding("command", "race", shown, f"Only with {options.replace(' ', ', ')}.")

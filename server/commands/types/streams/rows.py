@@ -1,7 +1,12 @@
 """Rows of the command table: stream commands."""
 
+from typing import Final
+
 from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key, keys_after
+from everwrite.server.commands.races import rules
+from everwrite.server.commands.races.rules import Assumption, Dependency
 
 _NATIVE = Native("stream_commands")
 _GROUPS = Native("stream_groups")
@@ -10,72 +15,102 @@ _CLAIMS = Native("stream_claims")
 _DELETION = Native("stream_deletion")
 _INFO = Native("stream_info")
 _BLOCKS = "An approximate trim removes blocks of 100 entries, whatever their size and earlier deletions."
+_REFERENCES: Final = "[KEEPREF|DELREF|ACKED]"
+_TRIM: Final = "(MAXLEN|MINID) [=|~] threshold [LIMIT count]"
+_XDELEX: Final = Merge(Outcome.COMMUTES, "Removes the entries that it has seen. ACKED goes by its region's groups.")
+_REMOVES_READER: Final = Merge(Outcome.COMMUTES, "A concurrent read or claim keeps the group or consumer.")
+_CLAIMS_MERGE: Final = Merge(Outcome.RACE, "Two regions can claim an entry; the newest claim names the owner.")
 
 ROWS: tuple[Row, ...] = (
     Row("xadd", -5, "write denyoom fast atomic", "@stream", "5.0.0", "Append an entry to a stream",
+        syntax=f"key [NOMKSTREAM] {_REFERENCES} [IDMPAUTO producer|IDMP producer message] [{_TRIM}] "
+        "(*|id) (field value)...",
         keys=(key(1, "RW update"),), run=_NATIVE,
-        merge=merges.XADD,
+        merge=Merge(Outcome.ORDERED, "All entries survive, ordered by ID, also two with the same explicit ID."),
+        count_use="act", assumes=(Assumption("revive", options="NOMKSTREAM", first=2, last=2),),
+        depends=(Dependency("entry", options="*", unless=True, at_once=True),
+                 Dependency(of="maxlen", options="MAXLEN", at_once=True)),
         differs="With several regions, the last six digits of a generated sequence number identify the region. "
-                + _BLOCKS),
-    Row("xlen", 2, "readonly fast", "@stream", "5.0.0", "Count the entries of a stream",
+        + _BLOCKS),
+    Row("xlen", 2, "readonly fast", "@stream", "5.0.0", "Count the entries of a stream", syntax="key",
         keys=(key(1, "RO"),), run=_NATIVE),
     Row("xrange", -4, "readonly", "@stream", "5.0.0", "Get the entries in a range of IDs",
-        keys=(key(1, "RO access"),), run=_NATIVE),
+        syntax="key first last [COUNT count]", keys=(key(1, "RO access"),), run=_NATIVE),
     Row("xrevrange", -4, "readonly", "@stream", "5.0.0", "Get the entries in a range of IDs, highest first",
-        keys=(key(1, "RO access"),), run=_NATIVE),
+        syntax="key last first [COUNT count]", keys=(key(1, "RO access"),), run=_NATIVE),
     Row("xread", -4, "readonly blocking", "@stream", "5.0.0", "Get or wait for the entries after an ID",
+        syntax="[COUNT count] [BLOCK milliseconds] (STREAMS key... id...)",
         keys=(keys_after("STREAMS", 1, "RO access", limit=2),), run=_NATIVE,
         differs="A reader that follows IDs can miss an entry that arrives late from another region; a group cannot."),
     Row("xtrim", -4, "write quiet_at_zero", "@stream", "5.0.0", "Remove the oldest entries of a stream",
-        keys=(key(1, "RW delete"),), run=_NATIVE,
-        merge=merges.REMOVES_SEEN, differs=_BLOCKS),
-    Row("xdel", -3, "write fast", "@stream", "5.0.0", "Remove entries by ID",
-        keys=(key(1, "RW delete"),), run=_NATIVE, merge=merges.REMOVES_SEEN),
+        syntax=f"key {_TRIM} {_REFERENCES}", keys=(key(1, "RW delete"),), run=_NATIVE, merge=merges.REMOVES_SEEN,
+        depends=(Dependency(of="maxlen", options="MAXLEN"),), differs=_BLOCKS),
+    Row("xdel", -3, "write fast", "@stream", "5.0.0", "Remove entries by ID", syntax="key id...",
+        keys=(key(1, "RW delete"),), run=_NATIVE, merge=merges.REMOVES_SEEN, assumes=(Assumption("revive"),),
+        depends=(rules.REFUSED,)),
     Row("xdelex", -5, "write fast atomic", "@stream", "8.2.0", "Remove entries by ID, with regard to the groups",
-        keys=(key(1, "RW delete"),), run=_DELETION, merge=merges.XDELEX, event=""),
+        syntax=f"key {_REFERENCES} (IDS numids id...)", keys=(key(1, "RW delete"),), run=_DELETION, merge=_XDELEX,
+        event="", assumes=(Assumption("revive"),), depends=(rules.REFUSED,)),
     Row("xsetid", -3, "write denyoom fast", "@stream", "5.0.0", "Set the last ID and the counters of a stream",
-        keys=(key(1, "RW update"),), run=_NATIVE, merge=merges.XSETID),
+        syntax="key id [ENTRIESADDED count] [MAXDELETEDID id]", keys=(key(1, "RW update"),), run=_NATIVE,
+        merge=Merge(Outcome.ORDERED, "The highest last ID wins."), assumes=(Assumption("revive"),)),
     Row("xgroup", -2, "", "", "5.0.0", "Manage consumer groups"),
     Row("xgroup|create", -5, "write denyoom", "@stream", "5.0.0", "Create a consumer group",
-        keys=(key(2, "RW insert"),), run=_GROUPS,
-        merge=merges.NEW_GROUP),
+        syntax="key group (id|$) [MKSTREAM] [ENTRIESREAD count]", keys=(key(2, "RW insert"),), run=_GROUPS,
+        merge=Merge(Outcome.ORDERED, "Groups of the same name become one, at the further position."),
+        assumes=(Assumption("revive", options="MKSTREAM", first=5, unless=True),)),
     Row("xgroup|setid", -5, "write", "@stream", "5.0.0", "Set the position of a consumer group",
-        keys=(key(2, "RW update"),), run=_GROUPS,
-        merge=merges.GROUP_POSITION),
-    Row("xgroup|destroy", 4, "write", "@stream", "5.0.0", "Remove a consumer group",
-        keys=(key(2, "RW delete"),), run=_GROUPS,
-        merge=merges.REMOVES_READER),
+        syntax="key group (id|$) [ENTRIESREAD count]", keys=(key(2, "RW update"),), run=_GROUPS,
+        merge=Merge(Outcome.ORDERED, "Wins over concurrent reads; of two positions the further one wins."),
+        assumes=(Assumption("revive"),)),
+    Row("xgroup|destroy", 4, "write", "@stream", "5.0.0", "Remove a consumer group", syntax="key group",
+        keys=(key(2, "RW delete"),), run=_GROUPS, merge=_REMOVES_READER),
     Row("xgroup|createconsumer", 5, "write denyoom", "@stream", "6.2.0", "Add a consumer to a group",
-        keys=(key(2, "RW insert"),), run=_GROUPS, merge=merges.NEW_CONSUMER),
+        syntax="key group consumer", keys=(key(2, "RW insert"),), run=_GROUPS,
+        merge=Merge(Outcome.COMMUTES, "Consumers of the same name become one."), assumes=(Assumption("revive"),)),
     Row("xgroup|delconsumer", 5, "write", "@stream", "5.0.0", "Remove a consumer and its pending entries",
-        keys=(key(2, "RW delete"),), run=_GROUPS,
-        merge=merges.REMOVES_READER),
+        syntax="key group consumer", keys=(key(2, "RW delete"),), run=_GROUPS, merge=_REMOVES_READER),
     Row("xreadgroup", -7, "write blocking atomic", "@stream", "5.0.0",
-        "Deliver or wait for entries of a consumer group", keys=(keys_after("STREAMS", 4, "RO access", limit=2),),
-        run=_DELIVERY, merge=merges.DELIVERS,
+        "Deliver or wait for entries of a consumer group",
+        syntax="(GROUP group consumer) [COUNT count] [BLOCK milliseconds] [CLAIM milliseconds] [NOACK] "
+        "(STREAMS key... id...)",
+        keys=(keys_after("STREAMS", 4, "RO access", limit=2),), run=_DELIVERY,
+        merge=Merge(Outcome.RACE, "Every entry is delivered, also a late one; two regions can both deliver it."),
+        event="", assumes=(Assumption("pop", "changed"), Assumption("revive")),
+        depends=(Dependency("entry", when="combined"),),
         differs="A call that finds nothing refreshes the consumer's idle time at most every 50 ms, or every 5 s with "
-                "BLOCK or several regions. A key may be named at most 8 times. GROUP must come first if a name after "
-                "it is `streams`.", event=""),
-    Row("xack", -4, "write fast", "@stream", "5.0.0", "Acknowledge pending entries", keys=(key(1, "RW update"),),
-        run=_DELIVERY, merge=merges.XACK, event=""),
+        "BLOCK or several regions. A key may be named at most 8 times. GROUP must come first if a name after "
+        "it is `streams`."),
+    Row("xack", -4, "write fast", "@stream", "5.0.0", "Acknowledge pending entries", syntax="key group id...",
+        keys=(key(1, "RW update"),), run=_DELIVERY,
+        merge=Merge(Outcome.COMMUTES, "Wins over concurrent deliveries and claims."), event="",
+        assumes=(Assumption("revive"),)),
     Row("xackdel", -6, "write fast atomic", "@stream", "8.2.0", "Acknowledge pending entries and remove them",
-        keys=(key(1, "RW update delete"),), run=_DELETION, merge=merges.XDELEX, event=""),
+        syntax=f"key group {_REFERENCES} (IDS numids id...)", keys=(key(1, "RW update delete"),), run=_DELETION,
+        merge=_XDELEX, event="", assumes=(Assumption("revive"),)),
     Row("xpending", -3, "readonly", "@stream", "5.0.0", "List the pending entries of a consumer group",
-        keys=(key(1, "RO access"),), run=_CLAIMS),
+        syntax="key group [[IDLE milliseconds] first last count [consumer]]", keys=(key(1, "RO access"),), run=_CLAIMS),
     Row("xclaim", -6, "write fast atomic", "@stream", "5.0.0", "Give pending entries to another consumer",
-        keys=(key(1, "RW update"),), run=_CLAIMS, merge=merges.CLAIMS, differs="An ID may be named at most 8 times.",
-        event=""),
+        syntax="key group consumer milliseconds id... [IDLE milliseconds] [TIME unix-milliseconds] "
+        "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]", keys=(key(1, "RW update"),), run=_CLAIMS,
+        merge=_CLAIMS_MERGE, event="", assumes=(Assumption("pop", "changed"), Assumption("revive")),
+        depends=(Dependency("group", when="changed"),), differs="An ID may be named at most 8 times."),
     Row("xautoclaim", -6, "write fast atomic", "@stream", "6.2.0", "Give idle pending entries to another consumer",
-        keys=(key(1, "RW delete"),), run=_CLAIMS, merge=merges.CLAIMS, event=""),
+        syntax="key group consumer milliseconds first [COUNT count] [JUSTID]", keys=(key(1, "RW delete"),), run=_CLAIMS,
+        merge=_CLAIMS_MERGE, event="", assumes=(Assumption("pop", "changed"), Assumption("revive")),
+        depends=(Dependency("group", when="changed"),)),
     Row("xnack", -7, "write fast atomic", "@stream", "8.8.0", "Release pending entries for others to claim",
-        keys=(key(1, "RW update"),), run=_CLAIMS, merge=merges.XNACK,
-        differs="XREADGROUP CLAIM takes released entries by ID, not in the order of their release.", event=""),
+        syntax="key group (SILENT|FAIL|FATAL) (IDS numids id...) [RETRYCOUNT count] [FORCE]",
+        keys=(key(1, "RW update"),), run=_CLAIMS,
+        merge=Merge(Outcome.ORDERED, "The newest release or claim names the owner, and the highest count stays."),
+        event="", assumes=(Assumption("revive"),),
+        differs="XREADGROUP CLAIM takes released entries by ID, not in the order of their release."),
     Row("xinfo", -2, "", "", "5.0.0", "Inspect streams"),
-    Row("xinfo|stream", -3, "readonly", "@stream", "5.0.0", "Describe a stream",
+    Row("xinfo|stream", -3, "readonly", "@stream", "5.0.0", "Describe a stream", syntax="key [FULL [COUNT count]]",
         keys=(key(2, "RO access"),), run=_INFO,
         differs="There is no radix tree: its two fields are derived from the length."),
-    Row("xinfo|groups", 3, "readonly", "@stream", "5.0.0", "List the consumer groups of a stream",
+    Row("xinfo|groups", 3, "readonly", "@stream", "5.0.0", "List the consumer groups of a stream", syntax="key",
         keys=(key(2, "RO access"),), run=_INFO),
-    Row("xinfo|consumers", 4, "readonly", "@stream", "5.0.0", "List the consumers of a group",
+    Row("xinfo|consumers", 4, "readonly", "@stream", "5.0.0", "List the consumers of a group", syntax="key group",
         keys=(key(2, "RO access"),), run=_INFO),
 )  # fmt: skip

@@ -1,7 +1,6 @@
 """The arguments in COMMAND DOCS agree with the command table."""
 
 from everwrite.server.commands.handlers.command_table import BY_NAME, SUBCOMMANDS, TABLE
-from everwrite.server.commands.table.syntax import SYNTAX
 from everwrite.server.services.admin.command_arguments import arguments_of
 
 
@@ -12,8 +11,7 @@ def fewest_words(argument):
 
 
 def test_each_command_that_clients_can_use_has_a_syntax_that_fits_its_arity():
-    assert SYNTAX.keys() <= BY_NAME.keys()
-    usable = [row for row in TABLE if "internal" not in row.flags and not row.summary.startswith("Not supported")]
+    usable = [row for row in TABLE if "internal" not in row.flags and not row.unsupported]
     words = {row.name: 1 + ("|" in row.name) + sum(map(fewest_words, arguments_of(row))) for row in usable}
     # These need one of their optional parts: a filter, or a center or more vertices.
     for name, more in {"client|kill": 1, "geosearch": 2, "geosearchstore": 2}.items():

@@ -8,7 +8,6 @@ import pytest
 
 from everwrite.bindings.races import take_races, watch_races
 from everwrite.server.commands.handlers.command_table import BY_NAME
-from everwrite.server.commands.table.assumptions import ASSUMPTIONS
 from tests.support.regions import regions
 from tests.support.stores import exchange
 
@@ -200,4 +199,4 @@ def test_only_concurrent_commands_that_rely_on_each_other_race(pair, case):
 
 
 def test_assumptions_name_commands_that_act_on_keys():
-    assert [name for name in ASSUMPTIONS if not BY_NAME[name].is_leaf] == []
+    assert [row for row in BY_NAME.values() if (row.assumes or row.depends) and not row.is_leaf] == []

@@ -104,7 +104,7 @@ def test_every_subcommand_is_answered_or_refused_with_a_reason(announced):
     with announced.connect() as peer:
         for row in (*SUBCOMMANDS["cluster"], *SUBCOMMANDS["sentinel"]):
             reply = peer.ask(*sample(row, b"k"))
-            assert (b"is not supported by Everwrite: " in reply) == row.summary.startswith("Not supported"), row
+            assert (b"is not supported by Everwrite: " in reply) == row.unsupported, row
             assert b"unknown subcommand" not in reply, row
         assert b"'everwrite cluster add-node'" in peer.ask("CLUSTER", "MEET", HOST, 1)
         assert peer.ask("CLUSTER", "nosuch") == b"-ERR unknown subcommand 'nosuch'. Try CLUSTER HELP.\r\n"
