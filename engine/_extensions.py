@@ -37,7 +37,9 @@ def register(extension: dict[str, Any], module: str, docstring: str | None, defi
     namespace = {name: extension[name] for name in f"{defined} {imported}".split() if name in extension}
     if "__all__" in extension:
         namespace["__all__"] = extension.pop("__all__")
-    _NAMESPACES[module] = namespace | {"__doc__": docstring, "__pyx_capi__": extension.get("__pyx_capi__", {})}
+    exported = extension.get("__pyx_capi__", {})
+    functions = {name: exported[name] for name in defined.split() if name in exported}
+    _NAMESPACES[module] = namespace | {"__doc__": docstring, "__pyx_capi__": functions}
 
 
 def _set_module(value: Any, extension: str, module: str) -> None:

@@ -17,6 +17,7 @@ from wheels.native.sources import Source
 from wheels.native.units import Unit
 
 _EXTENSION_TYPE = re.compile(r"^cdef class (\w+)", re.MULTILINE)
+_COMMAND_HANDLER = re.compile(r"^cdef void (run_\w+)\(Store store, Call\* call\) noexcept nogil", re.MULTILINE)
 _PROLOGUE = '''\
 """The Cython modules of this package, compiled as one extension."""
 
@@ -90,6 +91,13 @@ def _implementation(unit: Unit) -> Iterator[str]:
         yield f"_register_module(globals(), {module!r}, {source.docstring[0]!r}, {defined!r}, {imported!r})"
 
 
+def _handler_declarations(unit: Unit) -> str:
+    """Declare the command handlers that no header does. Cython then exports them, for the command table."""
+    declared = {name for header in unit.headers for name in header.definitions}
+    handlers = (found for source in unit.implementations for found in _COMMAND_HANDLER.finditer(source.code))
+    return "".join(f"{found[0]}\n" for found in handlers if found[1] not in declared)
+
+
 def path_of(extension: str, suffix: str) -> Path:
     """The relative path of a generated file, given the extension's import name."""
     return Path(*extension.split(".")).with_suffix(suffix)
@@ -118,6 +126,7 @@ class Generator:
     def inputs(self, unit: Unit) -> dict[Path, str]:
         """All that Cython reads to translate a unit, except its standard headers."""
         files = self.headers(unit) | {source.path: _copy(source, self._unit_of) for source in unit.implementations}
+        files[path_of(unit.name, ".pxd")] += _handler_declarations(unit)
         files[path_of(unit.name, ".pyx")] = "\n".join(_implementation(unit)) + "\n"
         for name, needed in self._graph.needed_by(unit).items():
             if (other := self._units[name]) is not unit:

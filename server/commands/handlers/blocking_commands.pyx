@@ -1,4 +1,4 @@
-"""Blocking pops from lists and sorted sets."""
+"""Blocking pops from lists and sorted sets. routing/blocking.pxd describes how a client waits."""
 
 from libc.math cimport ceil
 from libc.stdint cimport INT64_MAX, int64_t

@@ -83,7 +83,10 @@ def _handler_of(row: Row) -> object:
         return None
     module, function = row.run if isinstance(row.run, Native) else row.shortcut or Native("store_calls", "run_python")
     function = function or "run_" + row.name.replace("|", "_").replace("-", "_").replace(".", "_")
-    return importlib.import_module(_NATIVE_MODULES.get(module, module)).__pyx_capi__[function]
+    exported = importlib.import_module(_NATIVE_MODULES.get(module, module)).__pyx_capi__
+    if function not in exported:
+        raise ImportError(f"the row {row.name} needs {function} in {module}.pyx: write it, and rebuild")
+    return exported[function]
 
 
 def _load() -> dict[Row, str]:

@@ -15,23 +15,7 @@ cdef int delete_unseen(Store store, Call* call, Slice key) noexcept nogil
 # As `op_delete`. If that exceeds the command's own group of changes, the group ends here, and a new one follows.
 cdef int delete_key(Store store, const Call* call, Slice key) noexcept nogil
 
-cdef void run_del(Store store, Call* call) noexcept nogil
-cdef void run_exists(Store store, Call* call) noexcept nogil
-cdef void run_type(Store store, Call* call) noexcept nogil
-cdef void run_ttl(Store store, Call* call) noexcept nogil
-cdef void run_pttl(Store store, Call* call) noexcept nogil
-cdef void run_expiretime(Store store, Call* call) noexcept nogil
-cdef void run_pexpiretime(Store store, Call* call) noexcept nogil
-cdef void run_expire(Store store, Call* call) noexcept nogil
-cdef void run_pexpire(Store store, Call* call) noexcept nogil
-cdef void run_expireat(Store store, Call* call) noexcept nogil
-cdef void run_pexpireat(Store store, Call* call) noexcept nogil
-cdef void run_persist(Store store, Call* call) noexcept nogil
-cdef void run_object_idletime(Store store, Call* call) noexcept nogil
-cdef void run_memory_usage(Store store, Call* call) noexcept nogil
-cdef void run_ping(Store store, Call* call) noexcept nogil
 cdef void run_deadline(Store store, Call* call) noexcept nogil
-cdef void run_echo(Store store, Call* call) noexcept nogil
 # The estimate of MEMORY USAGE, from `samples` elements (0: all). A Status when negative.
 cdef int64_t stored_key_bytes(Store store, Slice key, int kind, int64_t samples) noexcept nogil
 cdef const char* type_name_of(int kind) noexcept nogil

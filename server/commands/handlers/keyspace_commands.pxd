@@ -37,13 +37,8 @@ cdef bint count_takes_long(Store store, const KeyTable* table, int database, uin
 cdef int copy_database(const Slice* args, size_t count) noexcept nogil
 
 cdef void run_dbsize(Store store, Call* call) noexcept nogil
-cdef void run_randomkey(Store store, Call* call) noexcept nogil
 cdef void run_scan(Store store, Call* call) noexcept nogil
 cdef void run_keys(Store store, Call* call) noexcept nogil
-cdef void run_flushdb(Store store, Call* call) noexcept nogil
 cdef void run_flushall(Store store, Call* call) noexcept nogil
-cdef void run_rename(Store store, Call* call) noexcept nogil
-cdef void run_renamenx(Store store, Call* call) noexcept nogil
 cdef void run_copy(Store store, Call* call) noexcept nogil
 cdef void run_move(Store store, Call* call) noexcept nogil
-cdef void run_ew_move(Store store, Call* call) noexcept nogil

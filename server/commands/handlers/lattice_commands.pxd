@@ -6,10 +6,5 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call
 
 
-cdef void run_siblings(Store store, Call* call) noexcept nogil
-cdef void run_resolve(Store store, Call* call) noexcept nogil
-cdef void run_lattice(Store store, Call* call) noexcept nogil
-cdef void run_bounded(Store store, Call* call) noexcept nogil
-cdef void run_quota(Store store, Call* call) noexcept nogil
 # Of a bounded counter; `amount` is negative to take from it.
 cdef void add_to_bounded(Store store, Call* call, int64_t amount) noexcept nogil

@@ -100,9 +100,10 @@ def keys_after(keyword: str, start: int, flags: str, limit: int = 0) -> KeySpec:
 
 
 class Native(NamedTuple):
-    """A handler that a .pxd declares, in `everwrite.server.commands.handlers` unless `module` has dots.
+    """A handler `cdef void run_NAME(Store store, Call* call) noexcept nogil`; see `resp/dispatch.pxd`.
 
-    `function` defaults to `run_<command>`.
+    `module` is the name of a .pyx file in `handlers/` or `types/`, or else an import name. `function` defaults to
+    `run_<command>`, with `_` for punctuation. The build declares and exports it.
     """
 
     module: str

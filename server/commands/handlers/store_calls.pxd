@@ -17,7 +17,6 @@ cdef class StoreCall:
     cdef Call* live(self) except NULL
     cdef bytes _run(self, words, int protocol, bint internal)
 
-
 # The native handler of every row whose handler is a Python function.
 cdef void run_python(Store store, Call* call) noexcept nogil
 # Answer an exception about damage or a full disk as a native handler does, so that the command waits for a repair, or

@@ -75,11 +75,3 @@ cdef class Interpreter:
     cdef int _define_script(self, bytes sha, bytes body, bint by_body) except -1
     cdef int _define_library(self, bytes function) except -1
     cdef int _remember(self, bytes body) except -1
-
-
-cdef void run_eval(Store store, Call* call) noexcept nogil
-cdef void run_eval_ro(Store store, Call* call) noexcept nogil
-cdef void run_evalsha(Store store, Call* call) noexcept nogil
-cdef void run_evalsha_ro(Store store, Call* call) noexcept nogil
-cdef void run_fcall(Store store, Call* call) noexcept nogil
-cdef void run_fcall_ro(Store store, Call* call) noexcept nogil

@@ -5,14 +5,9 @@
 `EW.VERSIONS mode key...`. The node that runs them keeps no state in between, so it need not be the same one.
 """
 
-from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command
-from everwrite.util.coding cimport Slice
 
 # Whether a command of a transaction is left to the client's node. Its element in the reply is a placeholder.
 cdef bint runs_at_client(const Command* command) noexcept nogil
 # The id of the database that is selected after a call, if `database` was before it.
 cdef int database_after(const Command* command, const Call* call, int database) noexcept nogil
-cdef void run_group(Store store, Call* call) noexcept nogil
-cdef void run_exec(Store store, Call* call) noexcept nogil
-cdef void run_versions(Store store, Call* call) noexcept nogil

@@ -1,4 +1,4 @@
-"""Whole documents without Python; see json_shortcuts.pxd."""
+"""JSON.SET and JSON.GET of a whole small document. Every other form goes to the handlers of json_commands.py."""
 
 from everwrite.documents.whole_documents cimport op_document_get, op_document_set
 from everwrite.replica.store cimport Store

@@ -15,21 +15,3 @@ cdef bint move_item(Store store, Call* call, bint from_back, bint to_back) noexc
 
 # Parse LEFT or RIGHT. False: the error was replied.
 cdef bint side_argument(Call* call, size_t at, bint* back) noexcept nogil
-
-cdef void run_lpush(Store store, Call* call) noexcept nogil
-cdef void run_rpush(Store store, Call* call) noexcept nogil
-cdef void run_lpushx(Store store, Call* call) noexcept nogil
-cdef void run_rpushx(Store store, Call* call) noexcept nogil
-cdef void run_lpop(Store store, Call* call) noexcept nogil
-cdef void run_rpop(Store store, Call* call) noexcept nogil
-cdef void run_lmpop(Store store, Call* call) noexcept nogil
-cdef void run_lmove(Store store, Call* call) noexcept nogil
-cdef void run_rpoplpush(Store store, Call* call) noexcept nogil
-cdef void run_llen(Store store, Call* call) noexcept nogil
-cdef void run_lrange(Store store, Call* call) noexcept nogil
-cdef void run_lindex(Store store, Call* call) noexcept nogil
-cdef void run_lset(Store store, Call* call) noexcept nogil
-cdef void run_linsert(Store store, Call* call) noexcept nogil
-cdef void run_lrem(Store store, Call* call) noexcept nogil
-cdef void run_lpos(Store store, Call* call) noexcept nogil
-cdef void run_ltrim(Store store, Call* call) noexcept nogil

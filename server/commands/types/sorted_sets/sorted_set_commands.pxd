@@ -12,7 +12,6 @@ cdef enum AddOption:
     ADD_COUNT_CHANGED = 16
     ADD_INCREMENT = 32
 
-
 # Make room for members and scores in `call.scratch`. False: the error was replied.
 cdef bint reserve_selection(Call* call, size_t count, Selection* given) noexcept nogil
 # Add those of `reserve_selection` to the call's first key, and reply as ZADD.
@@ -26,29 +25,3 @@ cdef void store_selection(Store store, Call* call, Slice key, const Selection* f
 cdef bint pop_one_member(Store store, Call* call, const Slice* keys, size_t key_count, bint greatest) noexcept nogil
 # Parses `numkeys key... MIN|MAX [COUNT count]` from args[numkeys_at]. Replies [key, [[member, score]...]].
 cdef bint pop_many_members(Store store, Call* call, size_t numkeys_at) noexcept nogil
-
-cdef void run_zadd(Store store, Call* call) noexcept nogil
-cdef void run_zincrby(Store store, Call* call) noexcept nogil
-cdef void run_zrem(Store store, Call* call) noexcept nogil
-cdef void run_zcard(Store store, Call* call) noexcept nogil
-cdef void run_zscore(Store store, Call* call) noexcept nogil
-cdef void run_zmscore(Store store, Call* call) noexcept nogil
-cdef void run_zrank(Store store, Call* call) noexcept nogil
-cdef void run_zrevrank(Store store, Call* call) noexcept nogil
-cdef void run_zcount(Store store, Call* call) noexcept nogil
-cdef void run_zlexcount(Store store, Call* call) noexcept nogil
-cdef void run_zrange(Store store, Call* call) noexcept nogil
-cdef void run_zrevrange(Store store, Call* call) noexcept nogil
-cdef void run_zrangebyscore(Store store, Call* call) noexcept nogil
-cdef void run_zrevrangebyscore(Store store, Call* call) noexcept nogil
-cdef void run_zrangebylex(Store store, Call* call) noexcept nogil
-cdef void run_zrevrangebylex(Store store, Call* call) noexcept nogil
-cdef void run_zrangestore(Store store, Call* call) noexcept nogil
-cdef void run_zremrangebyrank(Store store, Call* call) noexcept nogil
-cdef void run_zremrangebyscore(Store store, Call* call) noexcept nogil
-cdef void run_zremrangebylex(Store store, Call* call) noexcept nogil
-cdef void run_zpopmin(Store store, Call* call) noexcept nogil
-cdef void run_zpopmax(Store store, Call* call) noexcept nogil
-cdef void run_zmpop(Store store, Call* call) noexcept nogil
-cdef void run_zrandmember(Store store, Call* call) noexcept nogil
-cdef void run_zscan(Store store, Call* call) noexcept nogil

@@ -3,7 +3,6 @@
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.resp.resp cimport Reply
 from everwrite.types.streams.stream_format cimport StreamId
@@ -36,12 +35,3 @@ cdef int reply_entry(Reply* reply, StreamId entry, Slice body) noexcept nogil
 cdef int64_t reply_entry_range(
     Keyspace keys, Reply* reply, StreamId low, StreamId high, uint64_t count, bint reverse
 ) noexcept nogil
-
-cdef void run_xadd(Store store, Call* call) noexcept nogil
-cdef void run_xdel(Store store, Call* call) noexcept nogil
-cdef void run_xsetid(Store store, Call* call) noexcept nogil
-cdef void run_xlen(Store store, Call* call) noexcept nogil
-cdef void run_xrange(Store store, Call* call) noexcept nogil
-cdef void run_xrevrange(Store store, Call* call) noexcept nogil
-cdef void run_xtrim(Store store, Call* call) noexcept nogil
-cdef void run_xread(Store store, Call* call) noexcept nogil

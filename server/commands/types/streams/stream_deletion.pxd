@@ -4,7 +4,6 @@ from libc.stdint cimport int64_t
 
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.types.streams.streams cimport Trim
-from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.util.coding cimport Slice
 
@@ -16,11 +15,7 @@ cdef enum References:
     REFERENCES_DROPPED = 2      # DELREF
     REFERENCES_PREVENT = 3      # ACKED
 
-
 # The `References` that a word names.
 cdef int references_option(Slice word) noexcept nogil
 # Trim the stream args[1] with DELREF or ACKED, atomically. As in Redis, `~` only sets the limit. A Status.
 cdef int trim_referenced(Keyspace keys, Call* call, const Trim* trim, int references, int64_t* removed) noexcept nogil
-
-cdef void run_xdelex(Store store, Call* call) noexcept nogil
-cdef void run_xackdel(Store store, Call* call) noexcept nogil

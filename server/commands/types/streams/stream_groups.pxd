@@ -6,7 +6,6 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.util.coding cimport Slice
 
-
 cdef enum:
     REPEATS_MAX = 8            # of a key or an ID in one command: each copies entries into the reply again
 
@@ -14,7 +13,6 @@ cdef enum Activity:
     ACTIVITY_POLLED            # the consumer has asked and got nothing
     ACTIVITY_BLOCKED           # ... and waits now
     ACTIVITY_SERVED
-
 
 # Returns 0 if it has replied, or a negative Status, which replaces what it has replied.
 ctypedef int (*GroupHandler)(Keyspace keys, Call* call, ConsumerGroup* group) noexcept nogil
@@ -33,9 +31,3 @@ cdef int refuse_with(Call* call, const char* error) noexcept nogil              
 cdef int refuse_subcommand(Call* call, const char* container) noexcept nogil         # returns 0
 # Create the consumer or refresh its times, and save the group. A Status.
 cdef int save_with_consumer(Keyspace keys, Call* call, ConsumerGroup* group, Slice name, int activity) noexcept nogil
-
-cdef void run_xgroup_create(Store store, Call* call) noexcept nogil
-cdef void run_xgroup_setid(Store store, Call* call) noexcept nogil
-cdef void run_xgroup_destroy(Store store, Call* call) noexcept nogil
-cdef void run_xgroup_createconsumer(Store store, Call* call) noexcept nogil
-cdef void run_xgroup_delconsumer(Store store, Call* call) noexcept nogil

@@ -1,4 +1,4 @@
-"""INCREX; see increx_command.pxd."""
+"""INCREX: an increment within bounds, with a change of the TTL."""
 
 from libc.float cimport LDBL_MAX
 from libc.math cimport isfinite

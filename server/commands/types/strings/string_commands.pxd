@@ -16,32 +16,6 @@ cdef enum TimeUnit:
     UNIT_EXAT = 3
     UNIT_PXAT = 4
 
-
-cdef void run_get(Store store, Call* call) noexcept nogil
-cdef void run_set(Store store, Call* call) noexcept nogil
-cdef void run_mget(Store store, Call* call) noexcept nogil
-cdef void run_mset(Store store, Call* call) noexcept nogil
-cdef void run_getdel(Store store, Call* call) noexcept nogil
-cdef void run_delifeq(Store store, Call* call) noexcept nogil
-cdef void run_delex(Store store, Call* call) noexcept nogil
-cdef void run_digest(Store store, Call* call) noexcept nogil
-cdef void run_strlen(Store store, Call* call) noexcept nogil
-cdef void run_incr(Store store, Call* call) noexcept nogil
-cdef void run_decr(Store store, Call* call) noexcept nogil
-cdef void run_incrby(Store store, Call* call) noexcept nogil
-cdef void run_decrby(Store store, Call* call) noexcept nogil
-cdef void run_incrbyfloat(Store store, Call* call) noexcept nogil
-cdef void run_setnx(Store store, Call* call) noexcept nogil
-cdef void run_setex(Store store, Call* call) noexcept nogil
-cdef void run_psetex(Store store, Call* call) noexcept nogil
-cdef void run_getset(Store store, Call* call) noexcept nogil
-cdef void run_getex(Store store, Call* call) noexcept nogil
-cdef void run_msetnx(Store store, Call* call) noexcept nogil
-cdef void run_msetex(Store store, Call* call) noexcept nogil
-cdef void run_append(Store store, Call* call) noexcept nogil
-cdef void run_setrange(Store store, Call* call) noexcept nogil
-cdef void run_getrange(Store store, Call* call) noexcept nogil
-
 # The `TimeUnit` that an option names.
 cdef int time_unit(Slice word) noexcept nogil
 # Read an expiry time in a `TimeUnit`, as Unix ms. False: the error was replied.
