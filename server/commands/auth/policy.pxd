@@ -37,7 +37,7 @@ cdef struct Pattern:
 
 
 cdef struct Selector:
-    uint8_t commands[COMMANDS_MAX]
+    uint8_t commands[COMMANDS_MAX >> 3]     # a bitmap
     int databases               # a bit mask
     Pattern* patterns
     size_t pattern_count

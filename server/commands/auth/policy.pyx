@@ -160,7 +160,8 @@ cdef class Policy:
         patterns += [(text, CHANNEL, 0) for text in selector.channels]
         for name in selector.allowed():
             if name in _INDEXES:
-                into.commands[<int>_INDEXES[name]] = True
+                i = _INDEXES[name]
+                into.commands[i >> 3] |= 1 << (i & 7)
             else:
                 command, _, argument = name.partition(b"|")
                 patterns.append((argument, FIRST_ARGUMENT, _INDEXES[command]))
@@ -279,7 +280,8 @@ cdef class Policy:
         cdef KeyWalk walk = keys_begin(command, args, count)
         cdef int access, trait = self.traits[command.index]
         cdef size_t i
-        if not selector.commands[command.index] and not (count > 1 and _allows_first(selector, command, args[1])):
+        cdef bint allowed = selector.commands[command.index >> 3] >> (command.index & 7) & 1
+        if not allowed and not (count > 1 and _allows_first(selector, command, args[1])):
             return _denial(DENIED_COMMAND, command)
         if databases & ~selector.databases:
             return Denial(DENIED_DATABASE, databases & ~selector.databases, command, slice_of(b"", 0))

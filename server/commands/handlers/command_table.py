@@ -19,7 +19,6 @@ __all__ = [
     "GROUP_OF",
     "SUBCOMMANDS",
     "TABLE",
-    "flag_mask",
     "has_flag",
     "is_write",
     "key_positions",
@@ -93,8 +92,9 @@ def _load() -> dict[Row, str]:
     found = {row: group for family, group in FAMILIES.items() for row in _rows_of(family)}
     # A family may add subcommands to a container of another.
     groups = {row: found[row] for row in sorted(found, key=lambda row: "|" in row.name)}
+    flags = {row.name: row.flags for row in groups}
     for row in groups:
-        index = dispatch.define(row, _handler_of(row))
+        index = dispatch.define(row, {*row.flags, *flags.get(row.name.partition("|")[0], ())}, _handler_of(row))
         assuming.define_assumptions(index, row)
         depending.define_dependencies(index, row)
         if callable(row.run):
@@ -126,11 +126,6 @@ def has_flag(words: Sequence[bytes], flag: str) -> bool:
 def is_write(words: Sequence[bytes]) -> bool:
     """Whether a command may change the store."""
     return (row := row_of(words)) is not None and row.writes
-
-
-def flag_mask(*flags: str) -> bytes:
-    """For native lookups by index: 1 for each row that has one of the flags, or whose container has."""
-    return bytes(not {*row.flags, *BY_NAME[row.name.partition("|")[0]].flags}.isdisjoint(flags) for row in TABLE)
 
 
 def key_positions(words: Sequence[bytes]) -> list[int]:

@@ -26,7 +26,7 @@ cdef enum Family:
 
 
 cdef enum:
-    COMMANDS_MAX = 512
+    COMMANDS_MAX = 1024     # sizes the arrays by `Command.index`, which is neither stored nor sent
     KEY_BYTES_MAX = 65536
     KEY_SPECS_MAX = 3
 
@@ -74,6 +74,11 @@ cdef struct Command:
     bint long_              # may take long: it is about whole collections, or many keys
     bint creates            # may write a key that is not there
     bint restarts           # its handler may fail with ERR_MISSED; see `Attempt`
+    bint grows              # a full database refuses it
+    bint may_block
+    bint divisible          # it may run in parts, one for each node
+    # The row's flags of these names; see `rows.OWN_FLAGS`. A subcommand also has those of its container.
+    bint read_only, cacheable, listing, no_touch, no_pause, on_sentinel, subscription, unsubscribes
     char text[40]           # lower case; "container|subcommand"
 
 

@@ -31,7 +31,7 @@ from everwrite.util.status cimport Fault, Status, last_fault
 cdef enum:
     NAME_BYTES_MAX = 24
     SLOT_BITS = 11
-    SLOTS = 1 << SLOT_BITS  # well above the number of commands
+    SLOTS = 1 << SLOT_BITS  # at least twice COMMANDS_MAX
 
 cdef Command table[COMMANDS_MAX]
 cdef int table_size = 0
@@ -347,15 +347,20 @@ cdef void run_nested(Store store, Call* call, const Slice* args, size_t count) n
 
 # -- for command_table
 
-def define(row, handler):
-    """Add a `rows.Row` to the native table. `handler` is the capsule of its C function, or None. Returns its index."""
+def define(row, set flags, handler):
+    """Add a `rows.Row` to the native table, and return its index.
+
+    `flags` are its own and its container's. `handler` is the capsule of its C function, or None.
+    """
     global table_size
     container, _, word = row.name.encode().rpartition(b"|")
     cdef const Command* parent = find_command(bytes_slice(container))
     cdef Command* command
     cdef size_t slot
-    if table_size == COMMANDS_MAX or len(word) > NAME_BYTES_MAX or len(row.keys) > KEY_SPECS_MAX:
-        raise ValueError(f"no room in the command table for {row.name}")
+    if table_size == COMMANDS_MAX:
+        raise ValueError(f"no room in the command table for {row.name}: raise COMMANDS_MAX")
+    if len(word) > NAME_BYTES_MAX or len(row.keys) > KEY_SPECS_MAX:
+        raise ValueError(f"{row.name} has too long a name, or too many key specifications")
     if container and parent == NULL:
         raise ValueError(f"{row.name} precedes its container in the command table")
     command = &table[table_size]
@@ -369,7 +374,7 @@ def define(row, handler):
     command.index = table_size
     if handler is not None:
         command.run = <Handler>PyCapsule_GetPointer(handler, PyCapsule_GetName(handler))
-    _describe(command, row)
+    _describe(command, row, flags)
     if container:
         table[parent.index].has_subcommands = True
     slot = _slot(command.name, command.parent)
@@ -388,7 +393,7 @@ cdef int _copy_text(char* into, size_t room, str text) except -1:
     return 0
 
 
-cdef int _describe(Command* command, row) except -1:
+cdef int _describe(Command* command, row, set flags) except -1:
     cdef KeySpec* native
     command.arity = row.arity
     command.keyed = row.keyed
@@ -400,6 +405,17 @@ cdef int _describe(Command* command, row) except -1:
     command.everywhere = "everywhere" in row.flags
     command.noscript = "noscript" in row.flags
     command.creates = "denyoom" in row.flags
+    command.grows = row.is_leaf and command.creates and "resolves" not in row.flags
+    command.may_block = "blocking" in row.flags and command.run != NULL
+    command.divisible = row.split is not None or not row.keys
+    command.read_only = "readonly" in flags
+    command.cacheable = "cacheable" in flags
+    command.listing = "listing" in flags
+    command.no_touch = "no_touch" in flags
+    command.no_pause = "no_pause" in flags
+    command.on_sentinel = "on_sentinel" in flags
+    command.subscription = "subscription" in flags
+    command.unsubscribes = "unsubscribes" in flags
     command.long_ = "fast" not in row.flags and "@string" not in row.categories
     if command.run == NULL:
         command.family = Family.FAMILY_CONTROL

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from everwrite.server.commands.handlers.command_table import TABLE, flag_mask
 from everwrite.server.common.process.memory_shares import memory_shares
 from everwrite.server.common.settings.memory_settings import MemoryLimit, limits_in, with_inherited
 from everwrite.server.common.util.cadence import BUSY_SECONDS, next_beat
@@ -63,11 +62,6 @@ class Eviction:
             carrier.use_watchers.append(evictor.merge_uses)
         self._changed = trio.Event()
         evictor.limit_table_memory(memory_shares(memory_capacity()).eviction_table)
-        rows = [(index, row) for index, row in enumerate(TABLE) if row.is_leaf]
-        evictor.classify_commands(
-            [index for index, row in rows if "denyoom" in row.flags and "resolves" not in row.flags],
-            [index for index, inspects in enumerate(flag_mask("no_touch")) if not inspects],
-        )
 
     def follow(self, settings: Mapping[str, object]) -> None:
         """Apply the cluster settings."""

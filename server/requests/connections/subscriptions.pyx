@@ -1,19 +1,15 @@
 """Chaining of subscription commands; see subscriptions.pxd."""
 
+from everwrite.server.commands.resp.dispatch cimport command_at
 from everwrite.server.requests.connections.connection cimport PENDING_DEFERRED, Connection, has_sequel
-
-from everwrite.server.commands.handlers.command_table import flag_mask
 
 cdef enum:
     # Of unread input and of withheld pushes. It ends a chain, so that a busy subscriber gets its messages.
     CHAIN_BYTES_MAX = 32 << 10
 
-cdef bytes _SUBSCRIPTIONS = flag_mask("subscription")
-cdef const char* SUBSCRIPTIONS = _SUBSCRIPTIONS
-
 
 cdef bint is_subscription(int index) noexcept nogil:
-    return index >= 0 and SUBSCRIPTIONS[index]
+    return index >= 0 and command_at(index).subscription
 
 
 cdef bint may_chain(const Connection* c) noexcept nogil:

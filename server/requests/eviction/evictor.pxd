@@ -11,10 +11,9 @@ Thread safety: the node's main thread only.
 """
 
 cimport cython
-from libc.stdint cimport int64_t, uint8_t
+from libc.stdint cimport int64_t
 
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits
 from everwrite.server.requests.eviction.key_table cimport KeySlot
 from everwrite.server.requests.eviction.usage cimport POOLS, Candidate, Pool, Usage
@@ -43,8 +42,6 @@ cdef class Evictor(MemoryLimits):
     cdef readonly int64_t reviews       # counts the changes of the ring and the leaders
     cdef Pool* limited[POOLS]           # the pools that have a limit
     cdef int limited_count
-    cdef uint8_t grows[COMMANDS_MAX]    # refused in a full database
-    cdef uint8_t uses[COMMANDS_MAX]     # counts as a use of its keys
     cdef Buffer victim                  # the stored key that was evicted last
     cdef bint victim_was_live           # else it had expired
 

@@ -90,13 +90,6 @@ cdef class Evictor(MemoryLimits):
 
     # -- for the node
 
-    def classify_commands(self, grows, uses):
-        """Name the rows of the command table that a full database refuses, and those that use their keys."""
-        for index in grows:
-            self.grows[index] = True
-        for index in uses:
-            self.uses[index] = True
-
     def limit_table_memory(self, size_t size):
         """Keep what the tables of keys need beyond `size` bytes in files."""
         self.usage.memory.heap_bytes_max = size
@@ -280,7 +273,7 @@ cdef class Evictor(MemoryLimits):
         cdef int database = call.database
         cdef bint stored = False    # the keys of a queued command do not have their prefix yet
         cdef KeyWalk walk
-        if not self.grows[command.index]:
+        if not command.grows:
             return False
         # The last key decides: only COPY has keys in two databases, and that one is its destination.
         walk = keys_begin(command, call.args, call.count)
@@ -292,7 +285,7 @@ cdef class Evictor(MemoryLimits):
     cdef void touch(self, const Command* command, const Call* call) noexcept nogil:
         cdef KeyWalk walk
         cdef Pool* pool
-        if not self.uses[command.index] or call.internal:
+        if command.no_touch or call.internal:
             return
         walk = keys_begin(command, call.args, call.count)
         while keys_next(&walk) and walk.position:

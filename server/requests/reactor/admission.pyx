@@ -30,15 +30,9 @@ from everwrite.util.decimals cimport parse_integer
 
 import secrets
 
-from everwrite.server.commands.handlers.command_table import flag_mask
-
 cdef enum:
     UNSWEPT_KEYS_MAX = 10000            # above it KEYS, DBSIZE and flushes run in steps
 
-cdef bytes _PASSES_PAUSE = flag_mask("no_pause")
-cdef const char* PASSES_PAUSE = _PASSES_PAUSE
-cdef bytes _READS = flag_mask("readonly")
-cdef const char* READS = _READS
 cdef const char* NOW_REGIONAL = b"ERR the database has become regional; nothing was done: select it again"
 cdef const char* CROSSES_SETS = (
     b"CROSSSLOT Keys in request don't hash to the same slot: they are in different replica sets; nothing was done: "
@@ -61,7 +55,7 @@ cdef inline bint _may_change_muting(const Connection* c, const Command* command)
 
 cdef bint _uses_store_unrouted(const Command* command) noexcept nogil:
     """Whether a command uses keys without being routed by them: a listing, a flush, or one that Python runs."""
-    if command == NULL or not (READS[command.index] or may_write(command)):
+    if command == NULL or not (command.read_only or may_write(command)):
         return False
     return command.sweeps or command.run == NULL or not command.keyed
 
@@ -107,7 +101,7 @@ cdef class Admission:
     cdef bint _is_paused(self, const Connection* c, const Command* command) noexcept nogil:
         """Whether CLIENT PAUSE holds a command back."""
         cdef int verb = self.transactions.verb_of(command)
-        if c.batch.token or command == NULL or self.connections.draining or PASSES_PAUSE[command.index]:
+        if c.batch.token or command == NULL or self.connections.draining or command.no_pause:
             return False
         return self.connections.pause == Pausing.PAUSE_ALL or may_write(command) or (
             verb == VERB_EFFECT or (verb == VERB_EXEC and c.transaction.open and c.transaction.writes)

@@ -37,8 +37,6 @@ from everwrite.util.coding cimport (
 import logging
 from collections import deque
 
-from everwrite.server.commands.handlers.command_table import flag_mask
-
 cdef enum:
     EXPIRED_KEYS_MAX = 1000     # per call
     DECLARED_KEYS_MAX = 64      # of a script, that a read is compared with; later ones count as undeclared
@@ -50,8 +48,6 @@ cdef const char* UNTRACKED = (
 )
 
 cdef object logger = logging.getLogger("everwrite.frontend")
-cdef bytes _FOR_SUBSCRIBERS = flag_mask("subscription", "unsubscribes")
-cdef const char* FOR_SUBSCRIBERS = _FOR_SUBSCRIBERS
 
 
 cdef bint _declares(const Call* script, Slice key) noexcept nogil:
@@ -352,7 +348,7 @@ cdef class Events:
         cdef char text[200]
         cdef Reply* reply
         cdef bint ping
-        if command == NULL or not arity_fits(command, c.parser.count) or FOR_SUBSCRIBERS[command.index]:
+        if command == NULL or not arity_fits(command, c.parser.count) or command.subscription or command.unsubscribes:
             return False
         ping = strcmp(command.text, b"ping") == 0
         if ping and c.parser.count > 2:

@@ -77,19 +77,19 @@ cdef enum:
 cdef bint _chains(Policy policy, Connection* c, size_t size) noexcept nogil:
     """Whether the parsed command, of `size` bytes, is a subscription that cannot fail. An error must wait its turn."""
     cdef const Command* command = command_of(c.parser.args, c.parser.count)
-    if command == NULL or not is_subscription(command.index) or not arity_fits(command, c.parser.count):
+    if command == NULL or not command.subscription or not arity_fits(command, c.parser.count):
         return False
     return size <= CHAINED_BYTES_MAX and judge_command(policy, c, command, &c.parser).verdict == ALLOWED
 
 
-cdef inline bint _is_woken(Executor executor, const Connection* c, const Command* command) noexcept nogil:
+cdef inline bint _is_woken(const Connection* c, const Command* command) noexcept nogil:
     """Such a client is never parked, because it must get its element before any other command runs."""
-    return c.blocking.ticket and executor.blocking.may_block[command.index]
+    return c.blocking.ticket and command.may_block
 
 
 cdef inline bint _waits_for_turn(Executor executor, Connection* c, const Command* command) noexcept nogil:
     """Park the connection if its parsed command has to wait for its turn to add data."""
-    if command == NULL or not command.keyed or _is_woken(executor, c, command):
+    if command == NULL or not command.keyed or _is_woken(c, command):
         return False
     executor.round.lock()
     return is_paced(executor.store, command) and executor.disk_waits.park_paced(c)
@@ -287,7 +287,7 @@ cdef class Executor:
         verdict = self.admission.resolve_keys(c, &command)
         level = self.levels.shared_level(c, command, &c.parser) if self.quorums.members > 1 else 0
         if verdict == ADMIT_RUN:
-            if command != NULL and self.blocking.may_block[command.index] and c.batch.token == 0:
+            if command != NULL and command.may_block and c.batch.token == 0:
                 self.blocking.begin(c, text)
             verdict = self.admission.decide(c, command, level)
         runs = verdict == ADMIT_RUN or (verdict == ADMIT_ROUTE and not self._detours(c, command, rest))
@@ -318,7 +318,7 @@ cdef class Executor:
             self._divert(c, command, verdict, text)
         if is_parked(c):
             return 0
-        if runs and c.batch.token and command != NULL and self.blocking.may_block[command.index] and (
+        if runs and c.batch.token and command != NULL and command.may_block and (
             self.frame.call.blocks
         ):
             # Its sender attempts it again, and the reply that says so is no error.
@@ -566,7 +566,7 @@ cdef class Executor:
             return
         self.took_long = command.long_
         if (self.script_scope.stale and self.script_scope.fetch(c, level)) or (
-            not _is_woken(self, c, command) and _waits_for_repair(self, c, first, before)
+            not _is_woken(c, command) and _waits_for_repair(self, c, first, before)
         ):
             self.stats.retract(c, start)
             return
@@ -576,9 +576,9 @@ cdef class Executor:
             return_batch(c, BATCH_REPLY_WITHHELD)
             return
         correct_disk_error(call.reply, first, self.store, command.family == Family.FAMILY_WRITE, changed)
-        if self.blocking.queue_count and (changed or self.blocking.may_block[command.index]):
+        if self.blocking.queue_count and (changed or command.may_block):
             self.blocking.note_write(command, &c.parser)
-        if call.blocks and self.blocking.may_block[command.index]:
+        if call.blocks and command.may_block:
             if not c.batch.token:
                 self._block(c, first)
                 return
@@ -623,7 +623,7 @@ cdef class Executor:
         before = self.store.keyspace.last_timestamp()
         if ready:
             call.selectable = &c.batch.selectable[0] if c.batch.selects else NULL
-            call.restarts = may_restart(c) and not _is_woken(self, c, command)
+            call.restarts = may_restart(c) and not _is_woken(c, command)
             self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
             run_command(self.store, command, call)
             self.missed = self.store.keyspace.lsm.cache.end_attempt()

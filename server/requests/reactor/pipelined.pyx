@@ -72,7 +72,7 @@ cdef class Pipelined:
     cdef bint _may_join(self, Connection* c) noexcept:
         cdef Executor executor = self.executor
         cdef const Command* command = command_of(self.parser.args, self.parser.count)
-        if not is_data_command(command, &self.parser) or executor.blocking.may_block[command.index]:
+        if not is_data_command(command, &self.parser) or command.may_block:
             return False
         if executor.transactions.concerns(c, command):
             return False

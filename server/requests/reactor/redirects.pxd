@@ -25,8 +25,6 @@ cdef struct RedirectTarget:
 cdef class Redirects:
     cdef Routes routes
     cdef Levels levels
-    cdef bytes sentinel_rows            # the memory of `of_sentinel`
-    cdef const unsigned char* of_sentinel   # by command: whether the sentinel port has it
     cdef bint stranded
     cdef bytes memory                   # of `targets`
     cdef const RedirectTarget* targets

@@ -11,8 +11,6 @@ from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorums cimport LEVEL_ONE
 from everwrite.server.requests.routing.routes cimport Routes
 
-from everwrite.server.commands.handlers.command_table import flag_mask
-
 __all__ = ["Redirects"]
 
 
@@ -23,8 +21,6 @@ cdef class Redirects:
     def __cinit__(self, Routes routes not None, Levels levels not None):
         self.routes = routes
         self.levels = levels
-        self.sentinel_rows = flag_mask("on_sentinel")
-        self.of_sentinel = self.sentinel_rows
 
     def assign(self, addresses, bint stranded=False):
         """Set `HOST:PORT` of each partition's leader, or "" to redirect none of its commands.
@@ -46,7 +42,7 @@ cdef class Redirects:
     cdef bint refuses(self, const Connection* c, const Command* command) noexcept nogil:
         if not c.socket.sentinel:
             return self._moves(c, command)
-        if command == NULL or self.of_sentinel[command.index]:
+        if command == NULL or command.on_sentinel:
             return False
         snprintf(self.error, MOVED_BYTES, b"ERR unknown command '%s' on the sentinel port; use the Redis port",
                  command.text)

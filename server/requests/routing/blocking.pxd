@@ -19,7 +19,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 from everwrite.keys.changes.change_cursor cimport ChangeCursor
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
+from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command
 from everwrite.server.commands.resp.resp cimport Parser, Reply
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.connections.connections cimport Connections
@@ -70,7 +70,6 @@ cdef class Blocking:
     cdef Routes routes
     cdef CallFrame frame
     cdef object peers                   # see `Frontend`
-    cdef bint may_block[COMMANDS_MAX]
     cdef uint8_t kinds[COMMANDS_MAX]
     cdef Parser parser
     cdef Buffer space

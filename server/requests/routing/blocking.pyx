@@ -151,7 +151,6 @@ cdef class Blocking:
         buffer_init(&self.signals)
         buffer_init(&self.woken)
         for index, row in enumerate(TABLE):
-            self.may_block[index] = "blocking" in row.flags and row.run is not None
             if "@list" in row.categories or "@sortedset" in row.categories:
                 self.kinds[index] = KIND_SEQUENCE if "@list" in row.categories else KIND_SORTED_SET
             elif "@stream" in row.categories and not row.writes:
@@ -251,7 +250,7 @@ cdef class Blocking:
             return None
         count = self.parser.count
         waiter.command = command_of(self.parser.args, count)
-        if waiter.command == NULL or not self.may_block[waiter.command.index] or not arity_fits(waiter.command, count):
+        if waiter.command == NULL or not waiter.command.may_block or not arity_fits(waiter.command, count):
             return None
         args = stored_arguments(waiter.command, self.parser.args, count, self.levels.databases, database, &self.space)
         if args == NULL:
@@ -465,7 +464,7 @@ cdef class Blocking:
         cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)
         cdef uint64_t signal[2]
         signal[1] = 0
-        if self.may_block[command.index] and command.family == FAMILY_WRITE:
+        if command.may_block and command.family == FAMILY_WRITE:
             signal[1] = POP_TAG if self.kinds[command.index] else _group_tag(
                 _read_option(parsed.args, parsed.count, b"GROUP")
             )

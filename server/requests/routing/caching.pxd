@@ -19,7 +19,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.key_map cimport KeyTable
-from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command
+from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Connection, Slot
 from everwrite.server.requests.routing.batches cimport Batch
@@ -48,7 +48,6 @@ cdef class Caching:
     cdef Buckets max_ages               # in milliseconds
     cdef const KeyTable* databases      # `Levels.databases`
     cdef Buffer written                 # hashes of keys that were written through here and that others own
-    cdef bint cacheable[COMMANDS_MAX]
     cdef Parser reader                  # of commands that were answered
     cdef bint run_writes                # the run of commands that is being forwarded has a write,
     cdef bint run_reads_elsewhere       # or a read that goes to the owner of its key

@@ -7,7 +7,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.keys.changes.change_cursor cimport user_key_hash
-from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command, Family, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.dispatch cimport Command, Family, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.resp cimport Parsed, Parser, parser_free, parser_init, parser_next, parser_restart
 from everwrite.server.requests.connections.client cimport session_take_bypass
 from everwrite.server.requests.connections.connection cimport (
@@ -20,8 +20,6 @@ from everwrite.server.requests.routing.hot_cache cimport Entry, HotCache
 from everwrite.server.requests.routing.quorums cimport LEVEL_ONE, MEMBERS_MAX
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, load_u64, put_bytes, put_u64, slice_of
-
-from everwrite.server.commands.handlers.command_table import TABLE as _TABLE
 
 cdef enum:
     WRITTEN_BYTES_MAX = 1 << 20
@@ -37,12 +35,9 @@ cdef class Caching:
     """See caching.pxd. Nothing is cached before `begin`."""
 
     def __cinit__(self):
-        cdef int i
         buffer_init(&self.written)
         parser_init(&self.reader)
         self.max_ages = Buckets({})
-        for i in range(COMMANDS_MAX):
-            self.cacheable[i] = i < <int>len(_TABLE) and "cacheable" in _TABLE[i].flags
 
     def __dealloc__(self):
         buffer_free(&self.written)
@@ -110,7 +105,7 @@ cdef class Caching:
 
     cdef bint takes(self, const Command* command, const Parser* parsed, int level) noexcept nogil:
         return (
-            self.active and level == LEVEL_ONE and command != NULL and self.cacheable[command.index]
+            self.active and level == LEVEL_ONE and command != NULL and command.cacheable
             and (parsed.count == 2 or command.only_key == 1)
         )
 

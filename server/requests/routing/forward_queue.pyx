@@ -263,7 +263,7 @@ cdef class ForwardQueue:
         self.leaders.check()
         target = self.routes.route(command, &self.rereader, slot.level, slot.flags, slot.tried)
         if target == TARGET_SPLIT and not (
-            self.routes.divisible[command.index] or self.routes.crosses_sets(command, &self.rereader)
+            command.divisible or self.routes.crosses_sets(command, &self.rereader)
         ):
             target = TARGET_LATER   # a replica set has one leader, except during a handover
         parser_restart(&self.rereader)

@@ -129,7 +129,7 @@ cdef class Forwarder:
             self._refuse_now(c, text)
         elif is_bound(c) and not self.caching.takes(command, &c.parser, level):
             return_batch(c, BATCH_NOT_SERVED)
-        elif target == TARGET_SPLIT and self.routes.divisible[command.index]:
+        elif target == TARGET_SPLIT and command.divisible:
             return DETOUR_SPLIT
         elif target == TARGET_GONE:
             known = self.caching.last_known(c, command, &c.parser, data, size, level)
@@ -292,12 +292,12 @@ cdef class Forwarder:
         """Whether the command that was routed last has to be a run of its own."""
         if self.routes.key_count == 0 or command.run == NULL or c.pending.awaits:
             return True
-        if self.blocking.may_block[command.index] and c.batch.token == 0:
+        if command.may_block and c.batch.token == 0:
             return True
         # It may have another target, or level, than a command that names only one of its keys.
         if self.routes.partition != PARTITION_ANY:
             return self.routes.key_count > 1 and self.levels.bucket_count > 0
-        return self.routes.quorums.sharded or self.routes.divisible[command.index] or level > LEVEL_ALL
+        return self.routes.quorums.sharded or command.divisible or level > LEVEL_ALL
 
     cdef bint _queue(self, Connection* c, const Command* command, Slice text) noexcept nogil:
         """Answer a command of a transaction within a run, so that its EXEC can join that. False: it ends the run."""

@@ -75,7 +75,7 @@ cdef class KeyAdmission:
     cdef int _judge_homes(self, const Command* command, const Parser* p, const KeyUse* use) noexcept nogil:
         if use != NULL:
             return KEYS_AWAY if use.writes and self.levels.is_away(use.key) else KEYS_ADMITTED
-        if not self.routes.divisible[command.index] and self.levels.crosses_homes(command, p):
+        if not command.divisible and self.levels.crosses_homes(command, p):
             return KEYS_CROSS_HOMES
         # Also for a forwarded command: its sender may not have heard of the home yet.
         return KEYS_AWAY if self.levels.writes_away(command, p) else KEYS_ADMITTED

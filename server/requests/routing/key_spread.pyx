@@ -39,7 +39,7 @@ cdef class KeySpread:
     cdef void begin(self, const Command* command, const Parser* parsed, int64_t now_ns) noexcept nogil:
         cdef KeyWalk walk
         self.watching = False
-        if self.routes.divisible[command.index] or not arity_fits(command, parsed.count):
+        if command.divisible or not arity_fits(command, parsed.count):
             return
         walk = keys_begin(command, parsed.args, parsed.count)
         if not keys_next(&walk) or walk.key.size > KEY_BYTES_MAX:

@@ -3,7 +3,7 @@
 cimport cython
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
-from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command
+from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Lack
 from everwrite.server.requests.routing.leaders cimport Leaders
@@ -32,7 +32,6 @@ cdef class Routes:
     cdef uint8_t* members           # COORDINATORS_MAX of each partition, NO_MEMBER behind the last
     cdef uint32_t* marks            # by partition, to compare with `mark`; scratch of whoever walks over slots
     cdef uint32_t mark
-    cdef bint divisible[COMMANDS_MAX]   # it may run in parts, one for each node
     # Of the command that was routed last: the partition of all its keys, or else PARTITION_ANY; how many they are; at a
     # leader, whether any of them needs a quorum read; and what it lacks for a quorum.
     cdef int partition

@@ -17,11 +17,6 @@ from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, MEMBERS_MAX, PARTITION_ANY, Placement, Quorums
 from everwrite.util.coding cimport Slice
 
-from everwrite.server.commands.handlers.command_table import TABLE, flag_mask
-
-cdef bytes _LISTINGS = flag_mask("listing")
-cdef const char* LISTINGS = _LISTINGS
-
 
 @cython.final
 cdef class Routes:
@@ -30,8 +25,6 @@ cdef class Routes:
     def __cinit__(self, Quorums quorums not None, Leaders leaders not None):
         self.quorums = quorums
         self.leaders = leaders
-        for index, row in enumerate(TABLE):
-            self.divisible[index] = row.split is not None or not row.keys
 
     def __dealloc__(self):
         free(self.members)
@@ -72,7 +65,7 @@ cdef class Routes:
         if not command.keyed:
             split = arity_fits(command, p.count) and (
                 command.run == run_scan
-                or (LISTINGS[command.index] and (self.leaders.governs(level, flags) or not self.quorums.serves_all))
+                or (command.listing and (self.leaders.governs(level, flags) or not self.quorums.serves_all))
             )
             return TARGET_SPLIT if split and self.quorums.sharded else TARGET_HERE
         if not arity_fits(command, p.count):
@@ -87,14 +80,14 @@ cdef class Routes:
     cdef bint lists_at_quorum(self, const Command* command, const Parser* p, int level) noexcept nogil:
         if self.quorums.sharded or not self.leaders.governs(level, 0) or not arity_fits(command, p.count):
             return False
-        return LISTINGS[command.index]
+        return command.listing
 
     cdef bint crosses_sets(self, const Command* command, const Parser* p) noexcept nogil:
         cdef KeyWalk walk = keys_begin(command, p.args, p.count)
         cdef const Placement* first = NULL
         cdef const Placement* other
         cdef int partition, leader = NO_MEMBER
-        if not self.quorums.sharded or command.only_key or self.divisible[command.index]:
+        if not self.quorums.sharded or command.only_key or command.divisible:
             return False
         while keys_next(&walk) and walk.key.size <= KEY_BYTES_MAX:
             partition = self.quorums.partition_of(walk.key)
