@@ -50,3 +50,9 @@ def test_only_its_owner_writes_a_part():
         if path.stem != owner[part]
     ]
     assert not foreign
+
+
+def test_only_the_connection_shortens_its_output():
+    shortens = re.compile(r"\.output(\.size)? [-+]?= |buffer_(free|reset|init)\(&[\w.]*\.output\)")
+    paths = [path for path in REQUESTS.rglob("*.p[xy][dx]") if shortens.search(path.read_text(encoding="utf-8"))]
+    assert {path.stem for path in paths} == {"connection"}

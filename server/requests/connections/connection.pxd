@@ -1,16 +1,18 @@
 """A connection: the buffers between the stages of the request path, and one part for each stage's state.
 
-Any module reads the parts. Only the module that a part names writes it, which tests/project/test_ownership.py checks.
+Any module reads the parts. Only the module that a part names writes it. Any module appends to `output`, but only the
+`output_*` functions here shorten it. tests/project/test_ownership.py checks both.
 
 Invariants: output[socket.sent:] has not been sent; input[executed:] has not been parsed, begins with a command, and an
 input without such bytes is empty; a dead connection's descriptor is closed, and its memory lives until it is reaped.
 """
 
 from libc.stdint cimport int64_t, uint32_t, uint64_t
+from libc.string cimport memmove
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.server.commands.resp.resp cimport Parser
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, slice_of
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, slice_of
 
 
 cdef enum SourceKind:
@@ -406,6 +408,27 @@ cdef inline int64_t capped_wait(const Connection* c, int64_t nanoseconds) noexce
 
 cdef inline size_t output_waiting(const Connection* c) noexcept nogil:
     return c.output.size - c.socket.sent
+
+
+cdef inline void output_retract(Connection* c, size_t start) noexcept nogil:
+    """Take back the replies from the offset `start` on, none of which has been sent. It never lengthens the output."""
+    c.output.size = min(c.output.size, start)
+
+
+cdef inline void output_drop(Connection* c, size_t count) noexcept nogil:
+    """Drop bytes at the front that have been delivered, and the memory of a large output that is empty."""
+    if count < c.output.size:
+        memmove(c.output.data, c.output.data + count, c.output.size - count)
+        c.output.size -= count
+    else:
+        buffer_reset(&c.output)
+
+
+cdef inline Buffer output_detach(Connection* c) noexcept nogil:
+    """Start a new output, in order to rewrite held replies. The caller frees the old one."""
+    cdef Buffer before = c.output
+    buffer_init(&c.output)
+    return before
 
 
 cdef Connection* connection_new(int descriptor, uint64_t id) noexcept nogil        # NULL: out of memory

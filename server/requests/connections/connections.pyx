@@ -22,7 +22,8 @@ from everwrite.server.requests.connections.client_eviction cimport evict_largest
 from everwrite.server.requests.connections.connection cimport (
     KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, PENDING_HANDED, PENDING_NONE, Connection, ConnectionState, Slot, Source,
     SourceKind, connection_free, connection_new, has_sequel, has_socket, is_blocked, is_dead, is_deferred, is_open,
-    is_parked, list_free, list_push, list_reserve, monotonic_ns, must_wait, output_waiting, reply_buffer,
+    is_parked, list_free, list_push, list_reserve, monotonic_ns, must_wait, output_retract, output_waiting,
+    reply_buffer,
 )
 from everwrite.server.requests.connections.key_samples cimport KeySamples
 from everwrite.server.requests.connections.pending cimport pending_enter
@@ -399,7 +400,7 @@ cdef class Connections:
             return
         if c.session.muted:
             # What an earlier flush has counted is from before CLIENT REPLY, or a push.
-            c.output.size = c.socket.sent + c.scan.counted
+            output_retract(c, c.socket.sent + c.scan.counted)
             session_end_skip(c)
         if c.pushes.size and _takes_pushes(c):
             self.append_pushes(c)

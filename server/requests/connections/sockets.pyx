@@ -3,15 +3,14 @@
 from libc.errno cimport EAGAIN, EINTR, errno
 from libc.stdint cimport int64_t, uint16_t
 from libc.stdio cimport snprintf
-from libc.string cimport memmove, memset, strlen
+from libc.string cimport memset, strlen
 from posix.time cimport timespec
 from posix.unistd cimport close
 
 from everwrite.server.common.util.poller cimport Interest, poller_add, poller_change
 from everwrite.server.requests.connections.connection cimport (
-    ADDRESS_BYTES, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection, ConnectionState, has_socket, output_waiting,
+    ADDRESS_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection, ConnectionState, has_socket, output_drop, output_waiting,
 )
-from everwrite.util.coding cimport buffer_free
 
 
 cdef extern from "<sys/socket.h>" nogil:
@@ -92,17 +91,10 @@ cdef int connection_send(Connection* c) noexcept nogil:
 
 cdef bint socket_advance(Connection* c, size_t count) noexcept nogil:
     c.socket.sent += count
-    if c.socket.sent < c.output.size:
-        if c.socket.sent > OUTPUT_SOFT_BYTES_MAX and c.socket.sent > c.output.size // 2:
-            memmove(c.output.data, c.output.data + c.socket.sent, c.output.size - c.socket.sent)
-            c.output.size -= c.socket.sent
-            c.socket.sent = 0
-        return False
-    c.socket.sent = 0
-    c.output.size = 0
-    if c.output.capacity > KEPT_BUFFER_BYTES:
-        buffer_free(&c.output)
-    return True
+    if c.socket.sent >= c.output.size or c.socket.sent > max(<size_t>OUTPUT_SOFT_BYTES_MAX, c.output.size // 2):
+        output_drop(c, c.socket.sent)
+        c.socket.sent = 0
+    return c.output.size == 0
 
 
 cdef void connection_stamp(Connection* c) noexcept nogil:

@@ -2,7 +2,7 @@
 
 from everwrite.server.requests.connections.connection cimport (
     BATCH_ACCEPTED, FLAG_BOUNDED, FLAG_CONGESTED, OUTPUT_SOFT_BYTES_MAX, SMALL_REPLY_BYTES_MAX, Connection, ServedBatch,
-    has_sequel, output_waiting,
+    has_sequel, output_retract, output_waiting,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.sockets cimport close_after_output
@@ -32,7 +32,7 @@ cdef inline bint reply_needs_pacing(const Connection* c, size_t start) noexcept 
 cdef inline void abandon_batch(Connection* c) noexcept nogil:
     """Withhold the unconfirmed replies of one that is dropped: their commands' outcome is unknown, not refused."""
     if c.held.spans.size:
-        c.output.size = min(c.output.size, c.held.start)
+        output_retract(c, c.held.start)
         c.batch.refusal = BATCH_ACCEPTED
 
 

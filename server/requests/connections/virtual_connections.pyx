@@ -5,7 +5,7 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 from everwrite.server.requests.connections.client cimport session_init
 from everwrite.server.requests.connections.connection cimport (
     BATCH_ACCEPTED, BATCH_NOT_SERVED, BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER, Connection,
-    ServedBatch, connection_free, connection_new, is_open, must_wait,
+    ServedBatch, connection_free, connection_new, is_open, must_wait, output_retract,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.sockets cimport socket_pause
@@ -55,7 +55,7 @@ cdef tuple next_replies(Connections connections):
             continue
         refused = _REFUSALS[c.batch.refusal]
         replies = PyBytes_FromStringAndSize(<const char*>c.output.data, c.output.size) if c.output.size else b""
-        c.output.size = 0
+        output_retract(c, 0)
         found = (c.batch.loops, c.batch.token, replies, more, refused, c.session.wrote_at)
         if more:
             socket_pause(c, False)

@@ -1,12 +1,18 @@
-"""What is to become of a command that has been parsed and authorized. Decides, and changes no connection's state."""
+"""Admission: the one place that decides what becomes of a parsed command. It changes no connection's state.
+
+The executor asks about the command that it is at. `Forwarder` and `Pipelined` ask about those behind it, which they
+send along; a command that is not admitted there stays in the input, and gets its verdict when the executor reaches it.
+"""
 
 cimport cython
 from libc.stdint cimport uint64_t
 
+from everwrite.server.commands.auth.policy cimport Policy
 from everwrite.server.commands.resp.cursors cimport Cursors
 from everwrite.server.commands.resp.dispatch cimport FAMILY_WRITE, Command
 from everwrite.server.commands.resp.key_gate cimport KeyGate
-from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.commands.resp.resp cimport Parser
+from everwrite.server.requests.connections.connection cimport Connection, Muting
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.reactor.shedding cimport Shedding
 from everwrite.server.requests.reactor.store_round cimport StoreRound
@@ -38,6 +44,7 @@ cdef class Admission:
     cdef Levels levels
     cdef Quorums quorums
     cdef Leaders leaders
+    cdef Policy policy
     cdef KeyAdmission keys
     cdef Transactions transactions
     cdef Shedding shedding
@@ -47,15 +54,31 @@ cdef class Admission:
     cdef const char* error
     cdef uint64_t overdue               # commands that were refused because their clients no longer wait for them
 
-    # All of these are about the command that the connection's parser holds. `level`: as `Levels.shared_level`.
+    # Replace the keys in `p`, which are of `database`, by stored keys. An AdmissionVerdict; RUN: this region may use
+    # them.
+    cdef int resolve_keys(self, const Connection* c, Parser* p, int database, const Command** command) noexcept nogil
+
+    # -- the commands behind the current one
+
+    cdef inline bint may_read_ahead(self, const Connection* c) noexcept nogil:
+        """False if the executor has to see the connection's next command, whatever that is."""
+        return c.session.muted <= Muting.MUTE_ALL and not self.connections.pause
+
+    # Whether the connection's user may run it, and the audit log need not record it.
+    cdef bint authorizes(self, Connection* c, const Command* command, const Parser* p) noexcept nogil
+    # Resolve the keys of an authorized command, and say whether it may go along: to a node of this region or,
+    # with `to_home`, to its keys' home.
+    cdef bint admits_following(
+        self, const Connection* c, Parser* p, int database, const Command** command, bint to_home
+    ) noexcept nogil
+
+    # -- the current command, which the connection's parser holds. `level`: as `Levels.shared_level`.
 
     cdef inline bint holds_back(self, const Connection* c, const Command* command, bint sent) noexcept nogil:
         """Whether it has to wait for held replies, or for the end of a pause. `sent`: it is not a further step."""
         return (c.held.spans.size or self.connections.pause) and self._holds_back(c, command, sent)
 
-    # Replace its keys by stored keys. An AdmissionVerdict; RUN: this region may use them, so `decide` follows.
-    cdef int resolve_keys(self, Connection* c, const Command** command) noexcept nogil
-    # An AdmissionVerdict.
+    # An AdmissionVerdict, once its keys are resolved.
     cdef int decide(self, const Connection* c, const Command* command, int level) noexcept nogil
     # The AdmissionVerdict on a data command that was about to run here, while `loading`.
     cdef int refuse_loading(self, const Connection* c, int level) noexcept nogil
@@ -65,7 +88,9 @@ cdef class Admission:
     cdef bint _holds_back(self, const Connection* c, const Command* command, bint sent) noexcept nogil
     cdef bint _is_paused(self, const Connection* c, const Command* command) noexcept nogil
     cdef int _refuse(self, const char* error) noexcept nogil
-    cdef const char* _residency_refusal(self, const Connection* c, const Command* command) noexcept nogil
+    cdef const char* _residency_refusal(
+        self, const Connection* c, const Command* command, const Parser* p
+    ) noexcept nogil
     cdef bint _is_late_write(self, const Connection* c, const Command* command) noexcept nogil
     cdef bint _needs_steps(self, const Connection* c, const Command* command) noexcept nogil
     cdef int _place(self, const Connection* c, const Command* command, int level) noexcept nogil

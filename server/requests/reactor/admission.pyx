@@ -5,16 +5,20 @@ from libc.stdint cimport int64_t
 from libc.string cimport strcmp
 
 from everwrite.crdt.databases cimport REGION_TAG_MASK, is_instance
+from everwrite.server.commands.auth.policy cimport ALLOWED, Policy
 from everwrite.server.commands.handlers.keyspace_commands cimport (
     ALL_DATABASES, count_takes_long, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
 )
 from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, cursors_init
 from everwrite.server.commands.resp.dispatch cimport Command, Family, arity_fits
+from everwrite.server.commands.resp.resp cimport Parser
+from everwrite.server.requests.connections.access cimport judge_command
 from everwrite.server.requests.connections.connection cimport (
     AWAITS_ATTEMPT, Connection, Pausing, is_bound, monotonic_ns,
 )
+from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts
-from everwrite.server.requests.connections.databases cimport key_database, store_keys
+from everwrite.server.requests.connections.databases cimport store_keys
 from everwrite.server.requests.reactor.disk_waits cimport repair_refusal
 from everwrite.server.requests.reactor.shedding cimport Shedding
 from everwrite.server.requests.reactor.store_round cimport StoreRound
@@ -22,8 +26,9 @@ from everwrite.server.requests.routing.key_admission cimport (
     KEYS_ADMITTED, KEYS_CROSS_HOMES, KEYS_CROSS_SETS, KeyAdmission,
 )
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
-from everwrite.server.requests.routing.levels cimport is_data_command
+from everwrite.server.requests.routing.levels cimport Levels, is_data_command
 from everwrite.server.requests.routing.peer_replies cimport TOO_LATE
+from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.server.requests.routing.transactions cimport VERB_EFFECT, VERB_EXEC, Transactions
 from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
@@ -64,14 +69,17 @@ cdef bint _uses_store_unrouted(const Command* command) noexcept nogil:
 cdef class Admission:
     """Judges the commands of a frontend's connections."""
 
-    def __cinit__(self, StoreRound store_round, KeyAdmission keys, Transactions transactions, Shedding shedding):
+    def __cinit__(
+        self, StoreRound store_round, Connections connections, Routes routes, Levels levels, Shedding shedding
+    ):
         self.round = store_round
-        self.connections = transactions.connections
-        self.levels = keys.levels
-        self.quorums = keys.quorums
-        self.leaders = keys.leaders
-        self.keys = keys
-        self.transactions = transactions
+        self.connections = connections
+        self.levels = levels
+        self.quorums = routes.quorums
+        self.leaders = routes.leaders
+        self.policy = Policy()
+        self.keys = KeyAdmission(routes, levels)
+        self.transactions = Transactions(connections, levels)
         self.shedding = shedding
         # No two nodes may issue the same cursor; see scatter/scan_cursors.py.
         if cursors_init(&self.cursors, secrets.randbits(64)) < 0:
@@ -111,29 +119,41 @@ cdef class Admission:
         self.error = error
         return ADMIT_REFUSE
 
-    cdef int resolve_keys(self, Connection* c, const Command** command) noexcept nogil:
-        cdef const char* refusal = store_keys(&c.parser, key_database(c), self.levels.databases, command)
-        cdef int database = c.session.database
-        if database and command[0] != NULL and (command[0].keyed or command[0].family == Family.FAMILY_READ):
-            if not is_instance(database) and self.levels.databases.ids[database] & REGION_TAG_MASK:
+    cdef int resolve_keys(self, const Connection* c, Parser* p, int database, const Command** command) noexcept nogil:
+        cdef const char* refusal = store_keys(p, database, self.levels.databases, command)
+        cdef int selected = c.session.database
+        if selected and command[0] != NULL and (command[0].keyed or command[0].family == Family.FAMILY_READ):
+            if not is_instance(selected) and self.levels.databases.ids[selected] & REGION_TAG_MASK:
                 refusal = NOW_REGIONAL  # the client's node has yet to hear of it
         if self.gate is not None and refusal == NULL and command[0] != NULL:
-            refusal = self._residency_refusal(c, command[0])
+            refusal = self._residency_refusal(c, command[0], p)
         if c.disk.met_damage and refusal == NULL:
             refusal = repair_refusal(c)
         if refusal == NULL:
             return ADMIT_RUN
         return self._refuse(refusal) if refusal[0] else ADMIT_DEFER
 
-    cdef const char* _residency_refusal(self, const Connection* c, const Command* command) noexcept nogil:
+    cdef bint authorizes(self, Connection* c, const Command* command, const Parser* p) noexcept nogil:
+        return judge_command(self.policy, c, command, p).verdict == ALLOWED
+
+    cdef bint admits_following(
+        self, const Connection* c, Parser* p, int database, const Command** command, bint to_home
+    ) noexcept nogil:
+        if command[0] == NULL or command[0].sweeps or self.resolve_keys(c, p, database, command) != ADMIT_RUN:
+            return False
+        if to_home:
+            return not command[0].may_block and self.keys.admits_at_home(c, command[0], p)
+        return self.keys.judge_declared(c, command[0], p) == KEYS_ADMITTED
+
+    cdef const char* _residency_refusal(
+        self, const Connection* c, const Command* command, const Parser* p
+    ) noexcept nogil:
         """As `KeyGate.check_command`."""
         if (command.sweeps and command.run != run_flushall) or command.run == run_scan or command.run == run_dbsize:
             return NULL if c.batch.token else self.gate.check_database(c.session.database)
-        cdef bint uses_data = is_data_command(command, &c.parser) or (
-            may_write(command) and arity_fits(command, c.parser.count)
-        )
+        cdef bint uses_data = is_data_command(command, p) or (may_write(command) and arity_fits(command, p.count))
         return self.gate.check_command(
-            command, c.parser.args, c.parser.count, uses_data and not c.pending.awaits and not c.session.tracking
+            command, p.args, p.count, uses_data and not c.pending.awaits and not c.session.tracking
         )
 
     cdef int decide(self, const Connection* c, const Command* command, int level) noexcept nogil:

@@ -7,12 +7,11 @@ cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command
-from everwrite.server.requests.connections.connection cimport Connection, is_open
+from everwrite.server.requests.connections.connection cimport Connection, is_open, output_retract
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.counts cimport count_commands, note_command, uncount_call
 from everwrite.server.requests.reactor.callers cimport Callers
 from everwrite.util.coding cimport Buffer, Slice
-
 
 cdef enum:
     DURATION_BUCKETS = 25       # bucket n: up to 2**n microseconds; the last is open
@@ -69,7 +68,7 @@ cdef class CommandStats:
         """Undo `add`, and remove the reply from `start` on: the command begins again."""
         self.processed -= 1
         count_commands(c, -1)
-        c.output.size = start
+        output_retract(c, start)
 
     cdef inline void retract_call(self, Connection* c, const Command* command) noexcept nogil:
         """Undo `call` and `count_call`."""

@@ -14,13 +14,13 @@ from everwrite.server.requests.reactor.command_stats cimport CommandStats
 from everwrite.server.requests.reactor.disk_waits cimport DiskWaits
 from everwrite.server.requests.reactor.events cimport Events
 from everwrite.server.requests.reactor.evictions cimport Evictions
+from everwrite.server.requests.reactor.forwarding cimport Forwarder
 from everwrite.server.requests.reactor.python_commands cimport PythonCommands
 from everwrite.server.requests.reactor.redirects cimport Redirects
 from everwrite.server.requests.reactor.shedding cimport Shedding
 from everwrite.server.requests.reactor.store_round cimport StoreRound
 from everwrite.server.requests.routing.blocking cimport Blocking
 from everwrite.server.requests.routing.call_frame cimport CallFrame
-from everwrite.server.requests.routing.forwarding cimport Forwarder
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.levels cimport Levels

@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport strlen
 
 from everwrite.crdt.clock cimport vector_dict, vector_lower, vector_raise
-from everwrite.server.commands.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, authorize_nested
+from everwrite.server.commands.auth.policy cimport ALLOWED, AUDITED, Denial, authorize_nested
 from everwrite.server.commands.resp.dispatch cimport (
     Call, Command, Family, arity_fits, check_call, command_of, find_command, reply_unknown, run_command,
 )
@@ -22,13 +22,13 @@ from everwrite.server.requests.connections.client cimport (
 )
 from everwrite.server.requests.connections.connection cimport (
     AWAITS_ATTEMPT, AWAITS_NOTHING, BATCH_NOT_SERVED, BATCH_REPLIES_FULL, BATCH_REPLY_WITHHELD, BATCH_WOULD_DEFER,
-    FLAG_ASK, FLAG_CALL, FLAG_RECORD_READS,
-    KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection, buffer_reset, has_sequel, input_clear, input_drop,
-    input_waiting, is_dead, is_open, is_parked, is_skipped, monotonic_ns, must_wait, output_waiting,
+    FLAG_ASK, FLAG_CALL, FLAG_RECORD_READS, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection, buffer_reset,
+    has_sequel, input_clear, input_drop, input_waiting, is_dead, is_open, is_parked, is_skipped, monotonic_ns,
+    must_wait, output_retract, output_waiting,
 )
 from everwrite.server.requests.connections.context cimport adopt_context, carries_contexts, put_vector, strip_context
 from everwrite.server.requests.connections.counts cimport count_call, note_command
-from everwrite.server.requests.connections.databases cimport call_database
+from everwrite.server.requests.connections.databases cimport call_database, key_database
 from everwrite.server.requests.connections.pending cimport (
     pending_await, pending_brief, pending_end, pending_limit, pending_readmit,
 )
@@ -45,20 +45,21 @@ from everwrite.server.requests.reactor.command_stats cimport CommandStats
 from everwrite.server.requests.reactor.disk_waits cimport DiskWaits, end_disk_wait, is_paced, may_restart
 from everwrite.server.requests.reactor.events cimport Events
 from everwrite.server.requests.reactor.evictions cimport Evictions
+from everwrite.server.requests.reactor.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forwarder
 from everwrite.server.requests.reactor.lookahead cimport look_ahead
 from everwrite.server.requests.reactor.python_commands cimport PythonCommands
 from everwrite.server.requests.reactor.redirects cimport Redirects
 from everwrite.server.requests.reactor.shedding cimport Shedding
 from everwrite.server.requests.reactor.store_round cimport StoreRound
-from everwrite.server.requests.routing.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forwarder
+from everwrite.server.requests.routing.blocking cimport Blocking
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
-from everwrite.server.requests.routing.key_admission cimport KeyAdmission
 from everwrite.server.requests.routing.key_spread cimport KeySpread
 from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.server.requests.routing.quorum_reads cimport (
-    ASK_MIXED, ASK_UNDER_WAY, cancel_repeat, discard_credit, restore_credit, take_credit,
+    ASK_MIXED, ASK_UNDER_WAY, QuorumReads, cancel_repeat, discard_credit, restore_credit, take_credit,
 )
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
+from everwrite.server.requests.routing.routes cimport Routes
 from everwrite.server.requests.routing.script_scope cimport ScriptScope
 from everwrite.server.requests.routing.sessions cimport session_begin
 from everwrite.server.requests.routing.stopped_store cimport correct_disk_error, reply_stopped, stopped_by_damage
@@ -74,12 +75,12 @@ cdef enum:
     CHAINED_BYTES_MAX = 1024            # of a subscription command; a longer one may have a name that is refused
 
 
-cdef bint _chains(Policy policy, Connection* c, size_t size) noexcept nogil:
+cdef bint _chains(Admission admission, Connection* c, size_t size) noexcept nogil:
     """Whether the parsed command, of `size` bytes, is a subscription that cannot fail. An error must wait its turn."""
     cdef const Command* command = command_of(c.parser.args, c.parser.count)
     if command == NULL or not command.subscription or not arity_fits(command, c.parser.count):
         return False
-    return size <= CHAINED_BYTES_MAX and judge_command(policy, c, command, &c.parser).verdict == ALLOWED
+    return size <= CHAINED_BYTES_MAX and admission.authorizes(c, command, &c.parser)
 
 
 cdef inline bint _is_woken(const Connection* c, const Command* command) noexcept nogil:
@@ -125,11 +126,10 @@ cdef class Executor:
     """Runs the commands of a frontend's connections, a round at a time, under one lock of the store."""
 
     def __cinit__(
-        self, HeldReplies replies, Forwarder forwarder, PythonCommands python, Shedding shedding, ReplyLog reply_log,
-        on_damage, encode_token,
+        self, HeldReplies replies, Routes routes, QuorumReads reads, Blocking blocking, PythonCommands python,
+        Shedding shedding, ReplyLog reply_log, on_damage, encode_token,
     ):
-        cdef KeyAdmission keys = forwarder.keys
-        self.frame = forwarder.blocking.frame
+        self.frame = blocking.frame
         self.reply_log = reply_log
         self.encode_token = encode_token
         self.store = replies.store
@@ -137,24 +137,23 @@ cdef class Executor:
         self.levels = replies.levels
         self.quorums = replies.quorums
         self.leaders = replies.leaders
-        self.reads = forwarder.reads
+        self.reads = reads
         self.replies = replies
-        self.forwarder = forwarder
+        self.blocking = blocking
         self.python = python
         self.shedding = shedding
-        self.script_scope = ScriptScope(self.frame, self.reads, KeySpread(forwarder.routes), keys)
-        self.policy = forwarder.policy
+        self.events = Events(replies, self.frame)
+        self.round = StoreRound(self.events)
+        self.admission = Admission(self.round, self.connections, routes, self.levels, shedding)
+        self.policy, self.transactions = self.admission.policy, self.admission.transactions
+        self.forwarder = Forwarder(self.admission, reads, blocking)
+        self.script_scope = ScriptScope(self.frame, reads, KeySpread(routes), self.admission.keys)
         self.frame.call.policy = <void*>self.policy
         self.frame.call.authorize = authorize_nested
-        self.stats = CommandStats(self.connections, forwarder.queue)
+        self.stats = CommandStats(self.connections, self.forwarder.queue)
         self.disk_waits = DiskWaits(self.store, self.connections, on_damage)
-        self.redirects = Redirects(forwarder.routes, self.levels)
-        self.events = Events(replies, self.frame)
-        self.transactions = forwarder.transactions
-        self.blocking = forwarder.blocking
-        self.round = StoreRound(self.events)
+        self.redirects = Redirects(routes, self.levels)
         self.evictions = Evictions(Evictor(self.store, self.levels, self.frame), self.round)
-        self.admission = Admission(self.round, keys, self.transactions, shedding)
         self.token_command = find_command(bytes_slice(b"EW.TOKEN"))
         self.frame.call.cursors = &self.admission.cursors
 
@@ -227,7 +226,7 @@ cdef class Executor:
                     elif parsed == Parsed.PARSE_MEMORY:
                         self.break_off(c, b"OOM out of memory for the request")
                     break
-                if chained and not _chains(self.policy, c, consumed):
+                if chained and not _chains(self.admission, c, consumed):
                     break
                 self.prefetched -= 1
                 taken = self._dispatch(c, slice_of(data + at, consumed), size - at, not c.pending.readmitted)
@@ -284,7 +283,7 @@ cdef class Executor:
             c.session.subscribed or c.socket.clustered or c.socket.sentinel or self.transactions.concerns(c, command)
         ) and self._intercept(c, command, text, sent):
             return text.size
-        verdict = self.admission.resolve_keys(c, &command)
+        verdict = self.admission.resolve_keys(c, &c.parser, key_database(c), &command)
         level = self.levels.shared_level(c, command, &c.parser) if self.quorums.members > 1 else 0
         if verdict == ADMIT_RUN:
             if command != NULL and command.may_block and c.batch.token == 0:
@@ -431,7 +430,7 @@ cdef class Executor:
 
     cdef void _block(self, Connection* c, size_t start) noexcept nogil:
         """Block a client whose command has found nothing, and remove the reply from `start` on."""
-        c.output.size = start
+        output_retract(c, start)
         pending_end(c)
         discard_credit(c)
         self.blocking.block(c, 0, self.frame.call.block_ms, buffer_slice(&self.frame.retry))
@@ -478,7 +477,7 @@ cdef class Executor:
         forget_damage()
         asked = self.reads.ask(c, level, rest.data, rest.size)
         if _waits_for_repair(self, c, start, self.store.keyspace.last_timestamp()):
-            c.output.size = start
+            output_retract(c, start)
             return False
         correct_disk_error(reply, start, self.store, False, False)
         if asked == ASK_UNDER_WAY:
@@ -561,7 +560,7 @@ cdef class Executor:
                 self.stats.retract(c, start)
                 self._defer(c)
             else:
-                c.output.size = start
+                output_retract(c, start)
                 self.python.hand_up(c, HANDED_BYTES_MAX, True)
             return
         self.took_long = command.long_
@@ -582,7 +581,7 @@ cdef class Executor:
             if not c.batch.token:
                 self._block(c, first)
                 return
-            c.output.size = first
+            output_retract(c, first)
             self.blocking.reply_blocks(call.reply, call.block_ms, buffer_slice(&self.frame.retry))
         if command.family == Family.FAMILY_WRITE and (changed or level):
             session_note_write(c, self.store.keyspace.last_timestamp())

@@ -37,6 +37,7 @@ from everwrite.server.requests.reactor.busy_replies cimport BusyReplies
 from everwrite.server.requests.reactor.command_stats cimport CommandStats
 from everwrite.server.requests.reactor.events cimport Events
 from everwrite.server.requests.reactor.executor cimport Executor
+from everwrite.server.requests.reactor.forwarding cimport Forwarder
 from everwrite.server.requests.reactor.pipelined cimport Pipelined
 from everwrite.server.requests.reactor.python_commands cimport PythonCommands
 from everwrite.server.requests.reactor.redirects cimport Redirects
@@ -45,7 +46,6 @@ from everwrite.server.requests.reactor.shedding cimport Shedding
 from everwrite.server.requests.routing.blocking cimport Blocking, Waiter, WaitQueue
 from everwrite.server.requests.routing.call_frame cimport CallFrame
 from everwrite.server.requests.routing.followers cimport Followers
-from everwrite.server.requests.routing.forwarding cimport Forwarder
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.levels cimport Levels
@@ -162,11 +162,12 @@ cdef class Frontend:
         self.replies = HeldReplies(store, self.connections, self.levels, self.leaders, syncer)
         self.followers = Followers(self.replies)
         self.blocking = Blocking(store, self.connections, self.levels, self.routes, self.frame, peers)
-        self.forwarder = Forwarder(self.connections, self.levels, self.routes, self.reads, self.blocking)
         self.python = PythonCommands(self.connections, handler)
         self.executor = Executor(
-            self.replies, self.forwarder, self.python, self.shedding, reply_log, on_damage, encode_token
+            self.replies, self.routes, self.reads, self.blocking, self.python, self.shedding, reply_log, on_damage,
+            encode_token,
         )
+        self.forwarder = self.executor.forwarder
         self.pipelined = Pipelined(self.executor)
         self.events = self.executor.events
         self.admission = self.executor.admission
@@ -349,7 +350,7 @@ cdef class Frontend:
     @property
     def policy(self):
         """The access rules that commands are checked against."""
-        return self.forwarder.policy
+        return self.admission.policy
 
     def has_cursor(self, uint64_t cursor):
         """Whether a scan of this node's store can go on from `cursor`."""
@@ -522,11 +523,11 @@ cdef class Frontend:
         if after == before:
             return
         self.levels.set_key_map(after)
-        self.forwarder.policy.set_databases(after.ids)
+        self.admission.policy.set_databases(after.ids)
         while c != NULL:
             if c.batch.token == 0:
                 session_select(c, after.successor(before, c.session.database))
-                self.forwarder.transactions.remap(c, before, after)
+                self.admission.transactions.remap(c, before, after)
             c = c.lists.next
         self.blocking.remap()
         if self.events.listener is not None:

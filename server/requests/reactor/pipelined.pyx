@@ -3,19 +3,17 @@
 cimport cython
 from libc.string cimport memset
 
-from everwrite.server.commands.auth.policy cimport ALLOWED
 from everwrite.server.commands.resp.dispatch cimport Command, command_of
 from everwrite.server.commands.resp.resp cimport (
     Parsed, ReplyScan, parser_free, parser_init, parser_next, parser_restart, reply_scan,
 )
-from everwrite.server.requests.connections.access cimport judge_command
 from everwrite.server.requests.connections.client cimport Client
 from everwrite.server.requests.connections.connection cimport (
-    Connection, Muting, has_sequel, input_drop, input_waiting, is_dead, is_deferred, is_open,
+    Connection, has_sequel, input_drop, input_waiting, is_dead, is_deferred, is_open,
 )
-from everwrite.server.requests.connections.databases cimport key_database, store_keys
+from everwrite.server.requests.connections.databases cimport key_database
+from everwrite.server.requests.reactor.admission cimport Admission
 from everwrite.server.requests.reactor.executor cimport Executor
-from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, slice_of
 
@@ -50,8 +48,8 @@ cdef class Pipelined:
             return found
         if c.session.causal or c.session.across or c.session.tracking or c.session.subscribed:
             return found
-        if c.session.muted > Muting.MUTE_ALL or self.executor.connections.pause:
-            return found    # the executor has to see the next command
+        if not self.executor.admission.may_read_ahead(c):
+            return found
         waiting = input_waiting(c)
         waiting.size = min(waiting.size, bytes_max)
         try:
@@ -70,17 +68,11 @@ cdef class Pipelined:
         return found
 
     cdef bint _may_join(self, Connection* c) noexcept:
-        cdef Executor executor = self.executor
+        cdef Admission admission = self.executor.admission
         cdef const Command* command = command_of(self.parser.args, self.parser.count)
-        if not is_data_command(command, &self.parser) or command.may_block:
+        if admission.transactions.concerns(c, command) or not admission.authorizes(c, command, &self.parser):
             return False
-        if executor.transactions.concerns(c, command):
-            return False
-        if judge_command(executor.policy, c, command, &self.parser).verdict != ALLOWED:
-            return False
-        if store_keys(&self.parser, key_database(c), executor.levels.databases, &command) != NULL:
-            return False
-        return executor.admission.keys.admits_at_home(c, command, &self.parser)
+        return admission.admits_following(c, &self.parser, key_database(c), &command, True)
 
     def consume(self, Client client not None, size_t count, size_t end):
         """Remove `count` commands that `peek` has returned, up to the offset `end`. The owed reply includes theirs."""

@@ -11,7 +11,7 @@ from everwrite.server.common.util.poller cimport POLL_EVENTS_MAX, Interest, poll
 from everwrite.server.requests.connections.client_eviction cimport evict_stalled
 from everwrite.server.requests.connections.connection cimport (
     RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, input_waiting, is_blocked, is_dead, is_deferred,
-    is_open, monotonic_ns, must_wait, output_waiting,
+    is_open, monotonic_ns, must_wait, output_retract, output_waiting,
 )
 from everwrite.server.requests.connections.counts cimport record_latency, round_replies
 from everwrite.server.requests.connections.sockets cimport (
@@ -228,7 +228,7 @@ cdef class Rounds:
             replies = round_replies(c) if status < 0 else 0
             if replies:
                 # Reads of this round may have seen what is not durable: none of its replies goes out.
-                c.output.size = c.counts.mark
+                output_retract(c, c.counts.mark)
                 self.connections.reply_writer.out = &c.output
                 self.connections.reply_writer.failed = 0
                 self.connections.reply_writer.limit = c.output.size + REPLY_BYTES_MAX

@@ -18,7 +18,7 @@ from everwrite.server.replication.replicator.syncer cimport Syncer
 from everwrite.server.requests.connections.client cimport session_raise
 from everwrite.server.requests.connections.connection cimport (
     BATCH_NOT_SERVED, KEPT_BUFFER_BYTES, Connection, SourceKind, has_socket, input_prepend, is_dead, is_deferred,
-    is_open, list_push, monotonic_ns,
+    is_open, list_push, monotonic_ns, output_detach, output_retract,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.counts cimport record_latency
@@ -31,7 +31,7 @@ from everwrite.server.requests.routing.quorums cimport (
     LEVEL_LOCAL_QUORUM, LEVEL_ONE, PARTITION_ANY, Quorums, required_of,
 )
 from everwrite.server.requests.routing.stopped_store cimport reply_stopped
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, slice_of
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, put_bytes, slice_of
 from everwrite.util.status cimport Status
 
 import os
@@ -133,7 +133,7 @@ cdef class HeldReplies:
                     c.held.deadline_ns = monotonic_ns() + c.pending.limit_ns
         if failed:
             # Its reply must not go out unacknowledged.
-            c.output.size = start
+            output_retract(c, start)
             self.connections.drop(c)
 
     cdef uint64_t _newest_write(self, Slice key) noexcept nogil:
@@ -321,7 +321,7 @@ cdef class HeldReplies:
         span = _spans(c) + first
         if input_prepend(c, slice_of(c.held.repeatable.data + span.text, c.held.repeatable.size - span.text)) < 0:
             return False
-        c.output.size = span.start
+        output_retract(c, span.start)
         c.held.spans.size = first * sizeof(Span)
         if c.batch.request_id:
             # These commands have records, and must not get second ones.
@@ -339,7 +339,7 @@ cdef class HeldReplies:
             # Of a reply with several partitions the first failure tells.
             if span.failure != FAILURE_NONE and span.start >= at:
                 if at == 0:
-                    buffer_init(&c.output)
+                    before = output_detach(c)
                 failed |= put_bytes(&c.output, before.data + at, span.start - at) or self._put_failure(c, span)
                 at = span.end
         if at:

@@ -16,16 +16,15 @@ holds back commands with large replies.
 cimport cython
 from libc.stdint cimport uint8_t
 
-from everwrite.server.commands.auth.policy cimport Policy
 from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Connection, ServedBatch
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.reactor.admission cimport Admission
 from everwrite.server.requests.routing.batch_exchange cimport BatchExchange
 from everwrite.server.requests.routing.blocking cimport Blocking
 from everwrite.server.requests.routing.caching cimport Caching
 from everwrite.server.requests.routing.forward_queue cimport ForwardQueue
-from everwrite.server.requests.routing.key_admission cimport KeyAdmission
 from everwrite.server.requests.routing.leaders cimport Leaders
 from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
@@ -45,10 +44,9 @@ cdef class Forwarder:
     cdef Levels levels
     cdef Leaders leaders
     cdef Routes routes
-    cdef KeyAdmission keys
+    cdef Admission admission
     cdef QuorumReads reads
     cdef Transactions transactions
-    cdef Policy policy
     cdef Blocking blocking
     cdef Caching caching
     cdef ForwardQueue queue

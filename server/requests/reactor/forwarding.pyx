@@ -5,41 +5,36 @@ from libc.stdint cimport int64_t, uint8_t
 from libc.stdlib cimport free
 from libc.string cimport strlen
 
-from everwrite.server.commands.auth.policy cimport ALLOWED, Policy
 from everwrite.server.commands.resp.dispatch cimport FAMILY_WRITE, Command, command_at, command_of, maps_keys
 from everwrite.server.commands.resp.resp cimport (
     REPLY_BYTES_MAX, Parsed, Reply, parser_free, parser_init, parser_next, parser_restart,
 )
-from everwrite.server.requests.connections.access cimport judge_command
 from everwrite.server.requests.connections.buffer_budget cimport budget_exceeded
 from everwrite.server.requests.connections.connection cimport (
-    BATCH_NOT_SERVED, FLAG_CONTEXT, Connection, Muting, ServedBatch, Slot, buffer_reset, is_bound, is_dead,
-    monotonic_ns,
+    BATCH_NOT_SERVED, FLAG_CONTEXT, Connection, ServedBatch, Slot, buffer_reset, is_bound, is_dead, monotonic_ns,
 )
-from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts, has_context, put_command, strip_context
 from everwrite.server.requests.connections.counts cimport count_commands, note_command
 from everwrite.server.requests.connections.databases cimport database_in, key_database, store_keys
 from everwrite.server.requests.connections.pending cimport pending_end
 from everwrite.server.requests.connections.slots cimport add_slot, deliver, new_slot, run_begins
 from everwrite.server.requests.connections.virtual_connections cimport open_virtual, return_batch
+from everwrite.server.requests.reactor.admission cimport Admission
 from everwrite.server.requests.routing.batch_exchange cimport BatchExchange
 from everwrite.server.requests.routing.blocking cimport Blocking
 from everwrite.server.requests.routing.caching cimport (
     CACHED_BREAK, CACHED_HELD, CACHED_NOTHING, CACHED_REPLIED, Caching,
 )
 from everwrite.server.requests.routing.forward_queue cimport NO_MEMORY, ForwardCounters, ForwardQueue
-from everwrite.server.requests.routing.key_admission cimport KEYS_ADMITTED, KeyAdmission
-from everwrite.server.requests.routing.levels cimport Levels, is_data_command
+from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.server.requests.routing.peer_replies cimport GONE
 from everwrite.server.requests.routing.quorum_reads cimport (
     REFUSAL_BYTES, REFUSAL_UNAVAILABLE, QuorumReads, cancel_repeat, repeat_question,
 )
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, PARTITION_ANY
 from everwrite.server.requests.routing.routes cimport (
-    TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT, Routes,
+    TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT,
 )
-from everwrite.server.requests.routing.transactions cimport Transactions
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 
 cdef enum:
@@ -57,23 +52,22 @@ cdef inline bint _names_instance(Forwarder forwarder, const Command* command) no
 cdef class Forwarder:
     """Sends commands to the nodes that run them, and serves other nodes' batches through `peers`; see `Frontend`."""
 
-    def __cinit__(self, Connections connections, Levels levels, Routes routes, QuorumReads reads, Blocking blocking):
-        self.connections = connections
-        self.levels = levels
-        self.leaders = routes.leaders
-        self.routes = routes
-        self.keys = KeyAdmission(routes, levels)
+    def __cinit__(self, Admission admission, QuorumReads reads, Blocking blocking):
+        self.admission = admission
+        self.connections = admission.connections
+        self.levels = admission.levels
+        self.leaders = admission.leaders
+        self.routes = admission.keys.routes
+        self.transactions = admission.transactions
         self.reads = reads
         self.blocking = blocking
-        self.transactions = Transactions(connections, levels)
-        self.policy = Policy()
         buffer_init(&self.built)
         buffer_init(&self.queued)
         parser_init(&self.scout)
         buffer_init(&self.wrapped)
         self.caching = Caching()
-        self.caching.databases = levels.databases
-        self.queue = ForwardQueue(connections, levels, routes, reads, self.caching)
+        self.caching.databases = self.levels.databases
+        self.queue = ForwardQueue(self.connections, self.levels, self.routes, reads, self.caching)
         self.exchange = BatchExchange(self.queue, blocking.peers)
 
     def __dealloc__(self):
@@ -177,8 +171,8 @@ cdef class Forwarder:
         cdef int database, commands_max = run_begins(c)
         cdef bint wraps = has_context(c) and not carries_contexts(c), executes, alone
         cdef Slice text
-        if c.session.muted > Muting.MUTE_ALL or self.connections.pause:
-            commands_max = 1    # the executor has to see the next one
+        if not self.admission.may_read_ahead(c):
+            commands_max = 1
         self.caching.begin_run()
         while commands < commands_max and at < size:
             if parser_next(&self.scout, data + at, size - at, &consumed) != Parsed.PARSE_COMMAND:
@@ -188,7 +182,7 @@ cdef class Forwarder:
             database = database_in(strip_context(&self.scout)) if carries_contexts(c) else key_database(c)
             command = command_of(self.scout.args, self.scout.count)
             text = slice_of(data + at, consumed)
-            if commands and judge_command(self.policy, c, command, &self.scout).verdict != ALLOWED:
+            if commands and not self.admission.authorizes(c, command, &self.scout):
                 break
             executes = commands > 0 and self.transactions.concerns(c, command)
             if executes and not self.transactions.is_plain_exec(c, command, &self.scout):
@@ -216,12 +210,10 @@ cdef class Forwarder:
             # A command with a context has its keys as the client names them.
             if wraps and put_command(&self.wrapped, c, &self.scout):
                 break
-            if store_keys(&self.scout, database, self.levels.databases, &command) != NULL or (
-                commands and command != NULL and command.sweeps
-            ):
-                break
-            # The executor acts on any other verdict, with a deadline of the command's own.
-            if commands and self.keys.judge_declared(c, command, &self.scout) != KEYS_ADMITTED:
+            if commands == 0:
+                if store_keys(&self.scout, database, self.levels.databases, &command) != NULL:
+                    break
+            elif not self.admission.admits_following(c, &self.scout, database, &command, False):
                 break
             level = self.levels.level_of(c, command, &self.scout)
             target = self.routes.route(command, &self.scout, level, c.batch.flags, 0)
