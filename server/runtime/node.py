@@ -81,6 +81,7 @@ from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.runtime.subsystems.scattering import Scattering
 from everwrite.server.runtime.subsystems.search import assemble_search
 from everwrite.server.runtime.subsystems.web import DRAIN_HTTP_SECONDS, Web
+from everwrite.server.services.admin.replication_commands import ReplicationCommands
 from everwrite.server.services.web.routes.lab_routes import LabHost
 from everwrite.storage.checked_table import is_unreadable_table
 from everwrite.wal.watermark import current_boot_id
@@ -166,9 +167,7 @@ class Node:
             failover.readiness.add(self._auto_join.ready_reasons)
         self.reloader = Reloader(load or (lambda: config), core, redis, self.credentials, failover, self.web)
         self._rebuild = RebuildGate(core, failover, self.web)
-        redis.connect(
-            pubsub=messaging.pubsub, scatter=self.scattering.scatter, intake=intake, resolvers=conflicts.resolvers
-        )
+        redis.control.add(ReplicationCommands(redis, intake, self.scattering.scatter, conflicts.resolvers).handlers())
         self._started_at = trio.current_time()
         self._nursery: trio.Nursery | None = None
 

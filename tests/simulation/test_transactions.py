@@ -15,7 +15,6 @@ from everwrite.server.common.placement.plan import Change
 from everwrite.server.replication.leadership.ledger import Ledger
 from everwrite.server.replication.leadership.outcomes import Verdict
 from everwrite.server.replication.leadership.tenures import Tenures
-from everwrite.server.replication.protocol.ring.membership import Link
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.requests.quorum import reply_recovery
 from tests.reference.vocabulary import Request, Verb, covers
@@ -309,19 +308,17 @@ def test_transactions_are_serializable_in_many_runs(first: int) -> None:
 
 # Planted bugs.
 
-_greeted = Tenures.greeted
+_commit_rules = Tenures.commit_rules
 
 
-def _shipping_everything(tenures: Tenures, link: Link) -> None:
-    _greeted(tenures, link)
-    if isinstance(link, Sender):
-        link.committed_only = False
+def _shipping_everything(tenures: Tenures, link: Sender) -> Any:
+    return _commit_rules(tenures, link)._replace(committed_only=False)
 
 
 # What is replaced, by what, and the finding.
 BUGS: dict[str, tuple[object, str, Callable[..., Any], str]] = {
     "no seal": (Ledger, "void", lambda _: [], "is not serializable"),
-    "shipping before commit": (Tenures, "greeted", _shipping_everything, "the second region has shown the void"),
+    "shipping before commit": (Tenures, "commit_rules", _shipping_everything, "the second region has shown the void"),
     "a rerun without a verdict": (reply_recovery, "judge", lambda *_: Verdict({}, True), "repeated write"),
 }
 

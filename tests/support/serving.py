@@ -54,6 +54,7 @@ from everwrite.server.services.admin.control import Control
 from everwrite.server.services.admin.eviction_hooks import add_eviction
 from everwrite.server.services.admin.info import RegionInfo
 from everwrite.server.services.admin.pubsub_hooks import add_pubsub
+from everwrite.server.services.admin.replication_commands import ReplicationCommands
 from everwrite.server.services.admin.script_kills import ScriptKills
 from everwrite.server.services.conflicts.journal import Journal
 from everwrite.server.services.conflicts.resolvers import Resolvers
@@ -155,6 +156,9 @@ class Serving:
         self.policies = Policies(store, {}, ())
         self.journal = no_journal(store)
         self.resolvers = Resolvers(store, self.policies, reply=self.frontend.reply, names=dict, timeout_seconds=1.0)
+        # Looked up at each call: `serving` makes the intake later, and tests replace `scatter`.
+        intake, scatter = (lambda *args, **options: self.intake(*args, **options)), (lambda *args: self.scatter(*args))
+        self.control.add(ReplicationCommands(self, intake, scatter, self.resolvers).handlers())
         self.ring = FakeRing()
         self.others: list[ClientEndpoint] = []
         info = RegionInfo(self, self.ring, self.places, lambda: self.coordination.buckets)
@@ -212,6 +216,10 @@ class Serving:
     def intake(self) -> Intake:
         assert self.deferred is not None, "deferred commands need a loop: use serving()"
         return self.deferred
+
+    @property
+    def home_table(self):
+        return self.intake._stages.homes.table
 
     @property
     def coordination(self) -> Coordination:

@@ -62,7 +62,7 @@ def swapdb(call: StoreCall) -> object:
     for number in pair:
         with _selected(call, call.database_id(number)):
             written += [call.stored(name) for name in names[first] | names[second]]
-    if written and call.host is not None and (home := call.host.intake.home_of([b"del", *written])) is not None:
+    if written and call.host is not None and (home := call.host.home_table.home_of_all(written)) is not None:
         raise CommandError(f"CROSSSLOT SWAPDB would write keys whose home is {home}; nothing was done: run it there")
     suffix = b"\0ew.swap\0" + random.randbytes(16)
     try:

@@ -671,7 +671,7 @@ cdef bint _refuses_home(Call* call, int database) noexcept with gil:
         reply_error(call.reply, b"CROSSSLOT the flush would run in another region, and the database has regional "
                     b"prefixes; nothing was done: send the command outside of transactions and scripts")
         return True
-    home = (<object>call.host).intake.home_of([b"del", *stems])
+    home = (<object>call.host).home_table.home_of_all(stems)
     if home is None:
         # The trace of another region's command knows whether this region may write that one's instances.
         for stem in stems if call.selectable != NULL else ():

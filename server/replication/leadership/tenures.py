@@ -12,7 +12,7 @@ import logging
 import math
 import struct
 from collections.abc import Callable, Mapping, Set
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -68,6 +68,15 @@ class ReplicationHost(Protocol):
     def request_backfill(self, positions: Mapping[int, int]) -> None: ...
     def refill(self, now: float, partitions: Set[int]) -> None: ...
     def review_by(self, at: float) -> None: ...
+
+
+class CommitRules(NamedTuple):
+    """The fields of a `Sender` that keep uncommitted writes from its peer; see sender.pxd."""
+
+    gate: CommitGate
+    committed_only: bool
+    committed_states: CommittedStates | None
+    replies: ReplyLog | None
 
 
 class Tenures:
@@ -169,13 +178,15 @@ class Tenures:
             self._user_changes, self._save_at = self._database.user_changes, now + SAVE_COMMITS_SECONDS
         return False
 
+    def commit_rules(self, link: Sender) -> CommitRules:
+        """What a greeted peer's stream may carry."""
+        if not self._shares(link):
+            return CommitRules(self.gate, True, None, None)
+        return CommitRules(self.gate, self._withheld_until > -math.inf, CommittedStates(self._database), self.replies)
+
     def greeted(self, link: Link) -> None:
-        """Send the ledger on a link whose handshake is complete, and choose what its stream may carry."""
-        if isinstance(link, Sender):
-            link.gate, link.replies = self.gate, self.replies if self._shares(link) else None
-            link.committed_only = not self._is_near(link) or self._withheld_until > -math.inf
-            link.committed_states = CommittedStates(self._database) if self._shares(link) else None
-        else:
+        """Send the ledger on a link whose handshake is complete."""
+        if not isinstance(link, Sender):
             link.takes_prerequisites = self._shares(link)
             self._greetings = {number: each for number, each in self._greetings.items() if number in self._links}
             self._greetings[link.session.connection] = Ledger()

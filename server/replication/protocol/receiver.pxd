@@ -17,9 +17,10 @@ cdef class Receiver:
     cdef public bint throttled          # batches are not acknowledged, so the sender stops at its window
     cdef public bint paused             # likewise, while another resync has its turn
     cdef public bint replaying          # its log has the records of another region's resync, which is advancing
-    cdef public object apply_states     # if not None, it applies the batches of states, claims and records
+    cdef object apply_states            # if not None, it applies the batches of states, claims and records
     cdef public bint takes_prerequisites  # a pull may be answered with the state from before the update
-    cdef public object route, waived, on_blocked
+    cdef object on_blocked              # called with the link when it begins to wait for its `dependency`
+    cdef public object route, waived
     cdef readonly object dependency
     cdef readonly object settings, wanted, arriving, delay_ms, level
 

@@ -33,7 +33,6 @@ class Receiver:
     throttled: bool
     paused: bool
     replaying: bool
-    apply_states: Callable[[Receiver, bytes], object] | None
     takes_prerequisites: bool
     route: Route
     arriving: Route
@@ -49,7 +48,6 @@ class Receiver:
     relays: int
     relays_missed: int
     waived: frozenset[int] | None
-    on_blocked: Callable[[Receiver], object] | None
     @property
     def dependency(self) -> Damaged | Dependency | None: ...
     def __init__(
@@ -57,8 +55,11 @@ class Receiver:
         session: Session,
         store: ReplicatedStore,
         settings: ReplicationSettings,
-        level: int = 0,
-        horizon: _Horizon | None = None,
+        level: int,
+        horizon: _Horizon | None,
+        *,
+        apply_states: Callable[[Receiver, bytes], object] | None,
+        on_blocked: Callable[[Receiver], object],
     ) -> None: ...
     def begin(self, told: Mapping[int, int], partitions: bytes = b"", route: Route = ...) -> None: ...
     def want(self, partitions: bytes) -> list[bytes]: ...

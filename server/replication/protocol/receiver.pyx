@@ -100,7 +100,8 @@ cdef class Receiver:
     each batch just before that is applied.
     """
 
-    def __init__(self, Session session not None, store, settings, level=0, horizon=None):
+    def __init__(self, Session session not None, store, settings, level, horizon, *, apply_states, on_blocked):
+        self.apply_states, self.on_blocked = apply_states, on_blocked
         self.session = session
         self._horizon = horizon
         self.applied_sequence = 0
@@ -142,9 +143,9 @@ cdef class Receiver:
         # The batch that is partly applied, the change in it that lacks its key's state, and what was asked for.
         self._paused = None
         self._need = None
-        # See topology/log_order.py: the update that the first held batch waits for, whom to tell of it, and the
-        # stores whose updates are not awaited (None: all).
-        self.dependency = self.on_blocked = self.waived = None
+        # See topology/log_order.py: the update that the first held batch waits for, and the stores whose
+        # updates are not awaited (None: all).
+        self.dependency = self.waived = None
         self._superseded = 0  # the sender repeats the batches up to this one
         # When to go on with `_paused`, the end of a resync, or with the `_joining` that the first held batch waits for.
         self.settle_at, self._joining = INFINITY, None
@@ -412,7 +413,7 @@ cdef class Receiver:
                 data = b""
         except StorageError as error:
             # The link stays, because this node's clients need it to reach the leader.
-            if self.on_blocked is None or not awaits_repair(error, self._store.failed_with):
+            if not awaits_repair(error, self._store.failed_with):
                 raise
             self._need = Damaged()
         if not data:

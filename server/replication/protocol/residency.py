@@ -208,7 +208,11 @@ class Residency:
             return
         self._send(link, [link.session.encode(ResidencyNews(self.greeting()))])
         if isinstance(link, Sender):
-            link.screen, link.withheld = self.screen(hello.region), self.withheld(hello.region)
+            link.filter_by(self.stream_filters(hello.region))
+
+    def stream_filters(self, region: str) -> tuple[Callable[[bytes], bytes] | None, KeyFilter | None]:
+        """The `screen` of batches for a region, and the keys `withheld` from it. Both are None without a plan."""
+        return (self.screen(region), self.withheld(region)) if self.plan.epoch else (None, None)
 
     def handle(self, _now: float, link: Link, message: Message) -> bool:
         """Take a `ResidencyNews`; returns False for any other message. Raises PeerError and StorageError."""

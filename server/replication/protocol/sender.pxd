@@ -37,11 +37,12 @@ cdef class Sender:
     cdef object near_node               # the peer's name if it is of this region; set by `DataPath`
     cdef readonly object throttle       # paces a backlog, unless None; set by `DataPath`
 
-    cdef public object screen           # filters each batch; None without residency rules
-    cdef public object withheld         # the KeyFilter of the keys that it removes, or None
-    cdef public object gate             # a `CommitGate`; None where the node has no leases
-    cdef public object committed_states  # a `CommittedStates`; None unless the peer is of this region
-    cdef public ReplyLog replies        # None unless the peer is of this region
+    # What the stream may carry. `greeted` requires them, and nothing is streamed before it.
+    cdef object screen                  # filters each batch; None without residency rules
+    cdef object withheld                # the KeyFilter of the keys that it removes, or None
+    cdef object gate                    # a `CommitGate`; None where the node has no leases
+    cdef readonly object committed_states   # a `CommittedStates`; None unless the peer is of this region
+    cdef ReplyLog replies               # None unless the peer is of this region
     cdef public bint committed_only     # uncommitted writes do not go to the peer
     cdef uint64_t _replies_sent
     cdef Limits _limits

@@ -155,14 +155,24 @@ cdef class Sender:
 
     # -- what the replicator drives ---------------------------------------------------------------
 
-    def greeted(self, hello, transfers):
-        """The peer's hello was accepted. `transfers` are the `PeerTransfers` to that peer."""
+    def greeted(self, hello, transfers, commit_rules, filters):
+        """The peer's hello was accepted. `transfers` are the `PeerTransfers` to that peer.
+
+        `commit_rules` are `CommitRules`, or None on a node without leases. `filters` are as in `filter_by`.
+        """
+        if commit_rules is not None:
+            self.gate, self.committed_only, self.committed_states, self.replies = commit_rules
+        self.filter_by(filters)
         self._transfers = transfers
         transfers.connected(hello.transfers)
         self._pulls, self._asks, self._substituted = LargeAnswers(), LargeAnswers(), LargeAnswers()
         self.acked = dict(hello.applied)
         self.wanted = hello.partitions
         self.route = hello.route
+
+    def filter_by(self, filters):
+        """Apply `Residency.stream_filters` from the next batch on."""
+        self.screen, self.withheld = filters
 
     def begin(self, double now, selection, behind_since, behind=0):
         """Start the stream where the peer's hello says that it stands; the frames to send first.

@@ -16,7 +16,7 @@ cdef object Resume, SendFrame, SetTimer
 
 @cython.final
 cdef class DataPath:
-    cdef public ReplyLog replies        # None where the node has no leases
+    cdef readonly ReplyLog replies      # None where the node has no leases
     cdef public object pace             # a `BackgroundPace`; None: backlogs are sent at full speed
     cdef readonly list effects          # of the event under way; always the same list
     cdef readonly dict links

@@ -83,6 +83,7 @@ cdef class DataPath:
         """Complete the construction: the other parts of `machine`, a `Replicator`, need this one first."""
         self._machine, self._reporter = machine, reporter
         self._membership, self._forwards, self._handlers = machine.membership, machine.forwards, machine.handlers
+        self.replies = None if machine.tenures is None else machine.tenures.replies
 
     # -- events
 

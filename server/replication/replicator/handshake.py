@@ -34,7 +34,9 @@ from everwrite.server.replication.replicator.link_driver import LinkDriver
 from everwrite.server.replication.replicator.links import Links
 from everwrite.server.replication.replicator.repair.bootstrap import Filling
 from everwrite.server.replication.replicator.repair.fill_horizon import FillHorizon
+from everwrite.server.replication.replicator.state_recording import StateRecording
 from everwrite.server.replication.replicator.topology.gateways import Gateways
+from everwrite.server.replication.replicator.topology.log_order import LogOrder
 from everwrite.server.replication.replicator.topology.relays import Relays
 
 
@@ -59,6 +61,8 @@ class Handshake:
     relays: Relays
     filling: Filling
     fill_horizon: FillHorizon
+    recording: StateRecording
+    log_order: LogOrder
     tenures: Tenures | None
     checks: list[Callable[[Hello], None]]
     on_positions: Callable[[float, Peer, Hello], None]
@@ -81,7 +85,10 @@ class Handshake:
         """Add the link of a successful dial, check its certificate, and send the hello."""
         self.links.peer_of[connection] = peer
         session = Session(connection, Role.RECEIVER, identity, now)
-        receiver = Receiver(session, self.store, self.links.settings_for(identity), peer.level, self.fill_horizon)
+        receiver = Receiver(
+            session, self.store, self.links.settings_for(identity), peer.level, self.fill_horizon,
+            apply_states=self.recording.applier, on_blocked=self.log_order.blocked,
+        )  # fmt: skip
         peer.receiver = receiver
         self.path.add(receiver)
         try:
@@ -119,7 +126,8 @@ class Handshake:
             self._introduce(now, link, peer, hello)
             self.on_positions(now, peer, hello)
             peer.transfers.keep_in(self.links.resyncs, f"{hello.region}/{hello.node}")
-            link.greeted(hello, peer.transfers)
+            commit_rules = None if self.tenures is None else self.tenures.commit_rules(link)
+            link.greeted(hello, peer.transfers, commit_rules, self.membership.residency.stream_filters(hello.region))
             link.set_eager(self.gateways.is_eager(link))
             selection, behind = self.gateways.selection(now, link), peer.behind(self.links.local_changes()) or 0
             self.driver.drive(link, link.begin, now, selection, peer.behind_since, behind)

@@ -207,7 +207,6 @@ class Replicator:
             self.tenures = Tenures(
                 setup.database, self.membership, path.links, self.settings, self._emit, self, holder, keep_void
             )
-            path.replies = self.tenures.replies
         self.leases = Leases(
             store, self.membership, self.settings, self._emit, rng, holder,
             alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: path.committed,
@@ -253,7 +252,7 @@ class Replicator:
         self.handshake = Handshake(
             store, identity, software, self.settings, path, self.peers, self._dialler, self.links, self.driver,
             self.membership, self.version, self._placement, self._own_log, self._gateways, self._relays, self.filling,
-            self._fill_horizon, self.tenures, self.hello_checks, self._told,
+            self._fill_horizon, self.recording, self._log_order, self.tenures, self.hello_checks, self._told,
         )  # fmt: skip
         sources = [part.next_time for part in (self.filling, self.membership, self._relays, self._log_order)]
         sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at, self._gateways.next_time]
@@ -672,8 +671,6 @@ class Replicator:
 
     def _link_ready(self, link: Receiver | Sender) -> None:
         self._order_links()
-        if isinstance(link, Receiver):
-            self.recording.add(link)
         self.watching.greeted(link)
         if self.pubsub is not None:
             self._effects += self.pubsub.greeted(link)

@@ -75,10 +75,10 @@ class StateRecording:
         """All nodes can read records from now on."""
         self._is_enabled = True
 
-    def add(self, link: Receiver) -> None:
-        """Take over a link's batches of states."""
-        if self._database is not None:
-            link.apply_states = self._apply
+    @property
+    def applier(self) -> Callable[[Receiver, bytes], object] | None:
+        """The function that applies a link's batches of states; None: the store takes them like any batch."""
+        return None if self._database is None else self._apply
 
     def next_time(self) -> float | None:
         """When `tick` or `note_changes` is due; None: not before something happens."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+import trio
+
 from everwrite.bindings import register_access, siblings, stream_access
 from everwrite.errors import StorageError
 from everwrite.server.common.process.descriptors import ClientBudget
@@ -12,26 +14,36 @@ from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.settings.token_keys import SessionTokens
 from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.protocol.reports import known_stores
-from everwrite.server.requests.deferred.intake import Intake
+from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.reactor.frontend import Frontend
-from everwrite.server.requests.scatter.scatter import Scatter
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.runtime.subsystems.peering import Peering
 from everwrite.server.services.admin.access import Access
 from everwrite.server.services.admin.control import Control
-from everwrite.server.services.conflicts.resolvers import Resolvers
+from everwrite.server.services.admin.pubsub_hooks import add_pubsub
 from everwrite.util.resources import memory_capacity
 
-__all__ = ["RedisServer"]
+__all__ = ["RedisServer", "home_table_of"]
+
+
+def home_table_of(core: Core) -> HomeTable:
+    """A node's ownership table, which both the command handlers and `Routing` consult."""
+    store, config = core.store, core.config
+    return HomeTable(
+        store,
+        config.region,
+        {bucket.prefix.encode(): bucket.home for bucket in config.buckets if bucket.home is not None},
+        trio.current_time,
+        residency=core.membership.residency,
+        is_sharded=lambda name: (ring := core.membership.ring_of(name)) is not None and ring.sharded,
+    )
 
 
 class RedisServer:
-    """Serves Redis clients, and is the host of their commands (`admin.host.Host`, `StoreCall.host`).
-
-    Four services both take commands from the frontend and reply through it, so `connect` supplies them afterwards.
-    """
+    """Serves Redis clients, and is the host of their commands (`admin.host.Host`, `StoreCall.host`)."""
 
     def __init__(
         self, node: Lifecycle, core: Core, peering: Peering, tokens: SessionTokens, budget: ClientBudget
@@ -70,10 +82,25 @@ class RedisServer:
         self.control.info_fields["server"].append(self._hash_fields.copy)
         self._follow_version(core)
         core.replicator.version.watchers.append(partial(self._follow_version, core))
+        self.pubsub = self._start_pubsub(core, peering)
+        self.home_table = home_table_of(core)
 
-    def connect(self, *, pubsub: PubSub, scatter: Scatter, intake: Intake, resolvers: Resolvers) -> None:
-        """Supply the services that commands use. Call it before the first command runs."""
-        self.pubsub, self.scatter, self.intake, self.resolvers = pubsub, scatter, intake, resolvers
+    def _start_pubsub(self, core: Core, peering: Peering) -> PubSub:
+        config, residency, note = core.config, core.membership.residency, core.overuse.note
+        router = Router(
+            config.region,
+            core.replicator.hubs,
+            withheld=residency.withheld,
+            has_rules=lambda: residency.active,
+            on_overuse=note,
+        )
+        core.replicator.pubsub = router
+        pubsub = PubSub(
+            self.store, self.frontend, config, router, peering.transport.perform, core.other_data_nodes, note
+        )
+        add_pubsub(self.control, pubsub)
+        self.control.start_diagnostics(pubsub.pushes.send)
+        return pubsub
 
     def _follow_regions(self, core: Core) -> None:
         several_regions = len(core.membership.regions()) > 1

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-import trio
-
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.rings.ring_host import LocalRing
 from everwrite.server.replication.protocol import effects
@@ -88,7 +86,7 @@ class Routing:
             )
             self.coordination.leadership.tenure_watchers.append(self.recovery.leaders_changed)
             outbound.orphan_watchers.append(self.recovery.wake)
-        self.homes = homes = self._homes(messaging)
+        self.homes = homes = self._homes(messaging, redis.home_table)
         self.generations = Generations(homes.table)
         self.fence_guard = FenceGuard(store, self.coordination, homes, self.generations)
         tunnelled = transport.is_tunnelled
@@ -137,16 +135,8 @@ class Routing:
             joined=transport.local_write, tunnelled=tunnelled,
         )  # fmt: skip
 
-    def _homes(self, messaging: Messaging) -> Homes:
-        core, config, membership = self._core, self._core.config, self._core.membership
-        table = HomeTable(
-            core.store,
-            config.region,
-            {bucket.prefix.encode(): bucket.home for bucket in config.buckets if bucket.home is not None},
-            trio.current_time,
-            residency=membership.residency,
-            is_sharded=lambda name: (ring := membership.ring_of(name)) is not None and ring.sharded,
-        )
+    def _homes(self, messaging: Messaging, table: HomeTable) -> Homes:
+        core = self._core
         return Homes(
             core.store,
             table,

@@ -18,12 +18,12 @@ from everwrite.server.services.admin.client_pause import ClientPause
 from everwrite.server.services.admin.compaction_commands import CompactionCommands
 from everwrite.server.services.admin.connection_commands import ConnectionCommands
 from everwrite.server.services.admin.diagnostics import Diagnostics
+from everwrite.server.services.admin.host import DEFERRED, UNRESOLVED
 from everwrite.server.services.admin.idle_clients import IdleClients
 from everwrite.server.services.admin.info import Totals, info_text
 from everwrite.server.services.admin.keyspace_info import KeyspaceInfo
 from everwrite.server.services.admin.memory_commands import memory_commands
 from everwrite.server.services.admin.parameters import Parameters
-from everwrite.server.services.admin.replication_commands import ReplicationCommands
 from everwrite.server.services.admin.server_commands import ServerCommands
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 __all__ = ["Control"]
 
 # In front of a read that has met a key with several values.
-UNRESOLVED = b"\0"
+_UNRESOLVED_MARK = b"\0"
 
 
 class Control:
@@ -72,7 +72,7 @@ class Control:
         self.info_fields["memory"].append(self._script_memory)
         self.info_fields["keyspace"].append(KeyspaceInfo(host.store, lambda: host.frontend.key_map).fields)
         self.info_fields["persistence"] += [server.persistence, compaction.persistence]
-        self._commands = {
+        self._commands: dict[str, Callable[[Client, list[bytes]], Any]] = {
             "info": lambda client, args: self.info(args, client),
             "config|resetstat": self._reset_statistics,
             **command_info.COMMANDS,
@@ -83,7 +83,6 @@ class Control:
             **ClientCommands(host, self.client_fields).handlers(),
             **self.pause.handlers(),
             **ConnectionCommands(host, self.resets, self.hello_fields).handlers(),
-            **ReplicationCommands(host).handlers(),
         }
 
     def add(self, commands: Handlers) -> None:
@@ -122,13 +121,12 @@ class Control:
             CALLER.reset(previous)
 
     def _answer(self, client: Client, args: list[bytes]) -> bytes | None:
-        if args[0] == UNRESOLVED:
-            return self.host.resolvers(client, args[1:])
+        if args[0] == _UNRESOLVED_MARK:
+            return self._commands[UNRESOLVED](client, args[1:])
         row = row_of(args)
         assert row is not None
         if row.run is not None and row.name not in self._commands:
-            (self.host.intake if row.keyed else self.host.scatter)(client, args)
-            return None
+            return self._commands[DEFERRED](client, args)
         run = self._commands.get(row.name) or self._commands.get(word(args[0]))
         if row.name.endswith("|help") and row.name not in self._commands:
             run = command_info.help_of

@@ -2,35 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.common.settings.consistency import Level
     from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.common.settings.policies import Policies
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.services.admin.access import Access
     from everwrite.server.services.conflicts.journal import Journal
-    from everwrite.server.services.conflicts.resolvers import Resolvers
 
-__all__ = ["Handlers", "Host"]
+__all__ = ["DEFERRED", "UNRESOLVED", "Handlers", "Host"]
 
 Handlers = Mapping[str, Callable[["Client", list[bytes]], object]]
-
-
-class Leveled(Protocol):
-    """Carries out a command, at the connection's level unless it gets another; answers later, by `frontend.reply`."""
-
-    def __call__(self, client: Client, args: list[bytes], level: Level | None = None, /, *, within_ms: int = 0) -> None:
-        """`within_ms`: what it reads mustn't be older (0: may be). Without `args` the ages are answered."""
-        ...
-
-    def home_of(self, words: Sequence[bytes], /) -> str | None:
-        """The region that a command has to wait for, or go to, since it writes keys whose home that is."""
-        ...
+# Two further names among `Handlers`, which no command has. Their functions return the encoded reply, or None.
+DEFERRED: Final = " deferred"  # takes the commands that have a handler in their row, but cannot run at once
+UNRESOLVED: Final = " unresolved"  # takes the reads that have met a key with several values
 
 
 class Host(Protocol):
@@ -43,22 +32,11 @@ class Host(Protocol):
     @property
     def store(self) -> Database: ...
     @property
-    def scatter(self) -> Callable[[Client, list[bytes]], None]:
-        """Takes a listing or WAIT that involves several nodes; it answers later, by `frontend.reply`."""
-        ...
-
-    @property
     def access(self) -> Access: ...
     @property
     def journal(self) -> Journal: ...
     @property
     def policies(self) -> Policies: ...
-    @property
-    def resolvers(self) -> Resolvers: ...
-    @property
-    def intake(self) -> Leveled:
-        """Takes the commands with keys that the reactor defers."""
-        ...
 
     def status(self) -> Mapping[str, Any]: ...
     def wait_for_regions(

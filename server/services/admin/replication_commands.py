@@ -12,10 +12,14 @@ from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
 from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.services.admin.host import DEFERRED, UNRESOLVED
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
+    from everwrite.server.requests.deferred.intake import Intake
+    from everwrite.server.requests.scatter.scatter import Scatter
     from everwrite.server.services.admin.host import Handlers, Host
+    from everwrite.server.services.conflicts.resolvers import Resolvers
 
 __all__ = ["WAIT_SECONDS_MAX", "WITHIN_MS_MAX", "ReplicationCommands"]
 
@@ -30,14 +34,16 @@ WITHIN_MS_MAX = 3_600_000
 
 
 class ReplicationCommands:
-    """The commands about a connection's consistency, and about replicated state."""
+    """The commands about a connection's consistency and about replicated state, and those that the reactor defers."""
 
-    def __init__(self, host: Host) -> None:
-        self.host = host
+    def __init__(self, host: Host, intake: Intake, scatter: Scatter, resolvers: Resolvers) -> None:
+        self.host, self._intake, self._scatter, self._resolvers = host, intake, scatter, resolvers
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""
         return {
+            DEFERRED: self._defer,
+            UNRESOLVED: self._resolvers,
             "wait": self._wait,
             "waitaof": self._wait_for_disk,
             "ew.cache": self._cache,
@@ -48,6 +54,9 @@ class ReplicationCommands:
             "ew.token": self._token,
             "ew.why": self._why,
         }
+
+    def _defer(self, client: Client, args: list[bytes]) -> None:
+        (self._intake if (row := row_of(args)) and row.keyed else self._scatter)(client, args)
 
     def _wait_for_disk(self, client: Client, args: list[bytes]) -> object:
         local = integer(args[1])
@@ -74,7 +83,7 @@ class ReplicationCommands:
         client.limit_seconds = 0.0
         frontend, number = self.host.frontend, client.id
         if client.wrote_at:
-            self.host.scatter(client, [name, b"%d" % max(regions, 0), b"%d" % max(1, round(seconds * 1000))])
+            self._scatter(client, [name, b"%d" % max(regions, 0), b"%d" % max(1, round(seconds * 1000))])
             return LATER
         self.host.wait_for_regions(
             client.last_write_timestamp,
@@ -97,7 +106,7 @@ class ReplicationCommands:
 
     def _compare_and_set(self, client: Client, args: list[bytes]) -> object:
         _, key, expected, value, *options = args
-        self.host.intake(client, [b"SET", key, value, b"IFEQ", expected, *options], Level.SERIAL)
+        self._intake(client, [b"SET", key, value, b"IFEQ", expected, *options], Level.SERIAL)
         return LATER
 
     def _fresh(self, client: Client, args: list[bytes]) -> object:
@@ -118,7 +127,7 @@ class ReplicationCommands:
             if database_number(client.database) == 0 and any(map(database_of, keys_of(command))):
                 raise CommandError(RESERVED_KEY)
             command = with_stored_keys(command, self.host.frontend.key_map, client.database)
-        self.host.intake(client, command, None, within_ms=int(limit))
+        self._intake(client, command, None, within_ms=int(limit))
         return LATER
 
     def _consistency(self, client: Client, args: list[bytes]) -> object:

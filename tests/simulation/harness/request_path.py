@@ -37,6 +37,7 @@ from everwrite.server.requests.rpc.outbound import Outbound
 from everwrite.server.requests.rpc.remote import request_of
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.deferred import assemble_intake
+from everwrite.server.runtime.subsystems.redis_server import home_table_of
 from everwrite.server.runtime.subsystems.routing import Routing
 from tests.simulation.harness.guest_loop import GuestLoop
 from tests.simulation.harness.node import Node
@@ -157,6 +158,7 @@ class RequestPath:
         pubsub = SimpleNamespace(leaders_changed=lambda _: None, accepted=lambda *_: None, message_watchers=[])
         with self._entered():
             messaging = SimpleNamespace(transport=self, outbound=outbound, arrivals=self.arrivals, pubsub=pubsub)
+            self.home_table = home_table_of(core)
             self.routing = routing = Routing(core, self, messaging)
             routing.subscribe(self)
             for part in filter(None, (routing.answers, routing.remote, routing.recovery)):

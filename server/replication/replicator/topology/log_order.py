@@ -90,7 +90,6 @@ class LogOrder:
         """Let a link wait for repairs from now on and, if it is `ordered`, for dependencies. Idempotent."""
         if link.session.connection not in self._streams:
             self._streams[link.session.connection] = _Stream(link, is_local)
-            link.on_blocked = self._blocked
         if ordered and link.waived is None:
             link.waived = frozenset()
 
@@ -129,7 +128,8 @@ class LogOrder:
             if self._store.applied.get(waiver.origin, 0) == waiver.position:
                 stream.waivers[store] = waiver._replace(until=now + WAIVER_SECONDS)
 
-    def _blocked(self, link: Receiver) -> None:
+    def blocked(self, link: Receiver) -> None:
+        """A link that was added has begun to wait for its `dependency`."""
         self.waits += 1
         self._active[link.session.connection] = self._streams[link.session.connection]
         self._on_blocked()

@@ -215,7 +215,7 @@ def test_what_is_relayed_while_a_resync_ends_takes_nothing_of_it() -> None:
     sender.compact()
     session = Session(1, Role.RECEIVER, Identity("test", "eu", "eu-0"), 0.0)
     session.state = State.STREAMING
-    link = Receiver(session, receiver, ReplicationSettings(window_bytes=1))
+    link = Receiver(session, receiver, ReplicationSettings(window_bytes=1), 0, None, apply_states=None, on_blocked=id)
 
     def take(message: Message) -> None:
         session.step(type(message))
