@@ -85,6 +85,8 @@ class VersionError(ConfigError):
 class StorageError(EverwriteError, OSError):
     """The file system refused an operation. After a failed sync the handle stays failed for good."""
 
+    _failed_read = False  # a failed write or sync can have the same errno
+
 
 class ReadOnlyError(StorageError):
     """Writes are refused, nothing of this one was applied, and reads go on: the disk is full, or this is a snapshot.

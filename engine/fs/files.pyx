@@ -24,7 +24,7 @@ from everwrite.fs.inheritance cimport tracked_close, tracked_open
 from everwrite.fs.mapping cimport (
     FileMapping, mapping_for_reading, mapping_for_writing, mapping_resident, mapping_unmap, mapping_will_need,
 )
-from everwrite.util.status cimport Status, check, fault_io, last_fault
+from everwrite.util.status cimport READING, Status, check, fault_io, last_fault
 
 cdef extern from *:
     """
@@ -148,7 +148,7 @@ cdef class Files:
 
     cdef int64_t read(self, int handle, uint64_t offset, void* data, size_t size) noexcept nogil:
         set_errno(ENOSYS)
-        return fault_io("", "reading a file")
+        return fault_io("", READING)
 
     cdef int read_resident(self, int handle, uint64_t offset, void* data, size_t size) noexcept nogil:
         return Status.WOULD_BLOCK
@@ -467,7 +467,7 @@ cdef class PosixFiles(Files):
             if got < 0:
                 if errno == EINTR:
                     continue
-                return _fault_at(handle, "reading a file")
+                return _fault_at(handle, READING)
             if got == 0:
                 break
             done += <size_t>got

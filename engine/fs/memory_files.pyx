@@ -33,7 +33,7 @@ from everwrite.fs.memory_content cimport (
     content_unmap,
 )
 from everwrite.util.pins cimport counted_init
-from everwrite.util.status cimport Status, fault_io
+from everwrite.util.status cimport READING, Status, fault_io
 from everwrite.util.threads cimport (
     pthread_mutex_destroy,
     pthread_mutex_init,
@@ -293,7 +293,7 @@ cdef class MemoryFiles(Files):
                 memcpy(data, content.data + offset, size)
         self._leave()
         if number:
-            return self._fault(handle, NULL, number, "reading a file")
+            return self._fault(handle, NULL, number, READING)
         return <int64_t>size
 
     cdef int write(self, int handle, uint64_t offset, const void* data, size_t size) noexcept nogil:

@@ -14,13 +14,13 @@ import os
 from everwrite.errors import StorageError
 
 from everwrite.fs.files cimport Files, OpenMode, set_errno
-from everwrite.util.status cimport Status, fault_io
+from everwrite.util.status cimport READING, Status, fault_io
 
 _DOING = {
     "open": b"opening a file",
     "create": b"opening a file",
     "close": b"closing a file",
-    "read": b"reading a file",
+    "read": <bytes>READING,
     "write": b"writing a file",
     "sync": b"syncing a file",
     "truncate": b"truncating a file",

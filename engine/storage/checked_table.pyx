@@ -29,14 +29,14 @@ def is_damage(error):
 
 def is_failed_read(error):
     """Whether an exception comes from reading a file. A failed write or sync can have the same errno."""
-    return isinstance(error, CorruptionError) or (
-        isinstance(error, StorageError) and str(error.strerror).startswith("reading")
-    )
+    return isinstance(error, CorruptionError) or (isinstance(error, StorageError) and error._failed_read)
 
 
 def is_unreadable_table(error):
     """Whether an exception comes from reading a table file, so that a table repair may remove its cause."""
-    return is_failed_read(error) and ".table" in str(error)
+    if not is_failed_read(error):
+        return False
+    return ".table" in os.path.basename(error.path if isinstance(error, CorruptionError) else error.filename)
 
 
 # __dealloc__ needs `files`.

@@ -54,3 +54,5 @@ cdef int fault_key(int status, Slice key) noexcept nogil
 
 # Raises the exception for a negative status; returns the status otherwise. Needs the GIL.
 cdef int check(int status) except? -1
+
+cdef const char* READING    # the `what` of a failed read, which its exception is marked as

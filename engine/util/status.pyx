@@ -34,6 +34,9 @@ cdef extern from *:
     void* ew_fault_address() noexcept nogil
 
 
+READING = b"reading a file"
+
+
 cdef Fault* last_fault() noexcept nogil:
     return <Fault*>ew_fault_address()
 
@@ -108,7 +111,9 @@ cdef object _exception(int status):
         return MemoryError("out of memory")
     if status == Status.ERR_IO:
         number = fault.error_number
-        return errors.StorageError(number, f"{reason}: {os.strerror(number)}", path)
+        error = errors.StorageError(number, f"{reason}: {os.strerror(number)}", path)
+        error._failed_read = <bytes>fault.reason == <bytes>READING
+        return error
     if status == Status.ERR_CORRUPT:
         return errors.CorruptionError(
             f"{path}: damaged at byte offset {fault.offset}: {reason}; "

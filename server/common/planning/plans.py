@@ -20,6 +20,7 @@ from everwrite.server.common.settings.effective_rules import ClusterState, Effec
 from everwrite.server.common.settings.global_settings import Value, differences, regional_in, regional_prefixes
 from everwrite.server.common.settings.memory_settings import MemoryLimit, limit_path, limits_in
 from everwrite.server.common.settings.residency_settings import is_residency, rules_in
+from everwrite.server.common.util.refusal_texts import RefusalText
 
 __all__ = ["ChangePlan", "Draft", "Effect", "Refusal", "SettingChange"]
 
@@ -232,7 +233,8 @@ class Draft:
         prefix = next(filter(old.prefix.startswith, keepers))
         if old.is_regional:
             return f"{cause}: delete them in every region{keepers[prefix] and f' but {keepers[prefix]}'}"
-        return f"{cause}: name the region that keeps them, by adding buckets.{prefix.decode()}.keeper=REGION"
+        setting = f"buckets.{prefix.decode()}{RefusalText.NEEDS_KEEPER}REGION"
+        return f"{cause}: name the region that keeps them, by adding {setting}"
 
     def _sealed_regions(self) -> list[str]:
         owners = {

@@ -43,6 +43,7 @@ from everwrite.server.common.settings.global_settings import (
 from everwrite.server.common.settings.instance_settings import with_instances_of
 from everwrite.server.common.settings.policies import Policies, Policy
 from everwrite.server.common.settings.ring_settings import ordered, with_rings_of
+from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.wire.request_kinds import CONFIG
 from everwrite.server.requests.rpc.rpc import InTurn, Outcome, Request, call_peers
@@ -575,7 +576,7 @@ class ConfigAgent:
         if not self._council.could_settle(self._reached()):
             away = sorted({region_of(name) for name in self.document.voters} - self._reached())
             raise refused(
-                f"a majority of the regions has to agree, and {', '.join(away)} can't be reached; nothing was done"
+                f"{RefusalText.NO_MAJORITY} has to agree, and {', '.join(away)} can't be reached; nothing was done"
             )
         # A node that has only left its ring may still vote.
         nodes = {name.rpartition("/")[0] for name in self._roll().everybody}

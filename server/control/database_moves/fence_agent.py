@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import EverwriteError, Unavailable, shown_key
 from everwrite.server.commands.handlers.internal.overriding import Override
+from everwrite.server.common.util.refusal_texts import without_counts
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.late_sets import LateSet
 from everwrite.server.control.database_moves.late_writes import LateWrites
@@ -103,7 +104,7 @@ class FenceAgent(Runner):
             await step()
             self._failures.pop(name, None)
         except EverwriteError as error:
-            cause = str(error).partition(" (required")[0]
+            cause = without_counts(error)
             problem = f"the {'repair' if name[1] else 'move'} of {name_of(name[0])} waits: {cause}"
             if self._failures.get(name) != (began, problem):
                 logger.warning("%s [event=home_seal_failed]", problem)

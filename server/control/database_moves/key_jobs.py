@@ -21,6 +21,7 @@ from everwrite.server.commands.handlers.internal.overriding import late_values, 
 from everwrite.server.commands.handlers.key_sizes import measure_keys
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.batches import batches_of
+from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import Done, Job, LateKey, ListLate, Measure
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes
@@ -50,7 +51,6 @@ BATCH_BYTES: Final = 1 << 20
 PAGE_KEYS: Final = 5000
 SCRATCH_BYTES: Final = 32 << 20
 KEY_BYTES_MAX: Final = 65536
-UNFILLED: Final = "it does not have all keys of its partitions"
 
 T = TypeVar("T")
 _DONE: Final = msgspec.msgpack.Decoder(Done)
@@ -80,7 +80,7 @@ class KeyJobs:
         while shares:
             replies = await call_peers(partial(self._send, job, shares), everybody(shares))
             for node, failure in replies.failures.items():
-                if not failure.refused.startswith(UNFILLED):
+                if not RefusalText.UNFILLED.occurs_in(failure.refused):
                     raise refused(f"{node}: {failure.refused or 'no answer'}")
             done += replies.answers.values()
             unable.update(replies.failures)
@@ -120,7 +120,7 @@ class KeyJobs:
     def _check_filled(self, job: Job) -> None:
         # The applied vector does not show it: a node that bootstraps follows the logs before it has the older keys.
         if self._coordination.shares(job.partitions) != {self._coordination.node: job.partitions}:
-            raise refused(UNFILLED)
+            raise refused(RefusalText.UNFILLED)
 
     async def run_commands(self, commands: Iterable[Words]) -> list[object]:
         """Run idempotent commands on stored keys, through changes of leader. The replies include errors with `ERR`.

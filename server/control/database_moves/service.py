@@ -23,6 +23,7 @@ from everwrite.crdt.database_keys import (
 from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
+from everwrite.server.common.util.refusal_texts import without_counts
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import (
     REQUESTS,
@@ -182,7 +183,7 @@ class Standby:
         try:
             task.outcome = Outcome(json.dumps(await self._carry_out(order)).encode())
         except EverwriteError as error:
-            task.outcome = Outcome(None, str(error).partition(" (required ")[0], isinstance(error, ConfigError))
+            task.outcome = Outcome(None, without_counts(error), isinstance(error, ConfigError))
         task.done.set()
         await trio.sleep(KEEP_SECONDS)
         self._forget(order, task)

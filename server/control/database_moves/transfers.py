@@ -23,6 +23,7 @@ from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionEr
 from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.settings.instance_settings import Instance, instance_in
 from everwrite.server.common.settings.scope_settings import key_map_of
+from everwrite.server.common.util.refusal_texts import RefusalText, without_counts
 from everwrite.server.control.config_sync.config_agent import Wish, refused
 from everwrite.server.control.database_moves.intents import Intents
 from everwrite.server.control.database_moves.late_sets import LateSet
@@ -295,7 +296,7 @@ class InstanceMoves:
                 await self._configuration.change(Wish(leader=self._region))
             await self._configuration.change(wish)
         except Unavailable as error:
-            if "a majority of the regions" not in (cause := str(error).partition(" (required")[0]):
+            if not RefusalText.NO_MAJORITY.occurs_in(cause := without_counts(error)):
                 raise
             remedy = f"run `everwrite config lead {self._region} --force` and try again"
             raise refused(f"{cause}. If they are down, {remedy}") from None

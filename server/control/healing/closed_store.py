@@ -16,13 +16,12 @@ from everwrite.integrity.table_repair import TableRepair
 from everwrite.server.common.placement.file import RingFile, decode_rings
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.settings.node_config import NodeConfig
+from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.control.healing.fetching import RepairRun, ask_peer
 from everwrite.server.control.healing.healer import HealingRecord, TableFaults
 from everwrite.server.control.healing.quarantine import Quarantine, needs_new_store
 from everwrite.server.replication.protocol.peer import PeerAddress
 from everwrite.server.replication.replicator.repair.refetch import (
-    DAMAGED_TOO,
-    LOG_TOO_SHORT,
     ask_to_rebuild,
     held_leaves,
 )
@@ -91,7 +90,7 @@ class ClosedStoreRepair:
             if self._unrepaired_at != self.record.repaired_files:
                 self._unrepaired_at = self.record.repaired_files
                 return False
-            if LOG_TOO_SHORT in problem and await self._is_dispensable():
+            if run.log_too_short and await self._is_dispensable():
                 rebuild_at = min(rebuild_at, trio.current_time() + REBUILD_AFTER_SECONDS)
             else:
                 rebuild_at = math.inf
@@ -101,8 +100,9 @@ class ClosedStoreRepair:
             await trio.sleep(seconds)
             return True
 
+        run = RepairRun(config, begin, lambda: sources, stalled)
         try:
-            repaired = await RepairRun(config, begin, lambda: sources, stalled).run()
+            repaired = await run.run()
         except _NoCopy as problem:
             if sources and await self._replace_store(error, again=True):
                 return True
@@ -159,7 +159,7 @@ class ClosedStoreRepair:
     async def _refusals(self, neighbours: list[PeerAddress]) -> str:
         """Why the neighbours object to a rebuild. Empty if one agrees, and none has damaged tables."""
         reasons = [await ask_peer(self._config, peer, ask_to_rebuild()) for peer in neighbours]
-        if "" in reasons and DAMAGED_TOO not in reasons:
+        if "" in reasons and RefusalText.DAMAGED_TOO not in reasons:
             return ""
         return "; ".join(f"{peer.node}: {reason}" for peer, reason in zip(neighbours, reasons, strict=True) if reason)
 

@@ -23,7 +23,7 @@ from everwrite.server.replication.protocol.wire.codec import FRAME_BYTES_MAX, Fr
 from everwrite.server.replication.protocol.wire.messages import Message, Refetch
 from everwrite.server.replication.replicator.network.connection import CONNECTION_ERRORS
 from everwrite.server.replication.replicator.network.tls_socket import TlsSocket
-from everwrite.server.replication.replicator.repair.refetch import refetch
+from everwrite.server.replication.replicator.repair.refetch import LOG_TOO_SHORT, refetch
 
 __all__ = ["RepairRun", "ask_peer"]
 
@@ -65,6 +65,7 @@ class RepairRun:
 
     def __post_init__(self) -> None:
         self._delay, self._logged = RETRY_SECONDS[0], ""
+        self.log_too_short = False  # the cause of the current stall: a peer has a copy that this log cannot bridge
 
     async def run(self) -> list[Finding] | None:
         """Returns the files that were repaired, or None if `stalled` has given up."""
@@ -112,7 +113,9 @@ class RepairRun:
         if problem != self._logged:
             logger.error("%s [event=repair_stalled]", problem)
         self._delay, self._logged = min(2 * self._delay, RETRY_SECONDS[1]), problem
-        return await self.stalled(problem, self._delay)
+        goes_on = await self.stalled(problem, self._delay)
+        self.log_too_short = False
+        return goes_on
 
     async def _fetch(self, repair: TableRepair, attempt: int) -> str:
         """Ask the peers until nothing is missing, the own region first. Returns their refusals if that fails."""
@@ -123,7 +126,9 @@ class RepairRun:
             if not repair.missing():
                 break
             reason = await ask_peer(self.config, peer, refetch(repair))
+            self.log_too_short |= reason is LOG_TOO_SHORT
             refusals.append(f"{peer.node or peer.address}: {reason}")
+        self.log_too_short &= not repair.ready
         return "" if repair.ready else "; ".join(refusals) or "no other replica can be asked"
 
 

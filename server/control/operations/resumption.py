@@ -8,6 +8,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 import trio
 
 from everwrite.errors import EverwriteError
+from everwrite.server.common.util.refusal_texts import without_counts
 
 __all__ = ["COORDINATING", "INTENT_MS_MAX", "Place", "Resumption"]
 
@@ -58,7 +59,7 @@ class Resumption(Generic[K]):
                     await self._resume(key)
                 except EverwriteError as error:
                     pause = min(2 * attempt.pause_seconds, self._pause_seconds_max)
-                    cause = str(error).partition(" (required")[0]
+                    cause = without_counts(error)
                     self._attempts[key] = _Attempt(trio.current_time() + pause, pause, cause)
 
     def waiting_for(self, key: K, coordinator: Place) -> dict[str, str]:

@@ -14,6 +14,7 @@ from everwrite.feed.events import as_document, pack
 from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError, word
 from everwrite.server.common.util.fair_shares import host_of
+from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.services.feed.subscriptions import Subscription
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ def feed_commands(subscriptions: Subscriptions, access: Access, is_finalized: Ca
             raise CommandError("ERR SNAPSHOT takes NEVER, INITIAL or WHEN_NEEDED") from None
         ranges = word(options["state"]) == "mirror-ranges"
         if (state := "mirror" if ranges else word(options["state"])) not in ("delta", "full", "mirror"):
-            raise CommandError("ERR STATE takes DELTA or FULL, or MIRROR for an export")
+            raise CommandError(f"{RefusalText.UNKNOWN_STATE} DELTA or FULL, or MIRROR for an export")
         restated = _restated_keys(options["restate"])
         if options["prefix"] if state == "mirror" else restated:
             raise CommandError("ERR STATE MIRROR excludes PREFIX, and RESTATE needs it")

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from everwrite.errors import BackupError, EverwriteError, ServerError
 from everwrite.server.common.settings.coverage import Coverage, scopes_in
 from everwrite.server.common.settings.residency_settings import rules_in
+from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.services.backup.archiving import Discontinuity, LogCopier, count_keys
 from everwrite.server.services.backup.erased import record_erasures
 from everwrite.server.services.backup.flushes import merge_flushes
 from everwrite.server.services.backup.messages import (
     READ_BYTES_MAX,
-    UNREADABLE_TABLE,
     Layout,
     Position,
     ReadTable,
@@ -78,7 +78,7 @@ class Capture:
             try:
                 return self._attempt(on_cut)
             except (BackupError, ServerError) as error:
-                if not isinstance(error, Discontinuity) and UNREADABLE_TABLE not in str(error):
+                if not isinstance(error, Discontinuity) and not RefusalText.UNREADABLE_TABLE.occurs_in(error):
                     raise
         return self._attempt(on_cut)
 

@@ -11,7 +11,6 @@ from everwrite.server.common.settings.coverage import Coverage
 
 __all__ = [
     "READ_BYTES_MAX",
-    "UNREADABLE_TABLE",
     "CloseSnapshot",
     "Layout",
     "LogPiece",
@@ -25,8 +24,6 @@ __all__ = [
     "Synchronize",
 ]
 
-# In the refusal of a node that has met damage. It then repairs the table, or declines the next snapshot.
-UNREADABLE_TABLE: Final = "a table cannot be read"
 READ_BYTES_MAX: Final = 1 << 20
 # The feature bits that say that all data nodes of a region or cluster run release 0.4 or later.
 _REGION_HAS_0_4: Final = 1 << 16

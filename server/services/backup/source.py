@@ -26,12 +26,12 @@ from everwrite.server.commands.handlers.flush_history import recent_flushes
 from everwrite.server.commands.handlers.internal.erasures import POSTED
 from everwrite.server.common.placement.ring import Ring, partitions_in
 from everwrite.server.common.settings.coverage import Coverage
+from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.replication.protocol.reports import known_stores
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES
 from everwrite.server.replication.protocol.wire.request_kinds import BACKUP, POSITIONS
 from everwrite.server.requests.rpc import rpc
 from everwrite.server.services.backup.messages import (
-    UNREADABLE_TABLE,
     CloseSnapshot,
     Layout,
     LogPiece,
@@ -258,7 +258,7 @@ class BackupSource:
                 frozen.log_end, take_timestamp(store) >> 16, partitions,
             )  # fmt: skip
         except StorageError as error:
-            raise BackupError(f"{UNREADABLE_TABLE}: {error}") from None
+            raise BackupError(f"{RefusalText.UNREADABLE_TABLE}: {error}") from None
         finally:
             frozen.let_go()
         return snapshot, files
@@ -276,7 +276,7 @@ class BackupSource:
         try:
             return await trio.to_thread.run_sync(tables.files[request.number].read, request.offset, request.size)
         except StorageError as error:
-            raise BackupError(f"{UNREADABLE_TABLE}: {error}") from None
+            raise BackupError(f"{RefusalText.UNREADABLE_TABLE}: {error}") from None
 
     async def _read_log(self, request: ReadLog) -> LogPiece | None:
         if request.run != self._run:

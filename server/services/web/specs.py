@@ -130,7 +130,7 @@ def parse_query(query: bytes, known: Sequence[Parameter]) -> dict[str, Any]:
         try:
             found[name] = parameter.parse(text)
         except ValueError as error:
-            raise bad_request(f"{name} {error}" if str(error).startswith("must") else str(error)) from None
+            raise bad_request(f"{name} {error}") from None
     if missing := next((each.name for each in known if each.required and each.name not in found), None):
         raise bad_request(f"the query parameter {missing!r} is missing")
     return found
@@ -194,6 +194,13 @@ def _limit(text: str) -> int:
     return int(text)
 
 
+def _level(text: str) -> Level:
+    try:
+        return Level.parse(text)
+    except ValueError as error:
+        raise bad_request(str(error)) from None
+
+
 LIMIT: Final = Parameter(
     "limit",
     "The most items to return.",
@@ -204,5 +211,5 @@ CONSISTENCY: Final = Parameter(
     "consistency",
     "The consistency level. Default: that of the key's bucket, or of the node.",
     {"type": "string", "enum": [level.name for level in Level]},
-    Level.parse,
+    _level,
 )

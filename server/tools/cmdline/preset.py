@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from everwrite.errors import ConfigError, ServerError
+from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.tools.cmdline.config import settings_by_path
 from everwrite.server.tools.cmdline.data.transfer import reporting, source_of, source_options
 from everwrite.server.tools.cmdline.support.node_api import call_node, node_option
@@ -188,7 +189,7 @@ def _naming_keeper() -> Iterator[None]:
     try:
         yield
     except ServerError as error:
-        if ".keeper=" in str(error):
+        if RefusalText.NEEDS_KEEPER.occurs_in(error):
             raise ConfigError(f"{error}. For a preset, add --keeper REGION") from None
         raise
 

@@ -19,15 +19,15 @@ from everwrite.errors import LogCutError, PeerError, ProtocolError, StorageError
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
 from everwrite.server.common.placement.residency import name_keys
 from everwrite.server.common.placement.ring import Ring
+from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.ring.redundancy import need_for
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.wire.messages import Goodbye, Message, Refetch, Refetched
 
-__all__ = ["DAMAGED_TOO", "LOG_TOO_SHORT", "RefetchSource", "ask_to_rebuild", "held_leaves", "refetch"]
+__all__ = ["LOG_TOO_SHORT", "RefetchSource", "ask_to_rebuild", "held_leaves", "refetch"]
 
-DAMAGED_TOO = "it has a damaged table itself"
 LOG_TOO_SHORT = "this node's log does not bridge the difference between the two replicas"
 # In place of the texts of errors that name a key: refusals reach the log and the cluster's status.
 _TOO_LARGE = "the state of a key is too large"
@@ -161,7 +161,7 @@ class RefetchSource:
         if peer.region != membership.identity.region:
             return "it is in another region"
         if peer != membership.identity and self.is_damaged():
-            return DAMAGED_TOO
+            return RefusalText.DAMAGED_TOO.value
         return need_for(membership, now, peer.node, ring)
 
     def _begin(self, view: CommittedView, peer: Identity, ring: Ring) -> _Transfer:

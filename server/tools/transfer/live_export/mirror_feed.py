@@ -14,6 +14,7 @@ from everwrite.feed.cursor import REMAINDERS_MAX, Shard, decode_cursor
 from everwrite.feed.events import CONTROL, Change, unpack
 from everwrite.feed.progress import in_snapshot
 from everwrite.server.commands.rdb.values import Entry
+from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.tools.transfer.checkpoint import OWN_KEYS
 from everwrite.server.tools.transfer.connection import Connection
 
@@ -96,7 +97,7 @@ class MirrorFeed:
         try:
             cursor, packed, caught_up = self._source.call(*_REQUEST, self._state, *options)
         except ServerError as error:
-            if "ERR STATE takes" in str(error) and self._state != b"MIRROR":
+            if RefusalText.UNKNOWN_STATE.occurs_in(error) and self._state != b"MIRROR":
                 self._state = b"MIRROR"  # release 0.5
                 return self.fetch(wait_ms)
             if "ERR syntax" not in str(error) and "ERR unknown command" not in str(error):

@@ -81,9 +81,15 @@ def test_retained_log_gives_way_to_the_new_store(tmp_path, monkeypatch, is_manif
             assert len(old) == 20
 
 
+def failed_read(number, path):
+    error = StorageError(number, "reading a file", path)
+    error._failed_read = True
+    return error
+
+
 def test_only_lost_data_calls_for_a_new_store(tmp_path):
     log = str(tmp_path / "wal" / "0.log")
-    assert needs_new_store(tmp_path, StorageError(5, "reading a file", log))
+    assert needs_new_store(tmp_path, failed_read(5, log))
     assert not needs_new_store(tmp_path, StorageError(5, "syncing a file", log))
-    assert not needs_new_store(tmp_path, StorageError(12, "reading a file", log))
+    assert not needs_new_store(tmp_path, failed_read(12, log))
     assert not needs_new_store(tmp_path, CorruptionError("", path=str(tmp_path / "tables" / "1.table")))

@@ -283,7 +283,7 @@ def test_a_command_that_meets_damage_gives_its_reservation_back(where: str, monk
     node = script.nodes[0]
 
     def fail(*_arguments: object, **_options: object) -> None:
-        raise CorruptionError("1.table: damaged")
+        raise CorruptionError("1.table: damaged", path="1.table")
 
     def damage(*arguments: object, **options: object) -> None:
         if where == "acceptor":
@@ -310,7 +310,7 @@ def test_a_command_that_meets_damage_gives_its_reservation_back(where: str, monk
 
 def test_a_write_counts_although_the_next_command_meets_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     script = Script()
-    faults = [CorruptionError("1.table: damaged")]
+    faults = [CorruptionError("1.table: damaged", path="1.table")]
 
     def run_or_fail(store: Any, words: list[bytes], *arguments: Any, **options: Any) -> Any:
         if faults and store.get(b"k") == b"1":

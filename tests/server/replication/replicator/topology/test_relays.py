@@ -246,7 +246,7 @@ def test_damage_that_a_relayed_batch_meets_does_not_end_the_link_to_the_gateway(
     link, missed = receiver_of(node, first), node.replicator.statistics()["relays_missed"]
 
     def damaged(_batch: bytes) -> None:
-        raise CorruptionError("1.table: damaged")
+        raise CorruptionError("1.table: damaged", path="1.table")
 
     monkeypatch.setattr(node.store, "apply_batch", damaged)
     # Of an author to which the node has no link.
