@@ -2,7 +2,7 @@
 
 from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.ttl.lifetimes cimport join_lifetimes, newest_ttl_write, raise_ttl_write
+from everwrite.crdt.ttl.lifetimes cimport add_ttl_write, join_lifetimes, newest_ttl_write
 from everwrite.crdt.state cimport (
     Collection, Element, Head, Replacement, Row, TtlWrite, element_add_dot, head_collection, rows_find, rows_insert,
 )
@@ -225,8 +225,8 @@ cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
     cdef int i
     if theirs.has_lifetimes and (status := join_lifetimes(mine, theirs.lifetimes)) < 0:
         return status
-    if mine.has_lifetimes:
-        raise_ttl_write(&mine.lifetimes.newest, newest_ttl_write(theirs))
+    if mine.has_lifetimes and not theirs.has_lifetimes:
+        add_ttl_write(mine.lifetimes, newest_ttl_write(theirs))
     outcome |= _join_registers(mine, theirs)
     if (status := _join_deadlines(mine, theirs)) < 0:
         return status

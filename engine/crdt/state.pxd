@@ -72,6 +72,8 @@ cdef enum Limit:
     PACK_HEADER = 17          # bytes before the records of a pack
     RANK_LEVELS_MAX = 16
     TTL_WRITES_MAX = 32
+    UNSEEN_TTLS_MAX = 16
+    RESET_CONTEXT_MAX = 8
     LEVELS_CLEARED = 255      # in place of a collection's levels: it is being freed
     REGISTERS_BYTES = 48      # an element of a HyperLogLog: 64 registers of six bits
     SHOWN_BYTES = 40          # the text of a counter
@@ -145,6 +147,15 @@ cdef struct TtlWrite:
     int condition           # a WriteCondition, or 0
 
 
+cdef struct UnseenTtls:
+    # The explicit writes of a TTL that no reset has seen; see ttl_writes.pxd.
+    int count
+    int context_count
+    uint64_t seen_upto      # the resets had seen every update up to this timestamp
+    Dot context[<int>Limit.RESET_CONTEXT_MAX]       # and each origin's up to these; sorted by dot
+    TtlWrite writes[<int>Limit.UNSEEN_TTLS_MAX]     # sorted by dot
+
+
 cdef struct Lifetimes:
     # See lifetimes.pxd. A dot with timestamp 0 stands for none.
     TtlWrite newest         # the newest explicit write of the TTL
@@ -156,6 +167,7 @@ cdef struct Lifetimes:
     Dot repair              # the newest update that has given survivors their TTL back
     Dot ended               # the newest explicit write whose lifetime has ended
     Buffer ends             # each a `LifetimeEnd`, sorted by dot
+    UnseenTtls unseen
 
 
 cdef struct Head:

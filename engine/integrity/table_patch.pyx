@@ -285,6 +285,11 @@ cdef class TablePatch:
         self.scratch._checkpoint()
         return self.keys.lsm.manifest
 
+    @property
+    def has_lifetimes(self):
+        """Whether a rebuilt key has had a lifetime record, which release 0.5 cannot read."""
+        return self.keys.lsm.format_version >= manifests.VERSION_LIFETIMES
+
     def summary(self):
         """A checkpoint of the scratch store. After `add_totals`, its digest and counts cover all keys."""
         return msgpack.unpackb(encode_checkpoint(self.keys, 0), strict_map_key=False)
@@ -365,6 +370,7 @@ cdef class LiveTables:
         try:
             self.lsm._show(manifest, 0, True)
             self.lsm.next_number = manifest.next_number
+            self.lsm.format_version = max(self.lsm.format_version, manifest.version)
             self.store.maintenance.compactor.replaced()
             self.store.clock.last = max(self.store.clock.last, clock)
             self.store.log.transactions.assume(positions)

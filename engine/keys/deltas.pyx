@@ -308,7 +308,8 @@ cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
         status = put_resets(keys, wins)
     if status == Status.OK and deadline:
         status = put_expiry(&keys.delta, deadline)
-    if status == Status.OK and not wins:
+    # Nothing can survive the delete of a plain string and rely on a TTL that the head no longer shows.
+    if status == Status.OK and not wins and (keys.head.has_lifetimes or takes_updates(keys)):
         status = record_delete(keys, deadline)
     if status == Status.OK:
         status = delta_end(keys)

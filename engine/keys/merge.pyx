@@ -21,8 +21,8 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.field_expiry cimport first_indexed
 from everwrite.crdt.ttl.lifetimes cimport (
-    collect_lifetimes, head_lifetimes, join_lifetimes, lifetimes_decode, lifetimes_free, lifetimes_init,
-    newest_ttl_write, no_ttl_write, raise_ttl_write,
+    add_ttl_write, collect_lifetimes, head_lifetimes, join_lifetimes, lifetimes_decode, lifetimes_free, lifetimes_init,
+    newest_ttl_write, no_ttl_write, start_lifetimes,
 )
 from everwrite.crdt.ttl.ttl_writes cimport prune_ttl_writes, ttl_setter
 from everwrite.keys.changes.key_changes cimport KEY_CLEARED, KEY_EVICTED, KEY_EXPIRED, KEY_OWN, KEY_WAS_LIVE, KeyChange
@@ -286,7 +286,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
         elif part.tag == PART_EXPIRY:
             dot = part.over if part.flags & TTL_EVICTED else change.dot
             status = join_expiry(&keys.head, dot, part.deadline, part.flags)
-            ttls.given = TtlWrite(dot, part.deadline, 0)
+            ttls.given = TtlWrite(dot, part.deadline, part.flags)
         elif part.tag == PART_LIFETIMES:
             status = _delta_lifetimes(keys, part.value, &ttls)
         elif part.tag == PART_SEEN:
@@ -328,13 +328,14 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
 
 cdef int _delta_lifetimes(Keyspace keys, Slice stored, DeltaTtls* ttls) noexcept nogil:
     cdef Lifetimes given
-    if head_lifetimes(&keys.head) == NULL:
-        return Status.ERR_MEMORY
-    # A new record must not start from what the delta's other parts have written.
-    keys.head.lifetimes.newest = ttls.held
+    if not keys.head.has_lifetimes:
+        if head_lifetimes(&keys.head) == NULL:
+            return Status.ERR_MEMORY
+        # A new record must not start from what the delta's other parts have written.
+        start_lifetimes(keys.head.lifetimes, ttls.held)
     lifetimes_init(&given)
     cdef int status = lifetimes_decode(&given, stored) or join_lifetimes(&keys.head, &given)
-    ttls.held, ttls.has_record = keys.head.lifetimes.newest, True
+    ttls.has_record = True
     ttls.implied = given.repair if given.repair.timestamp else given.reset.dot
     ttls.implied_ms = -1 if given.repair.timestamp else given.reset.deadline
     lifetimes_free(&given)
@@ -343,10 +344,10 @@ cdef int _delta_lifetimes(Keyspace keys, Slice stored, DeltaTtls* ttls) noexcept
 
 cdef void _record_explicit_ttl(Lifetimes* record, const DeltaTtls* ttls) noexcept nogil:
     if dot_compare(ttls.given.dot, ttls.implied) != 0 or 0 <= ttls.implied_ms != ttls.given.deadline:
-        raise_ttl_write(&record.newest, ttls.given)
+        add_ttl_write(record, ttls.given)
     # A head that gets its record later shows this as a TTL of 0.
     if not ttls.has_record:
-        raise_ttl_write(&record.newest, ttls.over)
+        add_ttl_write(record, ttls.over)
 
 
 cdef int _mark_eviction(Keyspace keys, Dot removal) noexcept nogil:

@@ -31,8 +31,8 @@ cdef struct LifetimeEnd:
     Dot ttl                 # the write whose TTL had passed
     Dot previous            # the newest end that its writer had seen, unless that was stable
     int cause               # an `EndCause`
-    # The parts of the key's full state before it; of a large key only the elements with unstable writes, and no head.
-    # Empty if all of it was stable, or that is too large. Of a field, the `field_fingerprint` of its name.
+    # The parts of the key's full state before it; of a large key only elements with unstable writes, and no head.
+    # Empty if all of it was stable. Of a field, the `field_fingerprint` of its name.
     Slice state
 
 
@@ -46,6 +46,9 @@ cdef int put_lifetime_end(Buffer* ends, const LifetimeEnd* end) noexcept nogil
 cdef Lifetimes* head_lifetimes(Head* head) noexcept nogil      # found or added; NULL when out of memory
 
 cdef TtlWrite newest_ttl_write(const Head* head) noexcept nogil    # explicit; timestamp 0: there is none
+# Add an explicit write of the TTL to a record.
+cdef void add_ttl_write(Lifetimes* record, TtlWrite write) noexcept nogil
+cdef void start_lifetimes(Lifetimes* record, TtlWrite newest) noexcept nogil    # as of a head without a record
 cdef void raise_ttl_write(TtlWrite* mine, TtlWrite theirs) noexcept nogil
 cdef int join_lifetimes(Head* mine, const Lifetimes* theirs) noexcept nogil
 # Drop the stable ends, and a record that can no longer decide anything. Returns whether the head changed.
@@ -53,12 +56,17 @@ cdef bint collect_lifetimes(Head* head, const Vector* horizon) noexcept nogil
 
 # The newest explicit write of the TTL, a SET or a replacement included.
 cdef TtlWrite explicit_ttl(const Head* head) noexcept nogil
+cdef bint is_unseen_ttl(const Head* head, Dot write) noexcept nogil      # by every reset that has a record
+# Whether a write that survivors relied on is a SET, which only a repair can bring into the record.
+cdef bint is_unlisted_ttl(const Head* head, TtlWrite held) noexcept nogil
 cdef Dot newest_reset(const Head* head) noexcept nogil
 cdef bint is_repaired(const Head* head) noexcept nogil             # the TTL is that of a repair
 # The TTL of the key if no update has survived its resets, and the write that gives it.
 cdef TtlWrite ttl_after_resets(const Head* head) noexcept nogil
 # The TTL of updates that have survived them. `held`: the one that they had before the merge, or timestamp 0.
 cdef TtlWrite ttl_of_survivors(const Head* head, TtlWrite held, const Vector* horizon) noexcept nogil
+# For a result of these two, of a head with a record: whether its write has set it. Otherwise the condition has failed.
+cdef bint ttl_holds(const Head* head, TtlWrite result) noexcept nogil
 
 
 cdef inline TtlWrite no_ttl_write() noexcept nogil:

@@ -2,24 +2,38 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc
-from libc.string cimport memmove, memset
+from libc.string cimport memcpy, memmove, memset
 
 from everwrite.crdt.change cimport put_dot
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
-from everwrite.crdt.state cimport Head, Lifetimes, TtlWrite, head_deadline, head_write_dot
+from everwrite.crdt.state cimport (
+    IF_SET, RESET_CONTEXT_MAX, TTL_EVICTED, UNSEEN_TTLS_MAX, Head, Lifetimes, TtlWrite, UnseenTtls, head_deadline,
+    head_write_dot,
+)
+from everwrite.crdt.ttl.ttl_writes cimport (
+    add_reset_context, add_unseen_ttl, deadline_of_unseen, drop_seen_ttls, has_unseen_ttl, in_reset_context,
+)
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_bytes, get_slice, get_u8, get_u64, get_varint,
-    put_bytes, put_slice, put_u8, put_varint, reader_left, reader_of,
+    put_bytes, put_slice, put_u8, put_varint, reader_left, reader_of, store_u64, store_varint,
 )
 from everwrite.util.status cimport Status
 
 cdef enum:
     RECORD_DOTS = 8
     LITERAL_DOT = 255
+    # Of a record without its ends: a dot takes up to 17 bytes, and a varint 10.
+    RECORD_BYTES_MAX = 17 * (RECORD_DOTS + RESET_CONTEXT_MAX) + 4 * 10 + 2 + 28 * UNSEEN_TTLS_MAX
 
 
 cdef void lifetimes_init(Lifetimes* record) noexcept nogil:
-    memset(record, 0, sizeof(Lifetimes))
+    memset(record, 0, sizeof(Lifetimes) - sizeof(UnseenTtls))
+    record.unseen.count = record.unseen.context_count = record.unseen.seen_upto = 0
+
+
+cdef void start_lifetimes(Lifetimes* record, TtlWrite newest) noexcept nogil:
+    record.newest = record.unseen.writes[0] = newest
+    record.unseen.count = newest.dot.timestamp != 0
 
 
 cdef void lifetimes_free(Lifetimes* record) noexcept nogil:
@@ -35,7 +49,8 @@ cdef Lifetimes* head_lifetimes(Head* head) noexcept nogil:
             return NULL
     cdef Buffer ends = head.lifetimes.ends
     lifetimes_init(head.lifetimes)
-    head.lifetimes.ends, head.lifetimes.newest = ends, newest_ttl_write(head)
+    head.lifetimes.ends = ends
+    start_lifetimes(head.lifetimes, newest_ttl_write(head))
     head.lifetimes.ends.size, head.has_lifetimes = 0, True
     return head.lifetimes
 
@@ -53,24 +68,79 @@ cdef inline Dot _read_record_dot(Reader* r) noexcept nogil:
     return Dot(origin, get_u64(r))
 
 
+cdef Dot _read_short_dot(Reader* r, Dot** known, int known_count) noexcept nogil:
+    cdef int earlier = get_u8(r)
+    if earlier == LITERAL_DOT:
+        return _read_record_dot(r)
+    r.failed |= earlier > known_count
+    return known[earlier - 1][0] if 0 < earlier <= known_count else Dot(0, 0)
+
+
+cdef uint8_t* _store_short_dot(uint8_t* at, Dot dot, Dot** known, int known_count) noexcept nogil:
+    """Returns the end of what it has stored."""
+    cdef int i
+    at[0] = 0
+    if dot.timestamp == 0:
+        return at + 1
+    for i in range(known_count):
+        if known[i].timestamp == dot.timestamp and known[i].origin == dot.origin:
+            at[0] = <uint8_t>(i + 1)
+            return at + 1
+    at[0] = LITERAL_DOT
+    store_u64(at + 1, dot.origin)
+    store_u64(at + 9, dot.timestamp)
+    return at + 17
+
+
+cdef void _read_unseen(UnseenTtls* unseen, Reader* r, Dot** known) noexcept nogil:
+    cdef TtlWrite* write
+    cdef int i
+    unseen.seen_upto = get_varint(r)
+    unseen.context_count = get_u8(r)
+    unseen.count = get_u8(r)
+    if unseen.context_count > RESET_CONTEXT_MAX or unseen.count > UNSEEN_TTLS_MAX:
+        r.failed, unseen.context_count, unseen.count = True, 0, 0
+    for i in range(unseen.context_count):
+        unseen.context[i] = _read_short_dot(r, known, RECORD_DOTS)
+        r.failed |= i > 0 and dot_compare(unseen.context[i - 1], unseen.context[i]) >= 0
+    for i in range(unseen.count):
+        write = &unseen.writes[i]
+        write.dot = _read_short_dot(r, known, RECORD_DOTS)
+        write.deadline = <int64_t>get_varint(r)
+        write.condition = get_u8(r)
+        r.failed |= write.deadline < 0 or write.condition > TTL_EVICTED | IF_SET
+        r.failed |= i > 0 and dot_compare(unseen.writes[i - 1].dot, write.dot) >= 0
+
+
+cdef uint8_t* _store_unseen(uint8_t* at, const UnseenTtls* unseen, Dot** known) noexcept nogil:
+    cdef int i
+    at += store_varint(at, unseen.seen_upto)
+    at[0], at[1] = <uint8_t>unseen.context_count, <uint8_t>unseen.count
+    at += 2
+    for i in range(unseen.context_count):
+        at = _store_short_dot(at, unseen.context[i], known, RECORD_DOTS)
+    for i in range(unseen.count):
+        at = _store_short_dot(at, unseen.writes[i].dot, known, RECORD_DOTS)
+        at += store_varint(at, <uint64_t>unseen.writes[i].deadline)
+        at[0] = <uint8_t>unseen.writes[i].condition
+        at += 1
+    return at
+
+
 cdef Slice _read_record(Lifetimes* record, Reader* r) noexcept nogil:
     """Decode all but the ends, which it checks and returns."""
     cdef Dot* dots[RECORD_DOTS]
     cdef LifetimeEnd end
     cdef Dot last = Dot(0, 0)
-    cdef int i, earlier
+    cdef int i
     _list_record_dots(record, dots)
     for i in range(RECORD_DOTS):
-        earlier = get_u8(r)
-        if earlier == LITERAL_DOT:
-            dots[i][0] = _read_record_dot(r)
-        else:
-            r.failed |= earlier > i
-            dots[i][0] = dots[earlier - 1][0] if 0 < earlier <= i else Dot(0, 0)
+        dots[i][0] = _read_short_dot(r, dots, i)
     record.newest.deadline = <int64_t>get_varint(r)
     record.dropped.deadline = <int64_t>get_varint(r)
     record.reset.deadline = <int64_t>get_varint(r)
     r.failed |= min(record.newest.deadline, record.dropped.deadline, record.reset.deadline) < 0
+    _read_unseen(&record.unseen, r, dots)
     cdef Slice ends = get_bytes(r, reader_left(r))
     cdef Reader each = reader_of(ends)
     while next_lifetime_end(&each, &end):
@@ -97,26 +167,18 @@ cdef int lifetimes_decode(Lifetimes* record, Slice stored) noexcept nogil:
 
 cdef int lifetimes_encode(const Lifetimes* record, Buffer* into) noexcept nogil:
     cdef Dot* dots[RECORD_DOTS]
-    cdef Buffer body
-    cdef int i, earlier, failed = 0
+    cdef uint8_t body[RECORD_BYTES_MAX]
+    cdef uint8_t* at = body
+    cdef int i
     _list_record_dots(<Lifetimes*>record, dots)
-    buffer_init(&body)
     for i in range(RECORD_DOTS):
-        earlier = 0
-        while earlier < i and dot_compare(dots[earlier][0], dots[i][0]) != 0:
-            earlier += 1
-        if dots[i].timestamp == 0:
-            failed |= put_u8(&body, 0)
-        elif earlier < i:
-            failed |= put_u8(&body, <uint8_t>(earlier + 1))
-        else:
-            failed |= put_u8(&body, LITERAL_DOT) or put_dot(&body, dots[i][0])
-    failed |= put_varint(&body, <uint64_t>record.newest.deadline)
-    failed |= put_varint(&body, <uint64_t>record.dropped.deadline)
-    failed |= put_varint(&body, <uint64_t>record.reset.deadline)
-    failed |= put_bytes(&body, record.ends.data, record.ends.size) or put_slice(into, buffer_slice(&body))
-    buffer_free(&body)
-    return Status.ERR_MEMORY if failed else Status.OK
+        at = _store_short_dot(at, dots[i][0], dots, i)
+    at += store_varint(at, <uint64_t>record.newest.deadline)
+    at += store_varint(at, <uint64_t>record.dropped.deadline)
+    at += store_varint(at, <uint64_t>record.reset.deadline)
+    cdef size_t size = _store_unseen(at, &record.unseen, dots) - body
+    cdef int status = put_varint(into, size + record.ends.size) or put_bytes(into, body, size)
+    return status or put_bytes(into, record.ends.data, record.ends.size)
 
 
 cdef bint next_lifetime_end(Reader* ends, LifetimeEnd* end) noexcept nogil:
@@ -151,6 +213,23 @@ cdef void raise_ttl_write(TtlWrite* mine, TtlWrite theirs) noexcept nogil:
     cdef int order = dot_compare(mine.dot, theirs.dot)
     if order < 0 or (order == 0 and theirs.deadline < mine.deadline):
         mine.dot, mine.deadline = theirs.dot, theirs.deadline
+
+
+cdef void add_ttl_write(Lifetimes* record, TtlWrite write) noexcept nogil:
+    raise_ttl_write(&record.newest, write)
+    add_unseen_ttl(&record.unseen, write)
+    drop_seen_ttls(&record.unseen, record.dropped.dot)
+
+
+cdef void _join_unseen(Lifetimes* record, const UnseenTtls* theirs) noexcept nogil:
+    cdef int i
+    add_reset_context(&record.unseen, Dot(0, theirs.seen_upto))
+    for i in range(theirs.context_count):
+        add_reset_context(&record.unseen, theirs.context[i])
+    drop_seen_ttls(&record.unseen, record.dropped.dot)
+    for i in range(theirs.count):
+        add_unseen_ttl(&record.unseen, theirs.writes[i])
+        drop_seen_ttls(&record.unseen, record.dropped.dot)
 
 
 cdef inline Dot _newer_dot(Dot a, Dot b) noexcept nogil:
@@ -212,6 +291,7 @@ cdef int join_lifetimes(Head* mine, const Lifetimes* theirs) noexcept nogil:
         return Status.ERR_MEMORY
     raise_ttl_write(&record.newest, theirs.newest)
     raise_ttl_write(&record.dropped, theirs.dropped)
+    _join_unseen(record, &theirs.unseen)
     if dot_compare(theirs.reset.dot, record.reset.dot) > 0:
         record.reset, record.reset_saw = theirs.reset, theirs.reset_saw
     record.restart = _newer_dot(record.restart, theirs.restart)
@@ -233,6 +313,10 @@ cdef bint collect_lifetimes(Head* head, const Vector* horizon) noexcept nogil:
     cdef bint changed = _drop_ends(record, horizon)
     cdef bint is_explicit = head.has_expiry and dot_compare(head.expiry_dot, record.newest.dot) == 0
     cdef bint is_shown = is_explicit and head.ttl_count == 0 and head.deadline == record.newest.deadline
+    cdef int i
+    for i in range(record.unseen.count - 1):
+        if not _is_stable_dot(record.unseen.writes[i].dot, horizon):
+            return changed
     # Without the record, a reset's TTL would pass for an explicit one, and a delete would erase a conditional one.
     if (
         record.ends.size == 0 and _is_stable_dot(record.reset.dot, horizon) and _is_stable_dot(record.repair, horizon)
@@ -269,12 +353,57 @@ cdef bint is_repaired(const Head* head) noexcept nogil:
     )
 
 
+cdef bint is_unseen_ttl(const Head* head, Dot write) noexcept nogil:
+    return write.timestamp != 0 and (
+        not head.has_lifetimes or dot_compare(write, head.lifetimes.dropped.dot) > 0
+        or not in_reset_context(&head.lifetimes.unseen, write)
+    )
+
+
+cdef bint is_unlisted_ttl(const Head* head, TtlWrite held) noexcept nogil:
+    if held.deadline or dot_compare(held.dot, head.replacement.dot) == 0 or not is_unseen_ttl(head, held.dot):
+        return False
+    return not (head.has_lifetimes and has_unseen_ttl(&head.lifetimes.unseen, held.dot))
+
+
+cdef void _add_implied_ttl(const Head* head, UnseenTtls* unseen, Dot value) noexcept nogil:
+    """A SET or a replacement removes the TTL, unless it sets one."""
+    if is_unseen_ttl(head, value) and not has_unseen_ttl(unseen, value):
+        add_unseen_ttl(unseen, TtlWrite(value, 0, 0))
+
+
+cdef void _list_unseen_ttls(const Head* head, UnseenTtls* unseen) noexcept nogil:
+    """The record's unseen writes, and those that the rest of the head shows. Leaves out the context."""
+    unseen.count = 0
+    if head.has_lifetimes:
+        unseen.count = head.lifetimes.unseen.count
+        memcpy(unseen.writes, head.lifetimes.unseen.writes, unseen.count * sizeof(TtlWrite))
+    else:
+        add_unseen_ttl(unseen, newest_ttl_write(head))
+    _add_implied_ttl(head, unseen, head.replacement.dot)
+    if head.has_register and not head.tombstone:
+        _add_implied_ttl(head, unseen, head_write_dot(head))
+
+
+cdef int64_t _deadline_without_repairs(const Head* head, Dot reset) noexcept nogil:
+    """What the head would show for the explicit writes since the newest reset."""
+    cdef const Lifetimes* record = head.lifetimes
+    cdef UnseenTtls unseen
+    _list_unseen_ttls(head, &unseen)
+    # A delete that has no TTL to repeat writes none.
+    if dot_compare(reset, record.reset.dot) == 0 and (record.reset.deadline or dot_compare(reset, record.restart) == 0):
+        add_unseen_ttl(&unseen, record.reset)
+    return deadline_of_unseen(&unseen, reset)
+
+
 cdef TtlWrite ttl_after_resets(const Head* head) noexcept nogil:
     cdef TtlWrite write = explicit_ttl(head)
     cdef Dot reset = newest_reset(head)
     cdef const Lifetimes* record = head.lifetimes
     if dot_compare(write.dot, reset) >= 0:
-        return TtlWrite(write.dot, write.deadline if is_repaired(head) else head_deadline(head), 0)
+        return TtlWrite(
+            write.dot, _deadline_without_repairs(head, reset) if is_repaired(head) else head_deadline(head), 0
+        )
     if not head.has_lifetimes or dot_compare(reset, record.reset.dot) != 0 or record.reset.deadline == 0:
         return TtlWrite(reset, 0, 0)
     return TtlWrite(record.dropped.dot, record.reset.deadline, 0)
@@ -283,14 +412,27 @@ cdef TtlWrite ttl_after_resets(const Head* head) noexcept nogil:
 cdef TtlWrite ttl_of_survivors(const Head* head, TtlWrite held, const Vector* horizon) noexcept nogil:
     cdef TtlWrite write = explicit_ttl(head), left = ttl_after_resets(head)
     cdef const Lifetimes* record = head.lifetimes
-    if dot_compare(write.dot, newest_reset(head)) >= 0:
+    cdef Dot reset = newest_reset(head)
+    cdef UnseenTtls unseen
+    cdef int i
+    if reset.timestamp == 0:
+        return left
+    _list_unseen_ttls(head, &unseen)
+    if is_unlisted_ttl(head, held) or not head.has_lifetimes:
+        add_unseen_ttl(&unseen, held)
+    # Survivors are ordered after the resets, and so are the writes of the TTL that the resets had not seen.
+    for i in range(unseen.count):
+        if dot_compare(unseen.writes[i].dot, reset) < 0 and not _is_stable_dot(unseen.writes[i].dot, horizon):
+            return TtlWrite(unseen.writes[unseen.count - 1].dot, deadline_of_unseen(&unseen, Dot(0, 0)), 0)
+    if dot_compare(write.dot, reset) >= 0 or left.deadline == 0 or dot_compare(record.restart, record.reset_saw) <= 0:
         return left
     if dot_compare(held.dot, write.dot) > 0:
         write = held
-    if _is_stable_dot(write.dot, horizon) or (head.has_lifetimes and dot_compare(write.dot, record.dropped.dot) <= 0):
-        if left.deadline == 0 or dot_compare(record.restart, record.reset_saw) <= 0:
-            return left
-        # A delete has repeated the TTL of a value that another replica had already replaced.
-        if dot_compare(record.restart, write.dot) > 0:
-            return TtlWrite(record.restart, 0, 0)
-    return write
+    # A delete has repeated the TTL of a value that another replica had already replaced.
+    return TtlWrite(record.restart, 0, 0) if dot_compare(record.restart, write.dot) > 0 else write
+
+
+cdef bint ttl_holds(const Head* head, TtlWrite result) noexcept nogil:
+    cdef const UnseenTtls* unseen = &head.lifetimes.unseen
+    cdef TtlWrite write = unseen.writes[unseen.count - 1] if unseen.count else head.lifetimes.newest
+    return dot_compare(result.dot, write.dot) != 0 or result.deadline == write.deadline

@@ -2,10 +2,15 @@
 
 A head keeps the newest unconditional write and the conditional ones after it, and shows what one Redis gives for them
 in the order of their dots. Functions that change a head return OK or ERR_MEMORY.
+
+A delete or a repair overwrites that list. So a lifetime record has `UnseenTtls`, an observed-remove set of the writes:
+a write stays until a reset has seen it, or its own origin has superseded it.
 """
 
+from libc.stdint cimport int64_t
+
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport Head, TtlWrite
+from everwrite.crdt.state cimport Head, TtlWrite, UnseenTtls
 
 cdef int join_ttl_write(Head* mine, TtlWrite write) noexcept nogil
 cdef int join_ttl_writes(Head* mine, const Head* theirs) noexcept nogil     # before the contexts are joined
@@ -14,3 +19,11 @@ cdef int prune_ttl_writes(Head* head, Dot defeated) noexcept nogil
 # Whether a new local write can keep its condition: it would set the TTL, and leave room for concurrent ones.
 cdef bint ttl_write_fits(const Head* head, TtlWrite write) noexcept nogil
 cdef Dot ttl_setter(const Head* head) noexcept nogil    # the newest write whose condition holds
+
+cdef void add_unseen_ttl(UnseenTtls* unseen, TtlWrite write) noexcept nogil
+cdef void add_reset_context(UnseenTtls* unseen, Dot seen) noexcept nogil    # origin 0 stands for all origins
+cdef bint in_reset_context(const UnseenTtls* unseen, Dot dot) noexcept nogil
+cdef bint has_unseen_ttl(const UnseenTtls* unseen, Dot dot) noexcept nogil
+cdef void drop_seen_ttls(UnseenTtls* unseen, Dot newest_seen) noexcept nogil
+# The expiry time after the writes that are not older than `since`; the first of them always applies.
+cdef int64_t deadline_of_unseen(const UnseenTtls* unseen, Dot since) noexcept nogil

@@ -19,7 +19,7 @@ from everwrite.crdt.state cimport (
     KIND_SORTED_SET, KIND_STREAM, KIND_STRING, Head, Row, TtlWrite, head_context, head_count, head_deadline, head_kind,
     row_live, rows_find,
 )
-from everwrite.crdt.ttl.lifetimes cimport no_ttl_write, ttl_of_survivors
+from everwrite.crdt.ttl.lifetimes cimport no_ttl_write, ttl_holds, ttl_of_survivors
 from everwrite.keys.conflicts cimport kinds_alive
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.keyspace cimport Keyspace
@@ -194,10 +194,9 @@ cdef int _check_surviving_ttl(
     cdef TtlWrite kept = no_ttl_write()
     if keys.head.has_lifetimes:
         kept = ttl_of_survivors(&keys.head, kept, keys.key_horizon())
-        if kept.deadline and dot_compare(kept.dot, Dot(keys.own_origin, _last_client_update(keys))) == 0 and (
-            kept.deadline == keys.head.lifetimes.newest.deadline    # or its condition has failed
-        ):
-            return 0
+        if kept.deadline and ttl_holds(&keys.head, kept):
+            if dot_compare(kept.dot, Dot(keys.own_origin, _last_client_update(keys))) == 0:
+                return 0
     elif is_own and before.deadline and before.dot.timestamp == head_context(&keys.head, keys.own_origin) and (
         deadline == before.deadline or change.dot.timestamp > before.dot.timestamp
     ):

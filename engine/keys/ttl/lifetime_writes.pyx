@@ -3,18 +3,21 @@
 from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.change cimport PART_ELEMENT_STATE, PART_HEAD, PART_LIFETIMES, Change, change_parse
-from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
+from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers, vector_get
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    KIND_FIELD_TTL, SPACE_USER, ContextWalk, Element, Head, Lifetimes, Row, TtlWrite, context_next, context_walk,
-    element_encode, head_decode, head_encode, head_evicted, head_free, head_init, head_kind, head_row, row_live,
+    KIND_BITS, KIND_FIELD_TTL, KIND_MAP, KIND_STRING, SPACE_USER, Collection, ContextWalk, Element, Head, Lifetimes,
+    Row, TtlWrite, context_next, context_walk, element_encode, head_decode, head_encode, head_evicted, head_find,
+    head_free, head_init, head_kind, head_row, row_live,
 )
+from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
     ENDED_STATE_BYTES_MAX, FIELD_EXPIRY, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl, field_fingerprint,
     is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, next_lifetime_end, put_lifetime_end,
-    ttl_after_resets,
+    start_lifetimes, ttl_after_resets,
 )
+from everwrite.crdt.ttl.ttl_writes cimport add_reset_context
 from everwrite.keys.elements cimport encode_elements
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -59,7 +62,14 @@ cdef int _put_lifetimes(Keyspace keys, Lifetimes* record) noexcept nogil:
 
 
 cdef void _begin_reset(Keyspace keys, Lifetimes* record, int64_t deadline_ms) noexcept nogil:
+    cdef const Vector* horizon = keys.background()
+    cdef size_t i
     lifetimes_init(record)
+    # Every member has reported after each stable update, so this store has all updates that are older.
+    for i in range(horizon.size):
+        record.unseen.seen_upto = max(record.unseen.seen_upto, horizon.dots[i].timestamp)
+    for i in range(keys.head.size):
+        add_reset_context(&record.unseen, Dot(keys.head.rows[i].origin, keys.head.rows[i].context))
     record.reset, record.dropped = TtlWrite(_dot_of_delta(keys), deadline_ms, 0), explicit_ttl(&keys.head)
     if keys.head.has_lifetimes and dot_compare(keys.head.lifetimes.dropped.dot, record.dropped.dot) > 0:
         record.dropped = keys.head.lifetimes.dropped
@@ -131,7 +141,8 @@ cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nog
 cdef int record_ttl_repair(Keyspace keys, TtlWrite restored) noexcept nogil:
     cdef Lifetimes record
     lifetimes_init(&record)
-    record.repair, record.newest = _dot_of_delta(keys), restored
+    start_lifetimes(&record, restored)
+    record.repair = _dot_of_delta(keys)
     return _put_lifetimes(keys, &record)
 
 
@@ -165,7 +176,7 @@ cdef bint _is_state_needed(Keyspace keys) noexcept nogil:
         # A takeover could void that write, and keep an unordered update that spreads it.
         if not keys.clock.ordering and keys.uncommitted.has(keys.placement, dot, buffer_slice(&keys.key)):
             return False
-    return unstable and keys.head.value.size < ENDED_STATE_BYTES_MAX and _has_other_writers(keys)
+    return unstable and _has_other_writers(keys)
 
 
 cdef int _put_ended_head(Keyspace keys, Head* copy, Buffer* into) noexcept nogil:
@@ -192,22 +203,51 @@ cdef int _put_ended_head(Keyspace keys, Head* copy, Buffer* into) noexcept nogil
     return status or put_u8(into, PART_HEAD) or put_slice(into, buffer_slice(&keys.encoded))
 
 
+cdef int _put_element_state(Keyspace keys, int kind, Slice name, const Element* element, Buffer* into) noexcept nogil:
+    keys.encoded.size = 0
+    cdef int status = element_encode(element, &keys.encoded) or put_u8(into, PART_ELEMENT_STATE)
+    status = status or put_u8(into, <uint8_t>kind) or put_slice(into, name)
+    return status or put_slice(into, buffer_slice(&keys.encoded))
+
+
+cdef int _put_ttl_of_field(Keyspace keys, Slice name, const Element* field, Buffer* into) noexcept nogil:
+    cdef int64_t deadline = field_deadline(keys.lsm, keys.loaded_key(), name, field)
+    if deadline <= 0:
+        return <int>deadline
+    cdef int status = keys.load_element(KIND_FIELD_TTL, name)
+    return status if status <= 0 else _put_element_state(keys, KIND_FIELD_TTL, name, &keys.element, into)
+
+
+cdef bint _may_have_unstable_elements(Keyspace keys, int kind) noexcept nogil:
+    """False if the head shows that every unstable update is newer than the newest element."""
+    cdef const Collection* held = head_find(&keys.head, kind)
+    cdef uint64_t stable
+    cdef size_t i
+    for i in range(0 if held == NULL else keys.head.size):
+        stable = vector_get(keys.key_horizon(), keys.head.rows[i].origin)
+        if stable < min(keys.head.rows[i].context, held.newest.timestamp):
+            return True
+    return False
+
+
 cdef int _put_unstable_elements(Keyspace keys, Buffer* into) noexcept nogil:
-    """Of a key that is too large to be kept whole: the elements that other replicas may lack."""
-    cdef int kind = head_kind(&keys.head)
+    """Of a key that is too large to be kept whole: the first of the elements that other replicas may lack."""
+    cdef int kind = KIND_BITS if head_kind(&keys.head) == KIND_STRING else head_kind(&keys.head)
+    cdef size_t fitting = 0
     cdef Walk walk
     cdef Slice name
-    if TRAITS[kind].whole or keys.head.field_deadline:
+    if TRAITS[kind].whole or not _may_have_unstable_elements(keys, kind):
         return Status.OK
     cdef int status = keys.walk_elements(kind, &walk)
-    while status >= 0 and into.size <= ENDED_STATE_BYTES_MAX and (status := walk_next(&walk, keys.lsm, &name)) > 0:
+    while status >= 0 and into.size == fitting and (status := walk_next(&walk, keys.lsm, &name)) > 0:
         status = walk_element(&walk, keys.lsm, &keys.their_element)
         if status >= 0 and _has_unstable_write(&keys.their_element, keys.key_horizon()):
-            keys.encoded.size = 0
-            status = element_encode(&keys.their_element, &keys.encoded) or put_u8(into, PART_ELEMENT_STATE)
-            status = status or put_u8(into, <uint8_t>kind) or put_slice(into, name)
-            status = status or put_slice(into, buffer_slice(&keys.encoded))
+            status = _put_element_state(keys, kind, name, &keys.their_element, into)
+            if kind == KIND_MAP and keys.head.field_deadline:
+                status = status or _put_ttl_of_field(keys, name, &keys.their_element, into)
+            fitting = into.size if into.size <= ENDED_STATE_BYTES_MAX else fitting
     walk_free(&walk, keys.lsm)
+    into.size = fitting
     return min(status, 0)
 
 
@@ -226,12 +266,14 @@ cdef int put_ended_state(Keyspace keys, Buffer* into) noexcept nogil:
     cdef Head copy
     if not _is_state_needed(keys):
         return Status.OK
-    head_init(&copy)
-    cdef int status = _put_ended_head(keys, &copy, into) or encode_elements(keys, into, NULL, ENDED_STATE_BYTES_MAX)
-    head_free(&copy)
+    cdef int status = 1
+    if keys.head.value.size < ENDED_STATE_BYTES_MAX:
+        head_init(&copy)
+        status = _put_ended_head(keys, &copy, into) or encode_elements(keys, into, NULL, ENDED_STATE_BYTES_MAX)
+        head_free(&copy)
     if status > 0 or (status == 0 and into.size > ENDED_STATE_BYTES_MAX):
         into.size = 0
         status = _put_unstable_elements(keys, into)
-    if status or into.size > ENDED_STATE_BYTES_MAX:
+    if status:
         into.size = 0
     return min(status, 0)

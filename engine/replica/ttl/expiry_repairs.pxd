@@ -47,7 +47,7 @@ cdef class Extension(Repair):
     cdef int kind
     cdef Dot ttl                 # the extension
     # Two `ScratchMap`s, by element name: the removed values, and of a map the expiry times that the fields had.
-    cdef object content          # a string has the name b""
+    cdef object content          # a string has the name b"", and its bit writes those of their words
     cdef object field_deadlines
     cdef int64_t deadline        # to set again if `expiry` is still the newest; 0: none
     cdef Dot expiry

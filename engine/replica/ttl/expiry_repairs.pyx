@@ -11,13 +11,14 @@ from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS, element_counts
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, PLAIN_BYTES, PLAIN_REGISTER,
-    SHOWN_BYTES, Element, Head, Row, TtlWrite, element_add_dot, element_decode, element_encode, element_live,
-    head_count, head_deadline, head_decode, head_kind, head_write_dot, row_live, rows_find, show,
+    BITS_WORD, DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SHOWN_BYTES, Element,
+    Head, Row, TtlWrite, element_add_dot, element_decode, element_encode, element_live, head_count, head_deadline,
+    head_decode, head_kind, head_write_dot, row_live, rows_find, rows_sum, show, wide_t,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
-    explicit_ttl, has_passed, is_repaired, newest_reset, no_ttl_write, ttl_after_resets, ttl_of_survivors,
+    explicit_ttl, has_passed, is_repaired, is_unlisted_ttl, is_unseen_ttl, newest_reset, no_ttl_write, ttl_after_resets,
+    ttl_of_survivors,
 )
 from everwrite.crdt.ttl.ttl_writes cimport ttl_setter
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
@@ -31,7 +32,6 @@ from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.hashes.field_ttls cimport put_field_ttl
 from everwrite.types.json.json_format cimport json_is_trace
 from everwrite.types.json.json_runs cimport json_implied_write
-from everwrite.types.strings.bit_writes cimport show_with_bits
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_slice, empty_slice, get_slice, put_bytes, reader_left, reader_of,
@@ -112,9 +112,7 @@ cdef class SurvivorsTtl(Repair):
             checked(keys, keys.begin(bytes_slice(self.key)))
         note_ttl_repair(keys)
         checked(keys, delta_begin(keys) or put_expiry(&keys.delta, wanted.deadline))
-        # The record has no SETs.
-        cdef bint is_held = dot_compare(wanted.dot, self.held.dot) == 0
-        checked(keys, record_ttl_repair(keys, wanted if is_held else no_ttl_write()))
+        checked(keys, record_ttl_repair(keys, self.held if is_unlisted_ttl(&keys.head, self.held) else no_ttl_write()))
         return 1 + checked(keys, delta_end(keys))
 
 
@@ -165,12 +163,15 @@ cdef class Extension(Repair):
             checked(keys, <int>min(deadline, 0))
             if deadline:
                 self.field_deadlines.put(name, b"%d" % deadline)
+        for name, stored in entries_of(keys, KIND_BITS) if self.kind == KIND_STRING else ():
+            copy.put(name, stored)
         return copy
 
     cdef int keep_removed(self, Keyspace keys, before) except -1:
         pack = msgpack.Packer().pack
         for name, stored in before.items():
-            if values := _removed_values(keys, self.kind, name, stored):
+            is_word = self.kind == KIND_STRING and name
+            if values := _removed_values(keys, KIND_BITS if is_word else self.kind, name, stored):
                 earlier = self.content.get(name)
                 self.content.put(name, pack(msgpack.unpackb(earlier) + values if earlier else values))
         return 0
@@ -200,19 +201,18 @@ cdef class Extension(Repair):
 
     cdef int _restore_string(self, Keyspace keys, int64_t deadline) except -1:
         cdef fixed_t number = 0
-        cdef fixed_t total = 0
-        cdef uint8_t text[SHOWN_BYTES]
+        cdef wide_t increments
+        cdef Dot newest
         cdef bint written = keys.head.has_register and not keys.head.tombstone
         if not self.content or (written and not self.restored):
             return 0
-        values = msgpack.unpackb(self.content.get(b"")) + ([copied(keys.head.value)] if written else [])
-        value = values[0]
-        if len(values) > 1 or not (keys.absent or head_count(&keys.head, KIND_BITS)):
-            for each in values:
-                if not parse_fixed(bytes_slice(each), &number):
-                    return 0
-                total = total + number
-            value = text[: write_fixed(text, fixed_saturate(total))]
+        values = [copied(keys.head.value)] if written else []
+        if removed := self.content.get(b""):
+            values += msgpack.unpackb(removed)
+        value = _with_bit_writes(_sum_of_strings(values), self.content)
+        if rows_sum(keys.head.rows, keys.head.size, &increments, &newest) and not head_count(&keys.head, KIND_BITS):
+            if not parse_fixed(bytes_slice(value), &number):
+                return 0    # it would hide the new lifetime's counter
         # As the base of the counter: newer increments add to it, and two concurrent repairs do not add up.
         checked(keys, delta_begin(keys))
         checked(keys, put_register(&keys.delta, 0, keys.head.dot, bytes_slice(value)))
@@ -258,6 +258,32 @@ cdef class Extension(Repair):
                 checked(keys, put_field_ttl(keys, bytes_slice(name), int(deadline)))
             previous = name
         return made + 1 + checked(keys, delta_end(keys)) if begun else made
+
+
+cdef bytes _sum_of_strings(list values):
+    """The sum of several numbers, or else the first value."""
+    cdef fixed_t number = 0
+    cdef fixed_t total = 0
+    cdef uint8_t text[SHOWN_BYTES]
+    if len(values) < 2:
+        return b"".join(values)
+    for each in values:
+        if not parse_fixed(bytes_slice(each), &number):
+            return values[0]
+        total = total + number
+    return text[: write_fixed(text, fixed_saturate(total))]
+
+
+cdef bytes _with_bit_writes(bytes base, content):
+    """Apply the bit writes among an extension's content, in the order of their dots."""
+    value = bytearray(base)
+    for name, packed in content.items():
+        for _, _, write in sorted(msgpack.unpackb(packed)) if name else ():
+            start, masks = int.from_bytes(name, "big") * BITS_WORD, write[:BITS_WORD].rstrip(b"\0")
+            value += bytes(max(start + len(masks) - len(value), 0))
+            for at, mask in enumerate(masks):
+                value[start + at] = value[start + at] & ~mask | write[BITS_WORD + at] & mask
+    return bytes(value)
 
 
 cdef int _report_overwritten_ttl(Keyspace keys, bytes key, Dot held) except -1:
@@ -338,11 +364,11 @@ cdef TtlWrite wanted_ttl(Keyspace keys, TtlWrite held) noexcept nogil:
     if not is_repaired(head) or is_own(keys, head.expiry_dot.origin):
         return wanted
     # Another store's repair is corrected by its writer, except for a SET that the record lacks.
-    if dot_compare(kept.dot, held.dot) == 0 and dot_compare(held.dot, head.lifetimes.newest.dot) > 0:
+    if dot_compare(kept.dot, held.dot) == 0 and is_unlisted_ttl(head, held):
         return wanted
     # If only that store's survivors have no TTL, they get this one.
     if wanted.deadline and head_deadline(head) == 0 and dot_compare(wanted.dot, newest_reset(head)) < 0:
-        if dot_compare(wanted.dot, head.lifetimes.dropped.dot) > 0:
+        if is_unseen_ttl(head, wanted.dot):
             return wanted
     return TtlWrite(head.expiry_dot, head_deadline(head), 0)
 
@@ -371,10 +397,7 @@ cdef bint has_unstable_updates(Keyspace keys) noexcept nogil:
 def entries_of(Keyspace keys, int kind):
     """Yield (name, stored bytes) of the loaded key's elements of one kind; for a string, of its head."""
     cdef Slice stored
-    if kind == KIND_STRING and head_count(&keys.head, KIND_BITS):
-        checked(keys, show_with_bits(keys, &stored))
-        yield b"", bytes([PLAIN_REGISTER]).ljust(PLAIN_BYTES, b"\0") + copied(stored)
-    elif kind == KIND_STRING:
+    if kind == KIND_STRING:
         pin_release(&keys.element_pin)
         checked(keys, keys.lsm.get(buffer_slice(&keys.key), &keys.element_pin, &stored))
         yield b"", copied(stored)
@@ -432,7 +455,7 @@ cdef void _keep_removed_amounts(Row* before, size_t size, const Row* after, size
 
 
 cdef list _removed_values(Keyspace keys, int kind, bytes name, bytes stored):
-    """The values that the loaded key has lost of an entry of `entries_of`."""
+    """The values that the loaded key has lost of an entry of `entries_of`; of bit writes, with their dots first."""
     cdef Head* head = &keys.theirs
     cdef Element* element = &keys.their_element
     cdef Slice value
@@ -458,6 +481,11 @@ cdef list _removed_values(Keyspace keys, int kind, bytes name, bytes stored):
             element.dots[kept] = element.dots[i]
             kept += 1
     element.size = kept
+    if kind == KIND_BITS:
+        return [
+            (element.dots[i].dot.timestamp, element.dots[i].dot.origin, copied(element.dots[i].value))
+            for i in range(kept)
+        ]
     keys.encoded.size = 0
     checked(keys, put_written(kind, bytes_slice(name), element, &keys.encoded))
     removed = []

@@ -113,7 +113,7 @@ cdef list _ended_by_state(Keyspace keys, const Change* change):
 
 
 cdef list _reset_by_state(Keyspace keys, const Change* change):
-    """For a record that is full: the fields that have expired here, and that the state resets by any command."""
+    """For a record that is full: the fields that have expired here, and that the state may have ended."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     names = []
@@ -122,9 +122,17 @@ cdef list _reset_by_state(Keyspace keys, const Change* change):
             continue
         if _has_expired_here(keys, part.name, _time_of_merge(keys, change)):
             checked(keys, element_decode(&keys.their_element, part.value))
+            if _is_written_in_time(keys, part.name, &keys.their_element):
+                continue
             if _resets_element(&keys.element, &keys.their_element, &keys.theirs):
                 names.append(copied(part.name))
     return names
+
+
+cdef bint _is_written_in_time(Keyspace keys, Slice name, const Element* theirs) except -1:
+    """Whether `theirs` has a write from before the expiry of the loaded field, which an end would have removed."""
+    cdef int64_t deadline = field_deadline(keys.lsm, keys.loaded_key(), name, &keys.element)
+    return theirs.size != 0 and <int64_t>(theirs.dots[0].dot.timestamp >> 16) < deadline
 
 
 cdef bint _resets_element(const Element* mine, const Element* theirs, const Head* their_head) noexcept nogil:

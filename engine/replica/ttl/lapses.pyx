@@ -6,14 +6,17 @@ from libc.stdint cimport int64_t
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.ttl.lifetimes cimport (
     KEY_EVICTION, LifetimeEnd, has_passed, is_repaired, newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
-    ttl_after_resets, ttl_of_survivors,
+    ttl_after_resets, ttl_holds, ttl_of_survivors,
 )
 from everwrite.crdt.state cimport Head, TtlWrite, head_deadline, head_live_kinds, head_ttl_dot, head_write_dot, row_live
 from everwrite.crdt.ttl.ttl_writes cimport ttl_setter
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.ttl.lifetime_writes cimport newest_lifetime_end, put_ended_state
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
-from everwrite.replica.ttl.expiry_repairs cimport Leftovers, copied, has_unstable_updates, is_own, last_own_update
-from everwrite.util.coding cimport Reader, buffer_slice, reader_of
+from everwrite.replica.ttl.expiry_repairs cimport (
+    Leftovers, checked, copied, has_unstable_updates, is_own, last_own_update,
+)
+from everwrite.util.coding cimport Buffer, Reader, buffer_free, buffer_init, buffer_slice, reader_of
 
 from everwrite.replica.ttl.expiry_repairs import own_removals
 
@@ -23,7 +26,22 @@ cdef class Lapse(Leftovers):
     """Removes this store's updates if their lifetime is over when the backlog has arrived."""
 
     cdef int run(self, Keyspace keys) except -1:
-        return Leftovers.run(self, keys) if self.is_over else 0
+        if not self.is_over:
+            return 0
+        # No end has arrived with the delete or restart that overturned the TTL.
+        if not self.state and len(self.parts) == 1:
+            self.previous, self.state = newest_lifetime_end(keys), _ended_state(keys)
+        return Leftovers.run(self, keys)
+
+
+cdef bytes _ended_state(Keyspace keys):
+    cdef Buffer state
+    buffer_init(&state)
+    try:
+        checked(keys, put_ended_state(keys, &state))
+        return copied(buffer_slice(&state))
+    finally:
+        buffer_free(&state)
 
 
 cdef Standing standing_of(Keyspace keys) noexcept nogil:
@@ -37,7 +55,9 @@ cdef Standing standing_of(Keyspace keys) noexcept nogil:
         kept = ttl_of_survivors(head, no_ttl_write(), &keys.nothing)
         if kept.deadline == head_deadline(head) or not has_passed(kept, keys.clock.now_ms()):
             now.ttl = kept
-    now.holds = head.ttl_count == 0 or dot_compare(ttl_setter(head), now.ttl.dot) == 0
+        now.holds = ttl_holds(head, now.ttl)
+    elif head.ttl_count:
+        now.holds = dot_compare(ttl_setter(head), now.ttl.dot) == 0
     # The delete of a key that has never had a TTL writes no record.
     if head.has_register and head.tombstone and dot_compare(head.dot, now.removal) > 0:
         now.removal = head.dot

@@ -7,17 +7,19 @@ from everwrite.crdt.change cimport (
     PART_REPLACEMENT, REGISTER_TOMBSTONE, Change, Part, change_parse, change_validate, full_state_covers, part_next,
     put_change,
 )
-from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.join cimport Seen, seen_covers
 from everwrite.crdt.kind_traits cimport TRAITS, element_name_fits, element_value_fits
 from everwrite.crdt.state cimport (
-    SPACE_USER, Element, Head, Lifetimes, TtlWrite, element_decode, head_clear, head_deadline, head_kind,
-    head_write_dot,
+    KIND_BITS, KIND_FIELD_TTL, KIND_STRING, SPACE_USER, TTL_EVICTED, Element, Head, Lifetimes, TtlWrite, element_decode,
+    head_clear, head_deadline, head_kind, head_write_dot,
 )
+from everwrite.crdt.ttl.field_expiry cimport ttl_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
     FIELD_EXPIRY, KEY_EVICTION, LifetimeEnd, explicit_ttl, has_passed, head_lifetimes, is_repaired, lifetimes_decode,
     newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
 )
+from everwrite.keys.deltas cimport takes_updates
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.keys.swept cimport is_sweep_offered
@@ -42,6 +44,7 @@ cdef struct BeforeMerge:
     Dot dropped             # these three as in the lifetime record
     Dot restart
     Dot repair
+    uint64_t unseen         # a checksum of its unseen writes
 
 
 cdef bint is_recorded(ExpiryConflicts conflicts, const Change* change) noexcept nogil:
@@ -66,10 +69,42 @@ cdef bint _is_recorded_state(Keyspace keys, const Change* change, bint finalized
     if not load_their_head(keys, change):
         return True
     cdef bint has_record = keys.theirs.has_lifetimes
-    if has_record and (_is_new_update(keys, keys.theirs.lifetimes.reset.dot) or _brings_new_end(keys, change)):
+    # The floor of a recorded end must not pass for an unrecorded one, also after a delete has dropped that end.
+    if has_record and (keys.theirs.lifetimes.ended.timestamp or _is_new_update(keys, keys.theirs.lifetimes.reset.dot)):
+        return True
+    if has_record and _brings_new_end(keys, change):
         return True
     # A lifetime that ended before the finalization can arrive after it.
     return (finalized or has_record) and not shows_unrecorded_end(keys, change)
+
+
+cdef uint64_t _unseen_checksum(const Head* head) noexcept nogil:
+    cdef uint64_t total = 0
+    cdef int i
+    for i in range(head.lifetimes.unseen.count if head.has_lifetimes else 0):
+        total += head.lifetimes.unseen.writes[i].dot.timestamp
+    return total
+
+
+cdef int _keep_overwritten_ttl(Keyspace keys, const Change* change) noexcept nogil:
+    """Start a record if two origins' writes of the TTL meet: a delete may yet arrive that has seen only the newer."""
+    cdef Dot held = keys.head.expiry_dot, given = Dot(0, 0)
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    if keys.head.has_lifetimes or not keys.head.has_expiry or held.origin == change.dot.origin:
+        return Status.OK
+    if vector_covers(keys.key_horizon(), held.origin, held.timestamp) or not takes_updates(keys):
+        return Status.OK
+    if change.flags & CHANGE_FULL_STATE:
+        if load_their_head(keys, change) and keys.theirs.has_expiry and _is_new_update(keys, keys.theirs.expiry_dot):
+            given = keys.theirs.expiry_dot
+    else:
+        while part_next(&r, &part) == 1:
+            if part.tag == PART_EXPIRY and not part.flags & TTL_EVICTED:
+                given = change.dot
+    if given.timestamp == 0 or given.origin == held.origin or not records_lifetimes(keys):
+        return Status.OK
+    return Status.ERR_MEMORY if head_lifetimes(&keys.head) == NULL else Status.OK
 
 
 cdef void _note_before(Keyspace keys, BeforeMerge* before) noexcept nogil:
@@ -79,6 +114,7 @@ cdef void _note_before(Keyspace keys, BeforeMerge* before) noexcept nogil:
     if head.has_register and not head.tombstone and before.own.updated < head_write_dot(head).timestamp:
         if dot_compare(newest_ttl_write(head).dot, head_write_dot(head)) < 0:
             before.written = newest_ttl_write(head)
+    before.unseen = _unseen_checksum(head)
     before.dropped = before.restart = before.repair = Dot(0, 0)
     if head.has_lifetimes:
         before.dropped, before.restart = head.lifetimes.dropped.dot, head.lifetimes.restart
@@ -87,9 +123,9 @@ cdef void _note_before(Keyspace keys, BeforeMerge* before) noexcept nogil:
 
 cdef int merge_recorded(ExpiryConflicts conflicts, const Change* change) noexcept nogil:
     cdef BeforeMerge before
-    cdef int status
-    if last_own_update(conflicts.keys) == 0:
-        return merge_change(conflicts.keys, change)
+    cdef int status = _keep_overwritten_ttl(conflicts.keys, change)
+    if status < 0 or last_own_update(conflicts.keys) == 0:
+        return status or merge_change(conflicts.keys, change)
     _note_before(conflicts.keys, &before)
     if _brings_new_end(conflicts.keys, change):
         return _merge_ends(conflicts, change, &before)
@@ -117,7 +153,7 @@ cdef bint _may_lose_ttl(Keyspace keys, const BeforeMerge* before) noexcept nogil
     if head.has_lifetimes and not (is_repaired(head) and has_passed(before.own.ttl, keys.clock.now_ms())):
         changed |= dot_compare(head.lifetimes.dropped.dot, before.dropped) != 0
         changed |= dot_compare(head.lifetimes.restart, before.restart) != 0
-        changed |= dot_compare(head.lifetimes.repair, before.repair) != 0
+        changed |= dot_compare(head.lifetimes.repair, before.repair) != 0 or _unseen_checksum(head) != before.unseen
     return changed and wanted_ttl(keys, before.written).deadline != head_deadline(head)
 
 
@@ -260,7 +296,10 @@ cdef int _merge_ended_states(
         keys.encoded.size = 0
         checked(keys, put_change(&keys.encoded, CHANGE_FULL_STATE, Dot(0, 0), 0, change.key))
         body = copied(buffer_slice(&keys.encoded)) + end.state
-        if not end.state or dot_compare(end.ttl, extended) > 0 or not _is_included(keys, body, change):
+        if not (end.state and _is_included(keys, body, change)):
+            continue
+        # The condition of a newer TTL can fail against this store's.
+        if dot_compare(end.ttl, extended) > 0 and keys.theirs.ttl_count == 0:
             continue
         change_parse(bytes_slice(body), &earlier)
         if _is_new_update(keys, end.previous):
@@ -272,7 +311,10 @@ cdef int _merge_ended_states(
 
 
 cdef bint _is_included(Keyspace keys, bytes body, const Change* change) except -1:
-    """Whether `body` is a valid state, and the loaded key and the state `change` together include it."""
+    """Whether `body` is a valid state, and the loaded key and the state `change` together include it.
+
+    If so, `keys.theirs` has its head.
+    """
     cdef uint64_t newest = 0
     cdef Change earlier
     cdef Dot dot
@@ -302,7 +344,7 @@ cdef int _merge_keeping_extended(ExpiryConflicts conflicts, const Change* change
     entries = repair.copy_entries(keys) if not TRAITS[repair.kind].rights else {}
     for each in ends if change.flags else ():
         if _is_new_update(keys, (<NewEnd>each).dot) and dot_compare((<NewEnd>each).ttl, repair.ttl) <= 0:
-            _add_unseen_elements(keys, repair.kind, (<NewEnd>each).state, entries)
+            _add_unseen_elements(keys, repair, (<NewEnd>each).state, entries)
     checked(keys, merge_change(keys, change))
     checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
     if is_set_anew(keys, repair.kind):
@@ -316,16 +358,21 @@ cdef int _merge_keeping_extended(ExpiryConflicts conflicts, const Change* change
     return conflicts.keep_extension(repair)
 
 
-cdef int _add_unseen_elements(Keyspace keys, int kind, bytes state, entries) except -1:
+cdef int _add_unseen_elements(Keyspace keys, Extension repair, bytes state, entries) except -1:
     """If an ended state has no head, add its elements to `entries` that have an update which the loaded key lacks."""
     cdef const Element* element = &keys.their_element
     cdef Reader r = reader_of(bytes_slice(state))
-    cdef bint is_unseen
+    cdef int kind = KIND_BITS if repair.kind == KIND_STRING else repair.kind
+    cdef bint is_unseen = False
     cdef Part part
     cdef size_t i
-    while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT_STATE and part.kind == kind:
-        if not _decodes_as_element(kind, part.name, part.value, &keys.their_element):
+    while part_next(&r, &part) == 1 and part.tag == PART_ELEMENT_STATE and part.kind in (kind, KIND_FIELD_TTL):
+        if not _decodes_as_element(part.kind, part.name, part.value, &keys.their_element):
             break
+        if part.kind == KIND_FIELD_TTL:     # of the field before it
+            if is_unseen and ttl_deadline(element) > 0:
+                repair.field_deadlines.put(copied(part.name), b"%d" % ttl_deadline(element))
+            continue
         is_unseen = False
         for i in range(element.size):
             is_unseen |= _is_new_update(keys, element.dots[i].dot)
@@ -333,6 +380,7 @@ cdef int _add_unseen_elements(Keyspace keys, int kind, bytes state, entries) exc
             is_unseen |= _is_new_update(keys, Dot(element.rows[i].origin, element.rows[i].counter))
         if is_unseen:
             entries.put(copied(part.name), copied(part.value))
+            repair.field_deadlines.discard(copied(part.name))
     return 0
 
 

@@ -21,6 +21,7 @@ from everwrite.integrity.scrub import Finding, scrub_store
 from everwrite.integrity.table_patch import LiveTables
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
 from everwrite.replica.log.ordered_writes import OrderedWrites
+from everwrite.storage import manifest as manifests
 from everwrite.storage.picker import full_merge_step
 from everwrite.storage.table_verify import table_flushes
 from everwrite.util.status import last_table_fault
@@ -142,6 +143,26 @@ def test_a_lost_key_whose_transfer_is_in_the_log_is_rebuilt_from_a_file(files, p
             copy_from(peer, repair)
             repair.install()
         assert_equal(db, peer)
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_copy_with_a_lifetime_record_raises_the_manifest_version(files, peer, is_open):
+    def stored_version():
+        return manifests.load(files, "/data/tables/manifest").version
+
+    with open_store(files, 1) as db:
+        db.set(b"key").add(damaged := Random(1).randbytes(200))
+        db.expire(b"key", 100)
+        follow(peer, db)
+        del peer[b"key"]
+        db.compact_all()
+        flip_at(files, min(table_paths(files)), damaged)
+        assert stored_version() == manifests.VERSION
+        if not is_open:
+            db.close()
+        assert heal(files, db if is_open else None, peer)
+        assert stored_version() == manifests.VERSION_LIFETIMES
+    assert stored_version() == manifests.VERSION_LIFETIMES
 
 
 @pytest.mark.parametrize("seed", range(sized(1, 20)))

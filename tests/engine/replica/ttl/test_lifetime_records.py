@@ -108,6 +108,43 @@ def test_expired_increments_of_any_number_of_fields_are_removed(deliver, count):
     assert dict(a.map(KEY)) == dict.fromkeys(names, b"100") | {b"extended": b"11"}
 
 
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+def test_an_extension_restores_the_other_replicas_field_ttls_in_a_large_hash(deliver):
+    a, b = sharing(2, keys=())
+    fields = {b"%d" % number: b"1" for number in range(300)}
+    a.map(KEY).update(fields)
+    a.expire(KEY, 10)
+    collect_garbage(a, b)
+    a.persist(KEY)
+    b.map(KEY).update({b"lasting": b"1", b"fleeting": b"1"})
+    access.field_expire_at(b, KEY, b"fleeting", NOW_MS + 100_000)
+    at(20, a, b)
+    b.map(KEY)[b"new"] = b"1"
+    deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert set(a.map(KEY)) - set(fields) == {b"lasting", b"fleeting", b"new"}
+    at(200, a)
+    assert set(a.map(KEY)) - set(fields) == {b"lasting", b"new"}
+
+
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+def test_an_increment_of_an_overwritten_field_outlives_many_ends_of_others(deliver):
+    a, b = sharing(2, keys=())
+    ended = [b"%d" % number for number in range(20)]
+    for name in (*ended, b"overwritten"):
+        a.map(KEY).increment(name, 1)
+        access.field_expire_at(a, KEY, name, NOW_MS + 10_000)
+    exchange(a, b)
+    a.map(KEY).increment(b"overwritten", 10)
+    b.map(KEY)[b"overwritten"] = b"100"
+    at(20, a, b)
+    for name in ended:
+        b.map(KEY).increment(name, 1)
+    deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert a.map(KEY)[b"overwritten"] == b"110"
+
+
 def test_a_new_lifetime_keeps_its_ttl_through_two_deletes():
     a, b, c = sharing(3)
     a.set(KEY).remove(b"old")
@@ -224,7 +261,8 @@ def test_a_record_does_not_grow_with_the_lifetimes_or_the_key():
         b.set(KEY).add(b"x")
         b.expire(KEY, 10)
         sizes.append(len(b.key_state(STATE)))
-    assert max(sizes) < 1500
+    assert max(sizes) < 4096 + 1500
+    assert max(sizes[3:]) < 1500
 
 
 @pytest.mark.parametrize("finalized", [False, True])

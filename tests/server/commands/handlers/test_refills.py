@@ -47,19 +47,16 @@ def test_the_newer_refill_wins_and_the_other_is_journaled(both, script):
 
 @pytest.mark.parametrize("finalized", [False, True])
 @pytest.mark.parametrize(
-    ("later", "seconds_before", "seconds_after"),
+    ("later", "seconds"),
     [
-        ("multi / del k / rpush k c / exec", -1, -1),
-        ("multi / del k / rpush k c / expire k 900 / exec", 900, 900),
-        ("rpush k c / expire k 900", 900, 900),
-        # A lifetime record keeps only the newest TTL, so that states give the same result as the log.
-        ("rpush k c / expire k 900 / del k", 500, 900),
-        ("rpush k c / expire k 900 nx", 500, 900),
+        ("multi / del k / rpush k c / exec", -1),
+        ("multi / del k / rpush k c / expire k 900 / exec", 900),
+        ("rpush k c / expire k 900", 900),
+        ("rpush k c / expire k 900 / del k", 500),
+        ("rpush k c / expire k 900 nx", 500),
     ],
 )
-def test_the_ttl_that_survives_a_delete_gives_way_to_later_ones(
-    tmp_path, later, seconds_before, seconds_after, finalized
-):
+def test_the_ttl_that_survives_a_delete_gives_way_to_later_ones(tmp_path, later, seconds, finalized):
     """Two regions repair the TTL before the later commands arrive, and do not repeat each other's repairs."""
     for name in "" if finalized else "012":
         (tmp_path / name).mkdir()
@@ -71,11 +68,8 @@ def test_the_ttl_that_survives_a_delete_gives_way_to_later_ones(
         third.after(east, west).run(f"del k / {later}")
         for region in (east.after(third), west.after(third)):
             stream_changes(third.store, region.store)
-        # With records, the third region answers a repair that has overtaken its own update.
-        for _ in range(1 + finalized):
-            exchange(*(region.store for region in every))
+        exchange(*(region.store for region in every))
         assert east.store.applied == west.store.applied == third.store.applied
-        seconds = seconds_after if finalized else seconds_before
         assert [region("ttl", "k") for region in every] == [pytest.approx(seconds, rel=0.2)] * 3
 
 

@@ -6,7 +6,6 @@ The notation is that of `interleavings/domains.py`: `k` is the key, `j` a tempor
 from __future__ import annotations
 
 import re
-from functools import partial
 from random import Random
 from typing import NamedTuple
 
@@ -14,8 +13,7 @@ STEPS = 6
 STEP_MS = 10_000
 # The short TTLs end between two steps, and the long one after the last meeting.
 TTLS_MS = (15_000, 25_000, 1_000_000)
-_CONDITIONAL_TTL = re.compile(r"pexpire k \d+ (nx|xx|gt|lt)")
-_SHORT_TTL = re.compile(r"\b[12]5000\b")
+_STEP = re.compile(r"(\d):([ABC])\((.*?)\)")
 
 
 class Type(NamedTuple):
@@ -78,15 +76,12 @@ class History(NamedTuple):
     def reads(self) -> tuple[str, ...]:
         return ("type k", *TYPES[self.type].read.split(" / "), "pttl k")
 
-    @property
-    def has_conditional_ttl(self) -> bool:
-        return _CONDITIONAL_TTL.search(str(self)) is not None
-
-    def with_long_ttls(self) -> History:
-        """The same history, in which no TTL ends before the last meeting."""
-        longer = partial(_SHORT_TTL.sub, r"\g<0>0")
-        steps = tuple(step and Step(step.region, longer(step.operation)) for step in self.steps)
-        return History(self.type, longer(self.setup), steps)
+    @classmethod
+    def parse(cls, kind: str, text: str) -> History:
+        """The inverse of `str`."""
+        setup, listed = text.split("; ")
+        steps = {int(at): Step("ABC".index(region), operation) for at, region, operation in _STEP.findall(listed)}
+        return cls(kind, "" if setup == "nothing" else setup, tuple(map(steps.get, range(STEPS))))
 
     def __str__(self) -> str:
         steps = (f"{at}:{'ABC'[step.region]}({step.operation})" for at, step in enumerate(self.steps) if step)
@@ -118,9 +113,9 @@ def _operation(draw: Random, kind: Type) -> str:
     )
 
 
-def random_history(draw: Random, regions: int) -> History:
-    """A history in which some steps are idle."""
-    name = draw.choice(list(TYPES))
+def random_history(draw: Random, regions: int, name: str = "") -> History:
+    """A history in which some steps are idle, of the type `name` or of any."""
+    name = name or draw.choice(list(TYPES))
     kind, activity = TYPES[name], draw.choice((0.5, 0.8))
     setup = draw.choice(["", kind.fill, *(f"{kind.fill} / pexpire k {ttl}" for ttl in TTLS_MS)])
     steps = (

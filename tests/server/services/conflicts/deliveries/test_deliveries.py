@@ -6,6 +6,7 @@ import pytest
 
 from tests.server.services.conflicts.deliveries.histories import STEPS, History, Step, random_history
 from tests.server.services.conflicts.deliveries.world import OTHER_WAYS, log, new_world, states
+from tests.server.services.conflicts.interleavings.wire import PONG
 from tests.support.sampling import sized
 
 LAST_MEETING = {STEPS: [(0, 1)]}
@@ -42,11 +43,94 @@ def differences(directory, histories, count, meetings, policy):
 @pytest.mark.parametrize("policy", ["lww", "delete-wins", "siblings"])
 @pytest.mark.parametrize(("count", "meetings"), SCHEDULES.values(), ids=SCHEDULES)
 def test_every_way_of_delivery_gives_the_same(tmp_path, count, meetings, policy):
-    """A repair of the TTL erases the conditions of the writes that it overtakes, which takes a third region."""
     draw = Random(0)
-    drawn = [random_history(draw, count) for _ in range(sized(250, 3000))]
-    histories = [each.with_long_ttls() if count > 2 and each.has_conditional_ttl else each for each in drawn]
+    histories = [random_history(draw, count) for _ in range(sized(250, 3000))]
     assert differences(tmp_path, histories, count, meetings, policy) == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", [log, states])
+def test_a_member_that_its_region_still_shows_stays_as_long_as_the_set(tmp_path, way):
+    """The other region has not seen it, so only the TTL of the whole key can remove it."""
+    draw = Random(0)
+    histories = [random_history(draw, 2, "set") for _ in range(sized(1000, 20_000))]
+    with new_world(tmp_path, 2, "lww") as world:
+        results = world.run(histories, LAST_MEETING, way)
+    lost = []
+    for number, apart in enumerate(world.shown_apart, 1):
+        member = b"$2\r\ny%d\r\n" % number
+        for each, before, (after, *_) in zip(histories, apart, results, strict=True):
+            if member in before and after.startswith(b"+set") and member not in after:
+                lost.append(str(each))
+    assert lost == []
+
+
+# By type, histories of three regions with what they show after the last meeting.
+THREE_REGIONS = [
+    # A delete has dropped an end from the record, and the floor of that end must not restore anything.
+    (
+        "set",
+        "sadd k x / pexpire k 15000; 0:A(sadd j a / rename j k) 2:C(sadd j c / rename j k) 5:B(del k / sadd k b)",
+        b"*2\r\n$1\r\nb\r\n$1\r\nc\r\n:-1",
+    ),
+    (
+        "bitmap",
+        (
+            "setbit k 7 1 / pexpire k 15000; 3:A(setbit k 7 1) 4:B(del k / setbit k 7 1) "
+            "5:C(setbit k 7 1 / pexpire k 15000)"
+        ),
+        b"\x01\r\n:3900",
+    ),
+    # The NX fails against the other region's TTL, so the key never expired.
+    (
+        "set",
+        "nothing; 0:B(sadd k b / pexpire k 1000000) 1:A(sadd k a / pexpire k 25000 nx) 5:A(sadd k c)",
+        b"*3\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n:938900",
+    ),
+    # The NX fails although a repair of the TTL has overtaken it.
+    (
+        "set",
+        (
+            "sadd k x; 1:C(sadd k c / pexpire k 1000000) 4:B(del k / sadd k b / pexpire k 1000000) "
+            "5:A(sadd k a / pexpire k 25000 nx)"
+        ),
+        b":978900",
+    ),
+    # The delete has not seen the older of two TTLs.
+    ("set", "sadd k x; 0:A(sadd k a / pexpire k 1000000) 1:B(pexpire k 2000000) 2:B(del k)", b"a\r\n:938900"),
+    # The newer NX fails, so its expiry ends nothing, although a repair has erased the conditions from the head.
+    (
+        "set",
+        (
+            "sadd k x / pexpire k 15000; 1:A(sadd k a / pexpire k 1000000 nx) 2:B(sadd k b / pexpire k 15000 nx) "
+            "5:B(sadd k c)"
+        ),
+        b"$1\r\na\r\n",
+    ),
+    # A region removes its expired update before it hears of a third one's extension.
+    (
+        "set",
+        "sadd k x; 1:A(del k) 2:B(sadd k b / pexpire k 15000) 4:C(sadd k c / pexpire k 1000000) 5:A(sadd k a)",
+        b":978900",
+    ),
+    # Two regions end the lifetime of a bitmap that the third has extended.
+    (
+        "bitmap",
+        (
+            "setbit k 1 1 / pexpire k 25000; 0:C(setbit k 2 1 / persist k) 1:B(setbit k 3 1) 3:A(setbit k 6 1) "
+            "4:B(setbit k 7 1)"
+        ),
+        b"$1\r\n\x73\r\n:-1",
+    ),
+]
+
+
+@every_way
+def test_three_regions_end_as_one_would(tmp_path, way):
+    histories = [History.parse(kind, text) for kind, text, _ in THREE_REGIONS]
+    results = outcomes(tmp_path, histories, way, *SCHEDULES["three regions"])
+    for (_, text, expected), (shown, *_) in zip(THREE_REGIONS, results, strict=True):
+        assert expected in shown.replace(PONG, b""), text
 
 
 @pytest.mark.parametrize(

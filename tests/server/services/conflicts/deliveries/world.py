@@ -22,27 +22,31 @@ MEETING_MS = 100
 
 
 class World:
-    """Regions with one simulated clock."""
+    """Regions with one simulated clock. `shown_apart`: by region, what it showed just before the last meeting."""
 
     def __init__(self, all_regions: list[Region]) -> None:
         self.regions, self._now_ms = all_regions, NOW_MS
+        self.shown_apart: list[list[bytes]] = []
         self._set_time(NOW_MS)
 
     def run(self, histories: Sequence[History], meetings: Meetings, way: Way) -> list[list[bytes]]:
         """What each history's key shows after the last meeting, and again as its TTLs end."""
         names = list(islice(case_names(), len(histories)))
+        reads = [(name, encoded(each.reads)) for name, each in zip(names, histories, strict=True)]
         self._send(names, [Step(0, each.setup) if each.setup else None for each in histories])
         self._converge()
         for region in self.regions:
             region.store.raise_horizon(region.store.applied)
         for at in range(STEPS + 1):
             self._set_time(NOW_MS + (at + 1) * STEP_MS)
+            if at == STEPS:
+                self.shown_apart = [run_cases(region, reads) for region in self.regions]
             for first, second in meetings.get(at, ()):
                 self._meet(way, self.regions[first].store, self.regions[second].store)
             if at < STEPS:
                 self._send(names, [each.steps[at] for each in histories])
         self._converge()
-        reads, shown = [(name, encoded(each.reads)) for name, each in zip(names, histories, strict=True)], []
+        shown = []
         for wait_ms in (0, *TTLS_MS[1:]):
             self._set_time(self._now_ms + wait_ms)
             shown.append(run_cases(self.regions[0], reads))

@@ -134,14 +134,9 @@ def test_patterns_of_applications_are_reported_only_if_they_fit_no_order(tmp_pat
         ("set stores", "lww", "", "[sunionstore k j / sadd j @]", "[sunionstore k j / sadd k @]"),
         ("set moves", "lww", "sadd k x y", "smove k j x", "del k / srem j x"),
         ("strings", "delete-wins", "", "set k @1 nx / del k / set k @1 nx", "set k @1 nx / del k"),
-        ("ttls", "lww", f"set k 9 / {OLD_TTL}", f"incr k / {LATE}", f"del k / incr k / {LATE} nx"),
-        ("ttls", "lww", f"set k 9 / {OLD_TTL}", f"del k / incr k / {LATE} nx", f"[del k / incr k / {LATE}]"),
         ("ttls", "lww", "set k 9", f"incr k / {LATE}", "[del k / incr k]"),
         ("ttls", "lww", "set k 9", f"incr k / {LATE}", "del k / set k 5"),
-        ("ttls", "lww", "set k 9", f"incr k / {LATE}", f"[{LATE} nx / incr k / del k]"),
-        ("ttls", "lww", "set k 9", f"incr k / {LATE}", f"del k / incr k / {LATE} nx"),
         ("ttls", "lww", "set k 9", f"{LATE} / del k", f"incr k / {LATE} nx"),
-        ("ttls", "lww", f"set k 9 / {OLD_TTL}", f"incr k / {LATE} / {LATER} gt", "del k / incr k"),
         ("ttls", "lww", f"set k 9 / {OLD_TTL}", "persist k / del k / incr k", f"{LATER} gt"),
         ("expiring lists", "lww", f"rpush k x / {SOON}", f"{LATE} / rpush k @", "[lpop k / rpush k @ / lpop k]"),
         ("expiring lists", "lww", f"rpush k x / {SOON}", f"{LATE} / rpush k @", "lpop k / lpop k / rpush k @"),
@@ -152,6 +147,22 @@ def test_races_that_a_sample_would_miss_are_reported(tmp_path, name, policy, set
         cases = [Case(setup, (units(east, 1), units(west, 2)), timing) for timing in (SUCCESSIVE, ALTERNATING)]
         verdicts = {outcome.verdict for outcome in search.judge(cases)}
     assert verdicts - {*FITTING} == {Verdict.REPORTED}
+
+
+@pytest.mark.parametrize(
+    ("setup", "east", "west"),
+    [
+        (f"set k 9 / {OLD_TTL}", f"incr k / {LATE}", f"del k / incr k / {LATE} nx"),
+        (f"set k 9 / {OLD_TTL}", f"del k / incr k / {LATE} nx", f"[del k / incr k / {LATE}]"),
+        ("set k 9", f"incr k / {LATE}", f"[{LATE} nx / incr k / del k]"),
+        ("set k 9", f"incr k / {LATE}", f"del k / incr k / {LATE} nx"),
+        (f"set k 9 / {OLD_TTL}", f"incr k / {LATE} / {LATER} gt", "del k / incr k"),
+    ],
+)
+def test_the_ttls_that_a_delete_has_not_seen_fit_an_order(tmp_path, setup, east, west):
+    with searching(tmp_path, DOMAINS["ttls"], "lww") as search:
+        cases = [Case(setup, (units(east, 1), units(west, 2)), timing) for timing in (SUCCESSIVE, ALTERNATING)]
+        assert {outcome.verdict for outcome in search.judge(cases)} <= {*FITTING}
 
 
 @pytest.mark.parametrize(
