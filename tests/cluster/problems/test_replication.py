@@ -81,6 +81,7 @@ def test_status_says_how_long_a_region_can_stay_away(site):
     write(site, 100)
     eventually(lambda: re.search(r"log: us can be away for another \d", site.must("status")))
     [backlog] = json.loads(site.must("status", "--output=json"))["nodes"][0]["backlogs"]
+    # The figures depend on the machine's free space here; test_backlogs.py checks them exactly.
     assert (backlog["log_limit"], backlog["log_seconds_left"] > 0, seconds_left() > 0) == (
         "its free disk space", True, True,
     )  # fmt: skip
