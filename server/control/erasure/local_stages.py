@@ -25,11 +25,14 @@ __all__ = ["LocalStages"]
 
 class _Content(msgspec.Struct):
     stages: dict[str, int] = {}  # by erasure id
-    new_at_ms: int = 0  # the last start at which the store had nothing of another node
+    new_at_ms: int = 0  # the last start at which the store was new
 
 
 class LocalStages:
-    """Create it before replication starts. `is_new`: the store has never had data of another node."""
+    """Create it before replication starts.
+
+    `is_new`: the store has no keys, and has never had data of another node.
+    """
 
     def __init__(self, store: Database) -> None:
         self._store, self._file = store, RingFile(Path(store.path), "erased", store.files)
@@ -50,7 +53,7 @@ class LocalStages:
             for order in orders_in(self._store, repeats=True):
                 if not order.dry_run:
                     self._content.stages[order.id] = self._expected(Erasure(self._store, order.id))
-        self.is_new = {*known_stores(self._store)} <= {self._store.store_id}
+        self.is_new = {*known_stores(self._store)} <= {self._store.store_id} and not self._store.key_count()
         if self.is_new:
             self._content.new_at_ms = self._store.now_ms()
         if self.is_new or saved is None:
