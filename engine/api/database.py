@@ -55,6 +55,7 @@ from everwrite.errors import (
     shown_key,
 )
 from everwrite.fs.files import Files
+from everwrite.replica.identity import AskPeers
 from everwrite.replica.repair import read_repair
 from everwrite.replica.store import Store
 from everwrite.storage.checked_table import is_unreadable_table
@@ -774,7 +775,7 @@ def open_database(
     boot_id: bytes | None = None,
     pack_bytes: int | str | None = None,
     table_bytes: int | str | None = None,
-    has_peers: bool = False,
+    ask_peers: AskPeers | None = None,
 ) -> Database:
     """Open the store in directory `path`, made when missing (unless `create` is False).
 
@@ -788,7 +789,7 @@ def open_database(
     `policies`: see `Database.set_policies`; `note_conflicts`: see
     `everwrite.bindings.discarded`. `boot_id`: 16 bytes from `everwrite.wal.watermark.current_boot_id`, with which an
     open detects and logs a lost log tail. `files`, `background`, `store_id` and `now_ms` serve simulations.
-    `has_peers`: the store is a cluster node's, and every open gives it a new origin.
+    `ask_peers`: given by a cluster node, whose store keeps its origin only if the peers confirm that it is current.
     `pack_bytes`: a small collection of up to this size is stored in one entry. The default is the maximum of 3,072.
     `table_bytes`: the target size of a table file, at most 32 MiB. With 0, a store stays in the format of release 0.4.
     A store of an earlier release is migrated, after which that release may refuse it.
@@ -817,7 +818,7 @@ def open_database(
         boot_id=boot_id,
         pack_bytes=pack_bytes,
         table_bytes=table_bytes,
-        has_peers=has_peers,
+        ask_peers=ask_peers,
     )
     if policies is not None:
         store.set_policies(policies)

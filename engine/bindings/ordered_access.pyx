@@ -249,14 +249,14 @@ cdef dict _rights(Store store):
     return rights
 
 
-def bounded_reclaim(Store store not None, bytes key not None, uint64_t only=0):
-    """Take over what earlier incarnations of this store still hold, or `only` that origin. Returns how much."""
+def bounded_reclaim(Store store not None, bytes key not None, uint64_t since=0):
+    """Take over what earlier incarnations of this store still hold, from the origin `since` on. Returns how much."""
     cdef Slice name = bytes_slice(key)
     cdef uint64_t amount = 0
     cdef int status
     with nogil:
         store.lock()
-        status = store.bounded_counters.reclaim(name, only, &amount)
+        status = store.bounded_counters.reclaim(name, since, &amount)
         store.unlock()
     store.committer.checked_commit(status)
     return amount

@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 import socket
 import struct
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -19,15 +20,22 @@ from everwrite.errors import CorruptionError, newer_format
 from everwrite.util.checksum import checksum
 
 __all__ = [
+    "INCARNATION_MAX",
+    "AskPeers",
     "Identity",
+    "NodeStart",
+    "PeerAnswers",
     "PlacementState",
     "Predecessor",
     "closed_identity",
     "decode_identity",
     "encode_identity",
     "has_same_inodes",
+    "is_copy",
     "next_identity",
+    "node_start",
     "place_of",
+    "renaming_name",
     "rollback_name",
     "start_slot",
 ]
@@ -37,10 +45,14 @@ _MAGIC = b"EWRTIDNT"
 _VERSION = 2
 _HEADER = struct.Struct("<8sII")
 _FIELDS = ("store_id", "incarnation", "clean", "log_end", "clock", "clock_bound_ms", "place", "log_id")
-_INCARNATION_MAX = 0xFFFF
-# More slots make a clash after a rollback rarer, and use up the incarnations of a store id in fewer starts.
+INCARNATION_MAX = 0xFFFF
+# More slots make a clash after a rollback rarer, and skip more incarnations. Only the lower half has slots.
 _SLOTS = 256
 _SLOT_MS = 500
+_SLOTTED_MAX = 0x8000
+# A store with so many origins that wrote within this time is in a crash loop, and skips no incarnations.
+_LOOP_ORIGINS = 4
+_LOOP_MS = 3_600_000
 
 
 class PlacementState(enum.IntEnum):
@@ -58,7 +70,26 @@ class Predecessor(NamedTuple):
     origin: int = 0  # 0: the store id is new
     timestamp_max: int = 0
     clean: bool = False  # it was closed, and its log is whole
-    is_renewed: bool = False  # this run has a new origin, whatever became of that one
+    has_peers: bool = False  # this run is a node's, whose peers can show a rollback
+
+
+class PeerAnswers(NamedTuple):
+    """What the peers have told a node that is opening its store."""
+
+    held: Mapping[int, int] = {}  # the highest position that any has of each origin of the store
+    is_complete: bool = False  # all have answered, and none knows another process of the node
+
+
+# Takes the previous run's origin, and the timestamp up to which the log has it.
+AskPeers = Callable[[int, int], PeerAnswers]
+
+
+class NodeStart(NamedTuple):
+    """How a node's start chooses its origin."""
+
+    newest_origin: int = 0  # the store's highest origin that is known
+    is_confirmed: bool = False  # no peer has more of the previous run than the log
+    slot: int | None = None  # of `start_slot`, if a forgotten run may have taken the next incarnation
 
 
 @dataclass(frozen=True)
@@ -115,6 +146,30 @@ def decode_identity(data: bytes, path: str) -> Identity:
     return replace(identity, placement_state=PlacementState(identity.placement_state))
 
 
+def is_copy(old: Identity, place: str, *, is_node: bool) -> bool:
+    """Whether the directory has to become a new store.
+
+    The same inodes on another device are a moved volume or its clone. Only peers can tell which, so only a node's store
+    keeps its id then.
+    """
+    return old.place != place and not (is_node and has_same_inodes(old.place, place))
+
+
+def node_start(
+    old: Identity, applied: Mapping[int, int], rolled_back_origin: int, answers: PeerAnswers, now_ms: int, place: str
+) -> NodeStart:
+    """Judge the start of a node whose log has `applied`. `rolled_back_origin`: the value of `rollback_name`, or 0."""
+    own = {origin: timestamp for origin, timestamp in applied.items() if origin >> 16 == old.store_id}
+    held = {origin: timestamp for origin, timestamp in answers.held.items() if origin >> 16 == old.store_id}
+    newest_origin = max(rolled_back_origin, 0, *own, *held)
+    if answers.is_complete:
+        has_all = held.get(old.origin, 0) <= own.get(old.origin, 0)
+        return NodeStart(newest_origin, has_all and rolled_back_origin < old.origin)
+    recent = sum(timestamp >> 16 > now_ms - _LOOP_MS for timestamp in own.values())
+    is_looping = recent >= _LOOP_ORIGINS or not (old.clean or old.origin in own)
+    return NodeStart(newest_origin, slot=None if is_looping else start_slot(now_ms, place))
+
+
 def next_identity(
     old: Identity,
     *,
@@ -122,29 +177,25 @@ def next_identity(
     log_end: int,
     fresh_store_id: int,
     is_node: bool = False,
-    slot: int | None = None,
-    newest_origin: int = 0,
+    start: NodeStart | None = None,
 ) -> Identity:
-    """The identity for this start.
+    """The identity for this start. A copy is a new store (`fresh_store_id`).
 
-    A copy is a new store (`fresh_store_id`). The same inodes on another device are a moved volume or its clone. Only
-    peers can tell which, so only a node's store (`is_node`) keeps its id then.
-
-    With a `slot` of `start_slot`, every start is a new incarnation, because a rolled-back directory looks like one that
-    was just stopped. `newest_origin` is the highest origin of this store that is known from elsewhere.
+    A rolled-back directory looks like one that was just stopped. So a store with peers, which has a `start`, keeps its
+    origin only if they have confirmed it.
     """
     is_clean = old.clean and old.log_end == log_end
-    incarnation = max(old.incarnation, newest_origin & _INCARNATION_MAX)
-    if old.place != place or incarnation > old.incarnation or not is_clean or slot is not None:
+    incarnation = max(old.incarnation, start.newest_origin & INCARNATION_MAX if start else 0)
+    is_current = start.is_confirmed if start else old.place == place
+    if incarnation > old.incarnation or not (is_clean and is_current):
         incarnation += 1
-    if slot is not None and old.incarnation:
-        incarnation += (slot - incarnation) % _SLOTS
-    is_copy = old.place != place and not (is_node and has_same_inodes(old.place, place))
-    if is_copy or incarnation > _INCARNATION_MAX:
+        if start and start.slot is not None and old.incarnation and incarnation < _SLOTTED_MAX:
+            incarnation += (start.slot - incarnation) % _SLOTS
+    if is_copy(old, place, is_node=is_node) or incarnation > INCARNATION_MAX:
         return Identity(fresh_store_id, 1, False, 0, 0, 0, place, old.log_id, old.placement, old.placement_state)
     timestamp_max = old.clock if old.clean else old.clock_bound_ms << 16
     predecessor = (
-        Predecessor(old.origin, timestamp_max, is_clean, slot is not None) if old.incarnation else Predecessor()
+        Predecessor(old.origin, timestamp_max, is_clean, start is not None) if old.incarnation else Predecessor()
     )
     return replace(old, clean=False, incarnation=incarnation, place=place, predecessor=predecessor)
 
@@ -152,9 +203,9 @@ def next_identity(
 def closed_identity(identity: Identity, *, log_end: int, clock: int, has_written: bool) -> Identity:
     """The identity after a clean stop. A node's start that has written nothing, as on a busy port, leaves no trace."""
     last = identity.predecessor
-    if has_written or not last.is_renewed:
+    if has_written or not last.has_peers:
         return replace(identity, clean=True, log_end=log_end, clock=clock)
-    identity = replace(identity, incarnation=last.origin & _INCARNATION_MAX, clean=last.clean, log_end=log_end)
+    identity = replace(identity, incarnation=last.origin & INCARNATION_MAX, clean=last.clean, log_end=log_end)
     if last.clean:
         return replace(identity, clock=last.timestamp_max)
     return replace(identity, clock_bound_ms=last.timestamp_max >> 16)
@@ -184,3 +235,8 @@ def has_same_inodes(place: str, other: str) -> bool:
 def rollback_name(store_id: int) -> bytes:
     """The system register with a store's highest origin, in msgpack, from before its last known rollback."""
     return b"rollback/%012x" % store_id
+
+
+def renaming_name(store_id: int) -> bytes:
+    """The system register that maps a store's clashing origins to their replacements, in msgpack."""
+    return b"renaming/%012x" % store_id

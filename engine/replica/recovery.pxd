@@ -6,11 +6,11 @@ from everwrite.replica.receiving.staging cimport Staging
 
 
 # Fill an empty keyspace from the locked directory `path`. `tables`: options of `Lsm`. `store_id` is that of a new or
-# copied store. `staging` gets the progress of unfinished resyncs. With `has_peers` the origin is always new.
+# copied store. `staging` gets the progress of unfinished resyncs. `ask_peers`: an `AskPeers`, or None.
 # Returns how many bytes of a torn write were cut off the log.
 cdef object recover(
     Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always,
-    boot_id, pack_bytes, Staging staging, bint has_peers,
+    boot_id, pack_bytes, Staging staging, ask_peers,
 )
 # Replace all that no table holds by a replay of the log. Needs the flush lock and the lock. An error fails the store.
 cdef int rebuild_memory(Keyspace keys) except -1

@@ -36,7 +36,9 @@ from everwrite.wal.reader cimport WalReader
 from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.log.frames import KnownFrameReader
-from everwrite.replica.identity import Identity, decode_identity, next_identity, place_of, rollback_name, start_slot
+from everwrite.replica.identity import (
+    Identity, PeerAnswers, decode_identity, is_copy, next_identity, node_start, place_of, rollback_name,
+)
 from everwrite.storage import manifest as manifests
 from everwrite.util.resources import is_disk_full
 from everwrite.wal.reader import segment_starts
@@ -49,7 +51,7 @@ _NODE_FILES = ("features", "ring")
 
 cdef object recover(
     Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always,
-    boot_id, pack_bytes, Staging staging, bint has_peers,
+    boot_id, pack_bytes, Staging staging, ask_peers,
 ):
     old = None
     name = os.path.join(path, "IDENTITY")
@@ -105,10 +107,14 @@ cdef object recover(
         relocate(keys, placement)
     keys.defers_clears = keys.log.guard.lacks(keys.lsm.statistics()["table_bytes"])    # see `Maintenance._free_deleted`
     _replay(keys, opened.reader, old.store_id, staging)
+    start = None
+    if ask_peers is not None:
+        applied, answers = vector_dict(&keys.applied), PeerAnswers()
+        if old.incarnation and not is_copy(old, place, is_node=is_node):
+            answers = ask_peers(old.origin, applied.get(old.origin, 0))
+        start = node_start(old, applied, _rolled_back_origin(keys, old.store_id), answers, keys.clock.now_ms(), place)
     identity_file.identity = next_identity(
-        old, place=place, log_end=keys.log.wal.end, fresh_store_id=store_id, is_node=is_node,
-        slot=start_slot(keys.clock.now_ms(), place) if has_peers else None,
-        newest_origin=_newest_origin(keys, old.store_id) if has_peers else 0,
+        old, place=place, log_end=keys.log.wal.end, fresh_store_id=store_id, is_node=is_node, start=start
     )
     # What an unclean stop issued and lost lies below the bound, and below now unless the wall clock was
     # set back. Starting at the bound itself would put this node ahead of its peers' drift limit.
@@ -130,14 +136,12 @@ cdef object recover(
     return opened.dropped_bytes
 
 
-cdef object _newest_origin(Keyspace keys, store_id):
-    """The store's highest origin that its log or its peers have shown."""
-    origins = [origin for origin in vector_dict(&keys.applied) if origin >> 16 == store_id]
+cdef object _rolled_back_origin(Keyspace keys, store_id):
     name = rollback_name(store_id)
     # If a damaged table hides the register, the peers show the origin again.
     if keys.load(SPACE_SYSTEM, bytes_slice(name)) == 1 and keys.head.has_register and not keys.head.tombstone:
-        origins.append(msgpack.unpackb(slice_bytes(keys.head.value)))
-    return max(origins, default=0)
+        return msgpack.unpackb(slice_bytes(keys.head.value))
+    return 0
 
 
 def _make_room_to_open(disk, files, log_folder, replay_from):

@@ -2,6 +2,7 @@
 
 The replacement keeps the order of timestamps, so every join gives the result that it gave before.
 `everwrite.tools.clock_repair` chooses the replacement and says when it is safe.
+`everwrite.tools.origin_renaming` replaces origins in the same way.
 
 Thread safety: none. The store must have no background threads and no other user.
 Invariant: nothing is logged. The files stay as they were until `commit` writes a checkpoint, which is atomic.
@@ -57,6 +58,7 @@ cdef class Restamper:
     cdef set known_origins
     cdef dict replacements              # None while timestamps are being collected
     cdef object new_deadline
+    cdef dict new_origins
     cdef Head head
     cdef Element element
     cdef Buffer before
@@ -88,6 +90,7 @@ cdef class Restamper:
         self.newest = store.clock.last
         self.timestamps = set()
         self.origins = set()
+        self.new_origins = {}
         self.known_origins = set(vector_dict(&self.keys.applied))
         self._vector(&self.keys.applied)
         self.keys.horizon.map(self._dots)
@@ -116,13 +119,18 @@ cdef class Restamper:
         self.store.clock.last = max(replacements.values(), default=min(self.newest, self.cutoff))
         self.keys.policies_since = min(self.keys.policies_since, self.store.clock.last)
 
+    def rename(self, dict new_origins not None):
+        """As `rewrite`, for origins that have no timestamp up to `cutoff`. `new_origins` must keep their order."""
+        self.new_origins = new_origins
+        self.rewrite({timestamp: timestamp for timestamp in self.timestamps}, lambda _, deadline_ms: deadline_ms)
+
     def commit(self):
         """Make the rewritten state durable. Raises StorageError."""
         if self.timestamps:
             # The log has the old timestamps. No stream may start in it, so peers that are behind get a resync.
             self.keys.log.index = []
         self.store.maintenance.freeze()
-        self.store.maintenance.flush_frozen()
+        self.store.maintenance.flush_frozen(True)
         self.store.identity_file.limit = 0
         self.store.identity_file.extend_bound()
 
@@ -190,15 +198,23 @@ cdef class Restamper:
             self.origins.add(origin)
         return timestamp
 
+    cdef uint64_t _origin(self, uint64_t origin) except? 0:
+        return self.new_origins.get(origin, origin)
+
+    def origin_field(self, bytes field):
+        """The replacement of a big-endian origin."""
+        return (<object>self._origin(int.from_bytes(field, "big"))).to_bytes(8, "big")
+
     cdef int _dot(self, Dot* dot) except -1:
         dot.timestamp = self.timestamp(dot.origin, dot.timestamp)
+        dot.origin = self._origin(dot.origin)
         return 0
 
     cdef dict _vector(self, const Vector* vector):
         return self._dots(vector_dict(vector))
 
     def _dots(self, dict vector):
-        return {origin: self.timestamp(origin, timestamp) for origin, timestamp in vector.items()}
+        return {self._origin(origin): self.timestamp(origin, timestamp) for origin, timestamp in vector.items()}
 
     cdef int _rows(self, Row* rows, size_t count, bint of_head) except -1:
         cdef size_t i
@@ -209,6 +225,7 @@ cdef class Restamper:
                 rows[i].context = self.timestamp(rows[i].origin, rows[i].context)
                 rows[i].seen = self.timestamp(rows[i].origin, rows[i].seen)
                 rows[i].basis = self.timestamp(0, rows[i].basis)
+            rows[i].origin = self._origin(rows[i].origin)
         return 0
 
     cdef int _state(self, bytes key) except -1:
@@ -221,7 +238,11 @@ cdef class Restamper:
         check(self.keys.load(key[0], slice_of(<const uint8_t*>key + 1, len(key) - 1)))
         check(encode_state(self.keys, &self.before, none))
         check(change_parse(buffer_slice(&self.before), &change))
-        check(put_change(&self.after, CHANGE_FULL_STATE, none, 0, change.key))
+        cdef bytes new_key = change.key.data[: change.key.size]
+        if key[0] == SPACE_SYSTEM:
+            for old, new in self.new_origins.items():
+                new_key = new_key.replace(b"%016x" % old, b"%016x" % new)
+        check(put_change(&self.after, CHANGE_FULL_STATE, none, 0, _slice(new_key)))
         parts = reader_of(change.parts)
         while check(part_next(&parts, &part)):
             self.encoded.size = 0
@@ -296,14 +317,16 @@ cdef class Restamper:
             pieces += [
                 name[at : at + 1],
                 _oriented(opened.to_bytes(8, "big"), segment.on_left),
-                name[at + 9 : segment.item],
+                self.origin_field(name[at + 9 : segment.item]),
                 _oriented(_counted(since) + _counted(segment.index), segment.on_left),
             ]
             at = segment.end
         return b"".join(pieces) + name[at:]
 
     cdef bytes _system_value(self, bytes value):
-        """Reports and home moves hold timestamps, in msgpack."""
+        """Reports and home moves hold timestamps and origins, in msgpack. Announced horizons hold binary dots."""
+        for old, new in self.new_origins.items():
+            value = value.replace(old.to_bytes(8, "little"), new.to_bytes(8, "little"))
         try:
             decoded = msgpack.unpackb(value, strict_map_key=False)
         except (ValueError, TypeError, msgpack.UnpackException):
@@ -313,9 +336,11 @@ cdef class Restamper:
 
     cdef object _nested(self, item):
         if isinstance(item, dict):
-            return {name: self._nested(each) for name, each in item.items()}
+            return {self.new_origins.get(name, name): self._nested(each) for name, each in item.items()}
         if isinstance(item, list):
             return [self._nested(each) for each in item]
+        if isinstance(item, int) and item in self.new_origins:
+            return self.new_origins[item]
         if isinstance(item, int) and self.cutoff < item <= self.newest and item not in self.known_origins:
             return self.timestamp(0, item)
         return item

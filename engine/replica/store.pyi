@@ -13,7 +13,7 @@ from everwrite.crdt.placement import PlacementRule
 from everwrite.crdt.ttl.expiry_bound import ExpiryBound
 from everwrite.fs.files import Files
 from everwrite.keys.ttl.expiry import ReapScan
-from everwrite.replica.identity import Identity, PlacementState, Predecessor
+from everwrite.replica.identity import AskPeers, Identity, PlacementState, Predecessor
 from everwrite.replica.repair.state_parts import StateParts
 from everwrite.replica.sending.resync_cursor import ResyncCursor
 from everwrite.replica.sending.stream import Stream
@@ -49,7 +49,7 @@ class Store:
         boot_id: bytes | None = None,
         pack_bytes: int | str | None = None,
         table_bytes: int | str | None = None,
-        has_peers: bool = False,
+        ask_peers: AskPeers | None = None,
     ) -> None: ...
     @property
     def predecessor(self) -> Predecessor: ...

@@ -117,7 +117,7 @@ cdef class Store:
         boot_id=None,
         pack_bytes=None,
         table_bytes=None,
-        has_peers=False,
+        ask_peers=None,
     ):
         cdef Maintenance maintenance = self.maintenance
         if self.keyspace.lsm is not None:
@@ -157,7 +157,7 @@ cdef class Store:
             segment_bytes = self.disk.fit_buffer(2 * segment_bytes) // 2    # the next one is allocated ahead
             self.torn_bytes = recover(
                 self.keyspace, self.identity_file, self.files, self.path, store_id, tables, segment_bytes,
-                self.committer.sync_always, boot_id, pack_bytes, self.receiver.staging, has_peers,
+                self.committer.sync_always, boot_id, pack_bytes, self.receiver.staging, ask_peers,
             )
             maintenance.prepare()
             self.store_id = self.identity.store_id

@@ -47,6 +47,7 @@ from everwrite.server.common.util.addresses import split_address
 from everwrite.server.common.util.cadence import IDLE_SECONDS, next_beat, poll_interval
 from everwrite.server.common.util.native_loop import NativeLoop
 from everwrite.server.control.healing.closed_store import ClosedStoreRepair
+from everwrite.server.control.healing.confirmation import ask_peers
 from everwrite.server.control.healing.healer import HealingRecord
 from everwrite.server.control.healing.quarantine import Quarantine
 from everwrite.server.control.healing.scrubber import heal_state_files, refuse_newer_state_files
@@ -84,6 +85,7 @@ from everwrite.server.runtime.subsystems.web import DRAIN_HTTP_SECONDS, Web
 from everwrite.server.services.admin.replication_commands import ReplicationCommands
 from everwrite.server.services.web.routes.lab_routes import LabHost
 from everwrite.storage.checked_table import is_unreadable_table
+from everwrite.tools.origin_renaming import open_renamed
 from everwrite.wal.watermark import current_boot_id
 
 __all__ = ["Node", "run_node"]
@@ -537,7 +539,8 @@ async def _opened(config: NodeConfig) -> AsyncIterator[everwrite.Database]:
 def _open(config: NodeConfig) -> everwrite.Database:
     load_version(RingFile(config.data, "features"))  # refuses a newer directory before anything in it changes
     Quarantine(config.data).resume()
-    store = everwrite.open(
+    open_store = partial(
+        everwrite.open,
         config.data,
         config.durability,
         max_clock_drift_ms=config.max_clock_drift_ms,
@@ -548,8 +551,9 @@ def _open(config: NodeConfig) -> everwrite.Database:
         log_keep_seconds=config.log_keep_seconds,
         note_conflicts=config.conflicts_keep_bytes > 0,
         boot_id=current_boot_id(),
-        has_peers=config.certs is not None,
         table_bytes=0,  # until the cluster version allows `enable_splitting`
     )
+    ask = None if config.certs is None else partial(trio.from_thread.run, ask_peers, config)
+    store = open_renamed(partial(open_store, ask_peers=ask), partial(open_store, background=False))
     store.disk.checks_local = False  # the dispatcher enables it for each command that adds data
     return store

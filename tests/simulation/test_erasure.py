@@ -1,6 +1,7 @@
 """Erasures in the simulator, with partitions, crashes, homes and residency rules."""
 
 import copy
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -10,11 +11,13 @@ from everwrite.crdt.clock import covers
 from everwrite.server.commands.handlers.internal.erasures import Erasure, orders_in
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.erasure import agent, service
+from everwrite.server.control.erasure.local_stages import LocalStages
 from tests.simulation.harness.disks import DATA, EngineDisk
 from tests.simulation.scenarios.residency import ResidencyNode
-from tests.simulation.scenarios.volumes import set_place
+from tests.simulation.scenarios.volumes import ask_peers, set_place
 from tests.simulation.test_residency import Three
 from tests.support.sampling import seeds
+from tests.support.stores import open_store
 
 pytestmark = pytest.mark.slow
 KEY = b"a:MARKER:"
@@ -247,7 +250,7 @@ def finish_repeats(three):
 )
 def test_an_earlier_copy_of_a_directory_is_erased_again_and_new_values_stay(three, rule, how):
     node = three.nodes[1]
-    node.disk.has_peers = True
+    node.disk.ask_peers = partial(ask_peers, node)
     three.configure(f"buckets.a:.regions={rule}")
     for command in (b"SET %s:1 SECRET", b"SET %s:2 SECRET", b"HSET %s:3 SECRET 1", b"SET %s:4 SECRET"):
         assert three.call(1, command % KEY) in (b"OK", 1)
@@ -281,6 +284,16 @@ def test_an_earlier_copy_of_a_directory_is_erased_again_and_new_values_stay(thre
     assert [order.id for order in node.path.regions.erasures.orders()] == [ID]
 
 
+def test_a_copy_of_the_embedded_store_that_has_seeded_the_cluster_is_not_new(three):
+    three.call(0, b"SET %s SECRET" % KEY)
+    three.erase()
+    three.finish()
+    with open_store(77, now_ms=three.nodes[0].wall_ms) as embedded:
+        embedded[KEY] = b"SECRET"
+        stages, [order] = LocalStages(embedded), orders_in(three.nodes[0].store.database)
+        assert not stages.is_newer_than(order)
+
+
 def test_restarts_and_new_stores_repeat_no_erasure(three):
     three.call(0, b"SET %s MARKER" % KEY)
     three.erase()
@@ -300,7 +313,7 @@ def test_restarts_and_new_stores_repeat_no_erasure(three):
 @pytest.mark.soak
 def test_a_rollback_revives_no_collected_key_and_reports_keys_that_a_rule_had_removed(three):
     node = three.nodes[1]
-    node.disk.has_peers = True
+    node.disk.ask_peers = partial(ask_peers, node)
     three.call(0, b"SET b:k SECRET", b"SET string old", b"SADD set old", b"INCRBY count 10", b"RPUSH list old")
     three.wait(0.5)
     snapshot = snapshot_of(node)

@@ -1,13 +1,22 @@
 """Volumes that are moved, cloned and rolled back, in the simulator."""
 
+from contextlib import contextmanager
 from copy import copy
+from unittest.mock import patch
 
 import pytest
 
 from tests.simulation.harness.runner import run_covering, run_seeds
 from tests.simulation.scenarios.lease_region import KEY, Region
 from tests.simulation.scenarios.storage import StorageNode
-from tests.simulation.scenarios.volumes import RESTART_SECONDS, VolumeScenario, put_back, set_place, take_snapshot
+from tests.simulation.scenarios.volumes import (
+    RESTART_SECONDS,
+    VolumeScenario,
+    ask_peers,
+    put_back,
+    set_place,
+    take_snapshot,
+)
 from tests.support.sampling import seed_range
 
 pytestmark = pytest.mark.slow
@@ -27,6 +36,15 @@ def started(members=3, durability="always"):
     assert region.incr(region.leader) == 1
     region.wait(0.3)
     return region, region.leader, *(node for node in region.scenario.holders(KEY) if node is not region.leader)
+
+
+@contextmanager
+def isolated(node):
+    for peer in node.peers:
+        node.network.cut(node, peer)
+    yield
+    for peer in node.peers:
+        node.network.heal(node, peer)
 
 
 def assert_intact(region, count):
@@ -100,21 +118,79 @@ def test_a_node_outranks_the_runs_that_it_has_forgotten(role):
     region, first, second, _ = started()
     node = first if role == "leader" else second
     files, _ = take_snapshot(node, cold=True)
-    for _ in range(2):  # within one slot, each start takes a whole round of incarnations
-        node.end("stop")
+    for _ in range(2):
+        node.end("kill")
         node.start()
     region.wait(3.0)
     forgotten = node.store.origin
     node.crash()
     put_back(node, files)
-    node.start()
-    assert node.store.origin < forgotten
+    with isolated(node):
+        node.start()
+    assert node.store.origin != forgotten
     node.store.database[b"at ONE"] = b"kept"
     region.wait(3.0)
     assert node.store.origin > forgotten
     assert region.world.counts["detected rollbacks"] == 1
     assert [each.store.get(b"at ONE") for each in region.nodes] == [b"kept"] * 3
     assert_intact(region, 1)
+
+
+@ROLES
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_a_rollback_that_repeats_a_forgotten_origin_loses_no_write(role, restarts):
+    region, first, second, _ = started()
+    node = first if role == "leader" else second
+
+    def run_alone(*keys):
+        with isolated(node), patch("everwrite.replica.identity.start_slot", return_value=9):
+            for key in keys:
+                if node.up:
+                    node.end("stop")
+                node.start()
+                node.store.database[key] = b"kept"
+                node.store.database.counter(b"count").increment(1)
+                region.wait(1.0)
+        return node.store.origin
+
+    node.end("stop")
+    files = node.disk.files.copy()
+    forgotten = run_alone(b"forgotten")
+    region.wait(8.0)
+    assert region.incr(region.leader) == 2
+    node.crash()
+    put_back(node, files)
+    later = [b"later", b"last"][: restarts + 1]
+    assert run_alone(*later) == forgotten + 256 * restarts
+    region.wait(10.0)
+    assert region.world.counts["detected rollbacks"] == 1
+    for each in region.nodes:
+        assert {each.store.get(key) for key in (b"forgotten", *later)} == {b"kept"}
+        assert each.store.database.counter(b"count").value == 2 + restarts
+    assert_intact(region, 2)
+
+
+def test_restarts_beside_running_peers_add_no_origin():
+    region, *nodes = started()
+    origins = {node.store.origin for node in nodes}
+    for count, node in enumerate(nodes * 2, 2):
+        node.end("stop")
+        region.wait(0.3)
+        with patch.object(region.world.random, "random", return_value=0.5):  # no answer is lost
+            node.start()
+        region.wait(4.0)
+        assert region.incr(region.leader) == count
+    assert {*region.leader.store.applied} == origins
+
+
+def test_of_two_clones_that_start_together_only_one_is_confirmed():
+    region, _, node, _ = started()
+    previous = node.store.origin, node.store.last_timestamp
+    with patch.object(region.world.random, "random", return_value=0.5):
+        assert not ask_peers(node, previous[0], 1).is_complete  # the original runs
+        node.end("stop")
+        region.wait(0.3)
+        assert [ask_peers(node, *previous).is_complete for _ in range(2)] == [True, False]
 
 
 @ROLES

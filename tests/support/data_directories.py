@@ -3,7 +3,7 @@
 import shutil
 from dataclasses import replace
 
-from everwrite.replica.identity import decode_identity, encode_identity
+from everwrite.replica.identity import PeerAnswers, decode_identity, encode_identity
 
 
 def identity_of(data):
@@ -28,3 +28,8 @@ def roll_back(data, snapshot):
 def take_snapshot(data, snapshot):
     shutil.copytree(data, snapshot)
     return snapshot
+
+
+def no_answers(_origin, _timestamp):
+    """The `ask_peers` of a node that reaches none."""
+    return PeerAnswers()

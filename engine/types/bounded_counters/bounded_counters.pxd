@@ -60,8 +60,8 @@ cdef class BoundedCounters:
     cdef int decrement(self, Slice key, uint64_t amount, int64_t* value) noexcept nogil
     cdef int transfer(self, Slice key, uint64_t target, uint64_t amount) noexcept nogil
     # What earlier incarnations of this store left becomes its present one's: *amount says how much.
-    # `only`: just that origin's rights; 0: those of all.
-    cdef int reclaim(self, Slice key, uint64_t only, uint64_t* amount) noexcept nogil
+    # Origins below `since` keep their rights.
+    cdef int reclaim(self, Slice key, uint64_t since, uint64_t* amount) noexcept nogil
 
     cdef int _add_generation(self, Dot dot, Slice value) noexcept nogil
     cdef int _add_cell(self, Slice name) noexcept nogil

@@ -359,7 +359,7 @@ cdef class BoundedCounters:
         cdef int status = self.read(key)
         return self._spend(target, amount) if status >= 0 else status
 
-    cdef int reclaim(self, Slice key, uint64_t only, uint64_t* amount) noexcept nogil:
+    cdef int reclaim(self, Slice key, uint64_t since, uint64_t* amount) noexcept nogil:
         cdef const Cell* cell
         cdef wide_t rights
         cdef uint64_t origin
@@ -377,7 +377,7 @@ cdef class BoundedCounters:
             # Every origin that holds anything has got it by its own increments or by a transfer, once or more often.
             generation = self.cells[i].generation
             origin = self.cells[i].target
-            if origin >> 16 != self.keys.own_origin >> 16 or origin == self.keys.own_origin or only and origin != only:
+            if origin >> 16 != self.keys.own_origin >> 16 or origin == self.keys.own_origin or origin < since:
                 continue
             counted = 0
             for j in range(i):

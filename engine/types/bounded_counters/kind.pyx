@@ -85,7 +85,8 @@ cdef class BoundedCounterType(DataType):
     cdef bytes restamped_name(self, bytes name, restamper):
         # It begins with the dot of the counter's creation.
         created = restamper.timestamp(int.from_bytes(name[:8], "big"), int.from_bytes(name[8:16], "big"))
-        return name[:8] + created.to_bytes(8, "big") + name[16:]
+        owners = [restamper.origin_field(name[at : at + 8]) for at in range(16, len(name), 8)]
+        return b"".join([restamper.origin_field(name[:8]), created.to_bytes(8, "big"), *owners])
 
 
 cdef BoundedCounters _counter_of(Keyspace keys):

@@ -45,7 +45,7 @@ class Want(NamedTuple):
 # store may give out.
 rights_wanted: dict[int, Callable[[bytes, Want], object]] = {}
 quota_shares: dict[int, Callable[[bytes, int], int]] = {}
-# By store id: the earlier incarnation whose rights the store may use; 0: all of them, None: none.
+# By store id: the origin from which on the store may use the rights of earlier incarnations; None: of none.
 reclaimable: dict[int, Callable[[], int | None]] = {}
 
 cdef enum:
@@ -167,10 +167,10 @@ cdef void _want_rights(Store store, Slice key, int64_t needed, int64_t limit, in
         wanted(key.data[: key.size], Want(needed, limit, until_ms))
 
 
-cdef bint _may_reclaim(Store store, uint64_t* only) noexcept with gil:
+cdef bint _may_reclaim(Store store, uint64_t* since) noexcept with gil:
     if (ask := reclaimable.get(store.store_id)) is None or (origin := ask()) is None:
         return False
-    only[0] = origin
+    since[0] = origin
     return True
 
 
@@ -178,10 +178,10 @@ cdef int _take(Store store, Slice key, int64_t amount, int64_t limit, int64_t un
     """Take from a bounded counter, and have others asked for rights when this store runs out of them."""
     cdef int status = store.bounded_counters.decrement(key, <uint64_t>amount, value)
     cdef int64_t left
-    cdef uint64_t only = 0, reclaimed = 0
-    if status == Status.ERR_NO_RIGHTS and _may_reclaim(store, &only):
+    cdef uint64_t since = 0, reclaimed = 0
+    if status == Status.ERR_NO_RIGHTS and _may_reclaim(store, &since):
         # After a restart the node's rights are with its previous incarnation.
-        status = store.bounded_counters.reclaim(key, only, &reclaimed)
+        status = store.bounded_counters.reclaim(key, since, &reclaimed)
         if status >= 0:
             status = store.bounded_counters.decrement(key, <uint64_t>amount, value)
     if status == Status.ERR_NO_RIGHTS:

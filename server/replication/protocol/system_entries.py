@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-__all__ = ["Expelled", "FilledEntry", "OriginEntry", "ReportEntry", "filled_name"]
+__all__ = ["Expelled", "FilledEntry", "OriginEntry", "ReportEntry", "RunEntry", "filled_name"]
 
 
 class OriginEntry(msgspec.Struct):
@@ -12,6 +12,14 @@ class OriginEntry(msgspec.Struct):
 
     region: str
     node: str
+
+
+class RunEntry(msgspec.Struct):
+    """The first write of each run of a node. See `OwnLog` for the other fields."""
+
+    origin: int
+    closed_since: int
+    unsent: dict[int, int]
 
 
 class ReportEntry(msgspec.Struct):

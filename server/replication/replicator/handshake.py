@@ -28,6 +28,7 @@ from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES
 from everwrite.server.replication.protocol.wire.messages import (
     Hello,
+    Refetched,
 )
 from everwrite.server.replication.replicator.data_path import DataPath
 from everwrite.server.replication.replicator.link_driver import LinkDriver
@@ -149,6 +150,14 @@ class Handshake:
                 self.path.effects.append(
                     DialMonitor(session.connection, peer.address, peer.region != self.identity.region)
                 )
+
+    def answer_opening(self, session: Session, previous: tuple[int, int]) -> Refetched:
+        """Answer a peer that is opening its store. Raises PeerError if it is of another cluster."""
+        if (peer := session.identity) is None or peer.cluster != self.identity.cluster:
+            raise PeerError(f"{session.who} has a certificate of another cluster", cause="wrong_cluster")
+        held = {origin: at for origin, at in self.store.applied.items() if origin >> 16 == previous[0] >> 16}
+        is_sole = self._processes.is_sole((peer.region, peer.node), previous)
+        return Refetched(False, applied=held, source="/".join(self.identity[1:]) if is_sole else "")
 
     def _introduce(self, now: float, link: Receiver | Sender, peer: Peer, hello: Hello) -> None:
         self.version.greeted(link)

@@ -276,6 +276,7 @@ class Replicator:
         self.path.committed = dict(self._store.applied)
         self._guard(now, None, self.version.review, now)
         self._guard(now, None, announce_origin, self._store, self.identity)
+        self._guard(now, None, self._own_log.note_run)
         if self.tenures is not None:
             self.tenures.start(now)
         self._guard(now, None, self.filling.start, now)
@@ -499,10 +500,9 @@ class Replicator:
         return self._own_log.follows_rollback and not self.has_recovered()
 
     def closed_origin(self) -> int | None:
-        """The previous run's origin if it stopped cleanly, and no reachable peer shows a rollback; else None."""
-        last = self._own_log.store.predecessor
+        """The origin since which all runs have stopped cleanly; None until each peer has answered or failed to."""
         has_asked = all(peer.held_of_ours is not None or peer.errors for peer in self.peers)
-        return last.origin if last.clean and has_asked and not self._own_log.follows_rollback else None
+        return self._own_log.closed_since if has_asked else None
 
     def drained(self) -> bool:
         """Whether every connected peer has acknowledged the whole log."""
@@ -624,6 +624,8 @@ class Replicator:
             self._guard(now, None, self.version.review, now)
         elif isinstance(message, Monitor):
             self.links.accept_monitor(now, link)
+        elif isinstance(message, Refetch) and message.previous is not None:
+            self.path.send(link, [link.session.encode(self.handshake.answer_opening(link.session, message.previous))])
         elif isinstance(message, Refetch):
             self._absence.interrupt(link.session.identity)
             self.path.send(link, [link.session.encode(self.refetches.answer(link.session, message))])

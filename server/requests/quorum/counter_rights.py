@@ -135,12 +135,12 @@ class Rights:
             self._event.set()
 
     def _reclaimable(self) -> int | None:
-        """The earlier incarnation whose spending is all known here; 0: every one, None: none."""
+        """The origin from which on all spending of earlier incarnations is known here; None: of none."""
         return 0 if self._recovered() else self._closed_origin()
 
     def _reclaim(self, key: bytes) -> int:
-        only = self._reclaimable()
-        return 0 if only is None else bounded_reclaim(self._store, key, only)
+        since = self._reclaimable()
+        return 0 if since is None else bounded_reclaim(self._store, key, since)
 
     def _share(self, key: bytes, limit: int) -> int:
         """What of a limit is this node's to give out."""

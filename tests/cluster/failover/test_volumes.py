@@ -84,6 +84,30 @@ def test_a_region_that_is_rolled_back_keeps_its_earlier_and_later_writes(tmp_pat
         assert all("[event=rolled_back]" in node.background.output() for node in eu.nodes[:1])
 
 
+def test_a_restart_keeps_the_origin_if_the_peers_confirm_it(tmp_path):
+    with two_regions(tmp_path, 1) as (_, eu, far):
+        [node] = eu.nodes
+        origin = eu.statuses()[0]["origin"]
+
+        def restart():
+            stop(node)
+            node.launch()
+            node.wait_started()
+            return eu.statuses()[0]["origin"]
+
+        def keeps_origin():
+            """On a loaded machine the answer may be too late."""
+            nonlocal origin
+            before, origin = origin, restart()
+            return origin == before
+
+        eventually(keeps_origin, seconds=SECONDS)
+        eventually(lambda: call(node, "SET", "order", "paid"), seconds=SECONDS)
+        eventually(lambda: call(far, "GET", "order") == b"paid", seconds=SECONDS)
+        stop(far)
+        assert restart() > origin
+
+
 @pytest.mark.soak
 def test_moved_nodes_keep_their_votes_and_a_swapped_directory_is_refused(tmp_path):
     with two_regions(tmp_path, 3) as (_, eu, far):

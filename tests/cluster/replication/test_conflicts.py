@@ -444,10 +444,11 @@ def test_a_node_that_restarts_in_a_partition_keeps_its_rights_unless_it_crashed(
         client.execute_command("EW.BCOUNTER", key, "MIN", 0, "ADD", 10)
     regions.cut()
     try:
-        node.background.stop(ending)
-        node.end()
-        node.launch()
-        node.wait_started()
+        for each in ending, signal.SIGTERM:
+            node.background.stop(each)
+            node.end()
+            node.launch()
+            node.wait_started()
         if ending == signal.SIGKILL:
             assert sell() is None
             regions.links.heal()

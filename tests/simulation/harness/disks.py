@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 from typing import Any, Literal, Protocol
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
+from everwrite.replica.identity import AskPeers
+from everwrite.tools.origin_renaming import open_renamed
 from tests.reference.model_store import ModelStore
 from tests.simulation.harness.engine_store import EngineStore
 from tests.support.stores import REPRESENTATIONS, TINY_TABLE_BYTES
@@ -66,32 +69,32 @@ class EngineDisk:
         self.max_clock_drift_ms = 500
         self.boots = 0  # of the machine; 0: the store keeps no watermark
         self.may_be_damaged = False
-        self.has_peers = False  # as in a node, every start is a new incarnation
+        self.ask_peers: AskPeers | None = None
         self.next_crash: str | None = None  # "kill" or "power cut"; otherwise either
         self._memtable_bytes = random.choice((4 << 10, 16 << 10, 1 << 20))
         self._segment_bytes = random.choice((4 << 10, 16 << 10, 1 << 20))
         self._log_keep_bytes = random.choice((512, 4 << 10, 1 << 20))
 
     def open(self, now_ms: int) -> EngineStore:
-        return EngineStore(
-            everwrite.open(
-                DATA,
-                self._durability,
-                files=self.files,
-                background=False,
-                store_id=self.number,
-                now_ms=now_ms,
-                max_clock_drift_ms=self.max_clock_drift_ms,
-                memtable_bytes=self._memtable_bytes,
-                table_bytes=TINY_TABLE_BYTES if self._memtable_bytes < 1 << 20 else None,
-                segment_bytes=self._segment_bytes,
-                log_keep_bytes=self._log_keep_bytes,
-                pack_bytes=REPRESENTATIONS[self.number % len(REPRESENTATIONS)],
-                boot_id=self.boots.to_bytes(16) if self.boots else None,
-                has_peers=self.has_peers,
-            ),
-            may_be_damaged=self.may_be_damaged,
+        open_store = partial(
+            everwrite.open,
+            DATA,
+            self._durability,
+            files=self.files,
+            background=False,
+            store_id=self.number,
+            now_ms=now_ms,
+            max_clock_drift_ms=self.max_clock_drift_ms,
+            memtable_bytes=self._memtable_bytes,
+            table_bytes=TINY_TABLE_BYTES if self._memtable_bytes < 1 << 20 else None,
+            segment_bytes=self._segment_bytes,
+            log_keep_bytes=self._log_keep_bytes,
+            pack_bytes=REPRESENTATIONS[self.number % len(REPRESENTATIONS)],
+            boot_id=self.boots.to_bytes(16) if self.boots else None,
         )
+        open_node = partial(open_store, ask_peers=self.ask_peers)
+        database = open_store() if self.ask_peers is None else open_renamed(open_node, open_store)
+        return EngineStore(database, may_be_damaged=self.may_be_damaged)
 
     def close(self, store: EngineStore) -> None:
         store.close()

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from everwrite.bindings.discarded import DOUBTFUL, LOST, Discarded
+from everwrite.crdt.clock import merge
 from everwrite.errors import ClockDriftError, StorageError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.healing.closed_store import ASK_AGAIN_SECONDS
@@ -24,7 +25,7 @@ from everwrite.server.replication.protocol.ring.ring_setup import check_ring_fil
 from everwrite.server.replication.protocol.wire.codec import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from everwrite.server.replication.replicator.repair.refetch import ask_to_rebuild
 from everwrite.server.runtime.subsystems.rebuild import POLL_SECONDS
-from tests.reference.vocabulary import Dot
+from tests.reference.vocabulary import Dot, covers
 from tests.simulation.harness.disks import DATA, Disk, EngineDisk
 from tests.simulation.harness.node import Node
 from tests.simulation.harness.scenario import Plan
@@ -260,7 +261,12 @@ class SurvivingHolder(SealedHolder):
 
     def seen(self, key: bytes) -> list[Any]:
         self.node.scenario.find_orphans(self.node)
-        return [effect for effect in super().seen(key) if effect.dot not in self.node.scenario.orphans]
+        seen = [effect for effect in super().seen(key) if effect.dot not in self.node.scenario.orphans]
+        if not self.node.bad_disk:
+            return seen
+        # Any other store has all that is stable. One that was rolled back has it only once it has caught up.
+        held = merge(self.store.context(key), self.store.applied)
+        return [effect for effect in seen if covers(held, effect.dot)]
 
 
 class StorageTransactionNode(StorageNode, TransactionNode):

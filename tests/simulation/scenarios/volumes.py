@@ -5,12 +5,14 @@ other replicas have what a rolled-back node has acknowledged, or they can show t
 """
 
 from dataclasses import replace
+from functools import partial
 
 from everwrite.crdt.clock import covers
 from everwrite.replica.identity import decode_identity, encode_identity
+from everwrite.server.replication.protocol.identity.rollback_guard import Confirmation
 from tests.simulation.harness.disks import DATA
 from tests.simulation.scenarios.leases import FAULTS, LeaseScenario
-from tests.simulation.scenarios.storage import STORE_ID_STEP, StorageScenario, StorageTransactionScenario
+from tests.simulation.scenarios.storage import STORE_ID_STEP, StorageScenario, StorageTransactionScenario, converse
 
 # Two starts from one snapshot get different incarnations if they are half a second apart.
 RESTART_SECONDS = 0.6
@@ -20,6 +22,15 @@ def set_place(files, place):
     """Make the directory look as if it had been written elsewhere. Stores in memory are in the place `memory`."""
     path = f"{DATA}/IDENTITY"
     files.replace_file(path, encode_identity(replace(decode_identity(files.read_file(path), path), place=place)))
+
+
+def ask_peers(node, origin, timestamp):
+    """What a node asks while it opens its store."""
+    question = Confirmation(origin, timestamp)
+    for peer in node.peers:
+        if peer.awake and not (node.network.is_cut(node, peer) or node.network.is_cut(peer, node)):
+            converse(node, peer, question.exchange())
+    return question.result(len(node.peers))
 
 
 def take_snapshot(node, *, cold):
@@ -44,7 +55,7 @@ class VolumeScenario(StorageScenario):
         super().__init__(*arguments, **options)
         self.detached, self.snapshots = set(), {}
         for node in self.nodes:
-            node.disk.has_peers = True
+            node.disk.ask_peers = partial(ask_peers, node)
 
     def begin(self):
         super().begin()
@@ -52,9 +63,7 @@ class VolumeScenario(StorageScenario):
             self.world.after(self.random.random() * self.plan.seconds / 3, self.snapshot)
 
     def faults(self):
-        # A clock that jumps back can repeat the time of an earlier start.
-        usual = [fault for fault in FAULTS if fault is not LeaseScenario.jump_clock]
-        return *usual, *(VolumeScenario.move, VolumeScenario.move_all, VolumeScenario.roll_back) * 4
+        return *FAULTS, *(VolumeScenario.move, VolumeScenario.move_all, VolumeScenario.roll_back) * 4
 
     def start(self, node):
         if node not in self.detached:
@@ -128,8 +137,3 @@ class VolumeTransactionScenario(VolumeScenario, StorageTransactionScenario):
 
     def forget_unreplicated(self, node):
         node.note_orphans()
-
-    def add_at_one(self, node):
-        """The oracle expects every node to show what any has collected, which an earlier copy cannot."""
-        if node.up and (not node.bad_disk or covers(node.store.applied, self.history.collected)):
-            super().add_at_one(node)

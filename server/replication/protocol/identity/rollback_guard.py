@@ -1,37 +1,64 @@
 """Detects that a store's directory was rolled back, or is in use twice. Sans-I/O.
 
-Every start of a node is a new incarnation, so the writes that it makes after a rollback have dots of their own. Peers
-show the rollback by having more of the store's earlier runs than its directory knows of. The node then notes that, and
-opens its store again: as an incarnation above all earlier ones, which counts for no quorum until it has caught up.
+A node keeps its origin only if all peers confirm that they have no more of it than its log. Otherwise it takes a new
+one, so the writes that it makes after a rollback have dots of their own. Peers show the rollback by having more of the
+store's earlier runs than its directory knows of. The node then notes that, and opens its store again: as an incarnation
+above all earlier ones, which counts for no quorum until it has caught up. If a forgotten run had the same origin, that
+open first renames the new one.
 See docs/internals/formats/identity.md.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from everwrite.errors import PeerError, RolledBackError, StaleStoreError
-from everwrite.replica.identity import rollback_name
+from everwrite.crdt.clock import merge
+from everwrite.errors import PeerError, ReadOnlyError, RolledBackError, StaleStoreError
+from everwrite.replica.identity import INCARNATION_MAX, PeerAnswers, renaming_name, rollback_name, start_slot
 from everwrite.replica.store import take_timestamp
 from everwrite.server.replication.protocol.effects import Effect, Fail
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore, has_kept_log, rolled_back_origin
-from everwrite.server.replication.protocol.wire.messages import Hello
+from everwrite.server.replication.protocol.system_entries import RunEntry
+from everwrite.server.replication.protocol.wire.messages import Hello, Message, Refetch, Refetched
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.replication.protocol.receiver import Receiver
     from everwrite.server.replication.protocol.sender import Sender
 
-__all__ = ["OwnLog", "SoleProcesses", "check_folder"]
+__all__ = ["Confirmation", "OwnLog", "SoleProcesses", "check_folder"]
 
 _PREFIX: Final = b"stale/"
 REVIEW_SECONDS: Final = 1.0
 # A process counts as running until it has missed so many heartbeats.
 MISSED_HEARTBEATS: Final = 2.5
+# Bounds the entry of a node that never meets a peer.
+UNSENT_MAX: Final = 256
+
+
+class Confirmation:
+    """The question that a node puts to each peer while it opens its store. The arguments are those of an `AskPeers`."""
+
+    def __init__(self, origin: int, timestamp: int) -> None:
+        self._request = Refetch(b"", b"", b"", b"", previous=(origin, timestamp))
+        self._answers: list[Refetched] = []
+
+    def exchange(self) -> Generator[Refetch, Message, str]:
+        """Ask one peer: yields the request, and is sent the answer."""
+        if isinstance(answer := (yield self._request), Refetched):
+            self._answers.append(answer)
+        return ""
+
+    def result(self, peers: int) -> PeerAnswers:
+        """What the answers so far show, if the node has this many peers."""
+        # A node that knows no peer may have met some after the snapshot. Release 0.5 answers without a source.
+        is_complete = 0 < peers == sum(bool(answer.source) for answer in self._answers)
+        return PeerAnswers(merge(*(answer.applied for answer in self._answers)), is_complete)
 
 
 class SoleProcesses:
@@ -45,6 +72,15 @@ class SoleProcesses:
     ) -> None:
         self._links, self._rest_seconds = links, rest_seconds
         self._contested_at: dict[tuple[str, str], float] = {}  # by peer: when another process was first refused
+        self._asked_with: dict[tuple[str, str], tuple[int, int]] = {}  # by peer: the last `Refetch.previous`
+
+    def is_sole(self, name: tuple[str, str], previous: tuple[int, int]) -> bool:
+        """Note the `Confirmation` of the node `name`. Returns False if another process may use the same directory."""
+        hellos = (link.session.hello for link in self._links.values())
+        is_connected = any(hello is not None and (hello.region, hello.node) == name for hello in hellos)
+        # Each run begins with a write, so a repeated position may be that of a clone which starts at the same time.
+        is_repeated, self._asked_with[name] = self._asked_with.get(name) == previous, previous
+        return not (is_connected or is_repeated)
 
     def check(self, now: float, hello: Hello) -> None:
         """Raise `PeerError` while another process of the greeting node is heard."""
@@ -84,6 +120,9 @@ class OwnLog:
 
     `emit` takes the effect that ends the node. Invariant: all that this store's origin has written is up to `_held`,
     or newer than `_begun`.
+
+    Attributes:
+        closed_since: All runs from this origin on have stopped cleanly, apart from the present one.
     """
 
     def __init__(self, store: ReplicatedStore, database: Database | None, emit: Callable[[Effect], None]) -> None:
@@ -94,6 +133,27 @@ class OwnLog:
         self._rolled_back_origin = rolled_back_origin(store)
         self._review_at = -math.inf
         self._known_origins = {*store.applied, store.predecessor.origin}
+        self._entry_name, last = b"run/%012x" % store.store_id, store.predecessor
+        noted = store.system_get(self._entry_name) if last.has_peers else None
+        entry = (
+            RunEntry(last.origin, last.origin, {}) if noted is None else msgspec.msgpack.decode(noted, type=RunEntry)
+        )
+        self.closed_since = entry.closed_since if entry.origin == last.origin else last.origin
+        if not last.clean or self.follows_rollback:
+            self.closed_since = store.origin
+        # The origins that no peer has been sent, each with a timestamp from before its first write.
+        self._unsent = dict(sorted(entry.unsent.items())[-UNSENT_MAX:])
+        if last.has_peers and last.origin != store.origin:
+            self._unsent[store.origin] = self._begun
+        self._is_noted, self._is_ending = not last.has_peers, False
+
+    def note_run(self) -> None:
+        """Write the `RunEntry` if it is outdated. On a full disk, `review` tries again."""
+        if not self._is_noted:
+            entry = RunEntry(self.store.origin, self.closed_since, self._unsent)
+            with suppress(ReadOnlyError):
+                self.store.system_set(self._entry_name, msgspec.msgpack.encode(entry))
+                self._is_noted = True
 
     @property
     def follows_rollback(self) -> bool:
@@ -103,6 +163,9 @@ class OwnLog:
     def check(self, hello: Hello) -> None:
         """Raise `PeerError`, and end the node, if the peer has updates of this store that its directory never had."""
         store = self.store
+        if self._is_ending:
+            raise PeerError("this node is starting again after a rollback", cause="rolled_back")
+        self._check_unsent(hello.applied)
         held = hello.applied.get(store.origin, 0)
         if held > max(store.last_timestamp, store.applied.get(store.origin, 0)) or self._held < held < self._begun:
             # Two runs share an origin, so their logs cannot be merged. After the next start that would not show.
@@ -114,12 +177,35 @@ class OwnLog:
             self._emit(Fail(error))
             raise PeerError(str(error), cause="stale_store") from None
         self._check_earlier_runs(hello.applied)
+        if self._unsent:
+            self._unsent, self._is_noted = {}, False
+            self.note_run()
 
     def review(self, now: float) -> None:
         """As `check`, for updates that have arrived since the hellos. Call it periodically."""
         if now >= self._review_at:
             self._review_at = now + REVIEW_SECONDS
             self._check_earlier_runs(self.store.applied)
+            self.note_run()
+
+    def _check_unsent(self, applied: Mapping[int, int]) -> None:
+        """Have the origins renamed that a forgotten run has used too. That is safe while no peer has their writes."""
+        store = self.store
+        clashes = [origin for origin, begun in self._unsent.items() if 0 < applied.get(origin, 0) < begun]
+        if not clashes:
+            return
+        # All later ones too, which keeps their order.
+        renamed = [
+            origin for origin in sorted({*store.applied, store.origin}) if min(clashes) <= origin <= store.origin
+        ]
+        newest = max(origin for origin in (*applied, store.origin) if origin >> 16 == store.store_id)
+        first = max(newest, self._rolled_back_origin) + 1 + start_slot(store.now_ms(), "")
+        last = first + len(renamed) - 1
+        if last < store.origin | INCARNATION_MAX:
+            self._note_rollback(last)
+            new_origins = {origin: first + index for index, origin in enumerate(renamed)}
+            store.system_set(renaming_name(store.store_id), msgspec.msgpack.encode(new_origins))
+            self._restart(min(clashes))
 
     def _is_forgotten(self, origin: int) -> bool:
         """Each run begins with a write, which only a rollback removes from a synced log."""
@@ -136,11 +222,18 @@ class OwnLog:
             and ((origin, timestamp) > (last.origin, last.timestamp_max) or self._is_forgotten(origin))
         ]
         if unknown and last.origin:
-            newest = max(store.origin, *unknown, rolled_back_origin(store))
-            store.system_set(rollback_name(store.store_id), msgspec.msgpack.encode(newest))
-            error = RolledBackError(
-                f"the data directory was rolled back or copied: peers have later writes of its store, with the origin "
-                f"{max(unknown):016x}. The node starts again, and recovers them"
-            )
-            self._emit(Fail(error))
-            raise PeerError(str(error), cause="rolled_back")
+            self._note_rollback(max(store.origin, *unknown))
+            self._restart(max(unknown))
+
+    def _note_rollback(self, newest_origin: int) -> None:
+        newest_origin = max(newest_origin, rolled_back_origin(self.store))
+        self.store.system_set(rollback_name(self.store.store_id), msgspec.msgpack.encode(newest_origin))
+
+    def _restart(self, forgotten_origin: int) -> None:
+        error = RolledBackError(
+            f"the data directory was rolled back or copied: peers have later writes of its store, with the origin "
+            f"{forgotten_origin:016x}. The node starts again, and recovers them"
+        )
+        self._is_ending = True
+        self._emit(Fail(error))
+        raise PeerError(str(error), cause="rolled_back")

@@ -598,6 +598,8 @@ class Refetch(msgspec.Struct, array_like=True, frozen=True, tag=41):
 
     `leaves`: a bitmap of the wanted Merkle leaves, under the encoded rule `placement`. An empty `stop` asks instead
     whether the region can rebuild the speaker's whole store. `answered`: the answers that it has had for this range.
+
+    A node that is opening its store sends only `previous`: the origin of its last run, and how far its log has that.
     """
 
     first: bytes
@@ -605,6 +607,7 @@ class Refetch(msgspec.Struct, array_like=True, frozen=True, tag=41):
     leaves: Annotated[bytes, msgspec.Meta(max_length=2048)]
     placement: bytes
     answered: Unsigned = 0
+    previous: tuple[Unsigned, Unsigned] | None = None
 
 
 class Refetched(msgspec.Struct, array_like=True, frozen=True, tag=42):
@@ -613,6 +616,8 @@ class Refetched(msgspec.Struct, array_like=True, frozen=True, tag=42):
     A `batch` has committed states of the `leaves` that the speaker holds in full, as of the vectors `applied` and
     `horizon`. `refused`: why the speaker cannot send the rest of the range. `shared`, in the last answer: for each
     other replica as REGION/NODE, the leaves that it holds of those that the speaker, `source`, has not verified.
+
+    The answer to `previous` has the speaker's positions for that store, and `source` if it knows no other process.
     """
 
     more: bool

@@ -17,6 +17,7 @@ from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.reports import announce_origin
 from everwrite.server.replication.protocol.residency import Progress
 from tests.support import data_directories
+from tests.support.data_directories import no_answers
 
 OTHERS = [{"region": "us", "node": "us-0"}, {"node": "eu-1"}, {"cluster": "staging"}]
 
@@ -26,7 +27,7 @@ def start(data, *, meets_peer=False, **names):
     names = {"cluster": "shop", "region": "eu", "node": "eu-0"} | names
     owner = OwnerFile(NodeConfig(data=data, certs=node_certs(data.parent, names["node"]), **names))
     owner.check()
-    with everwrite.open(data, "os", background=False, has_peers=True, segment_bytes=1 << 16) as store:
+    with everwrite.open(data, "os", background=False, ask_peers=no_answers, segment_bytes=1 << 16) as store:
         owner.claim(store)
         announce_origin(store, Identity(**names))
         if meets_peer:
