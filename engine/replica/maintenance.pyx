@@ -226,11 +226,7 @@ cdef class Maintenance:
 
     def await_room(self, bint replicated):
         """After a refused write, wait a moment if it was only postponed. Returns whether to repeat it."""
-        if not self._may_wait():
-            return False
-        # A flush that waits for space refuses every write.
-        flush_lacks_space = self.keys.errors.lacking & NO_SPACE_TO_FLUSH
-        if not (self.disk.take_postponed(replicated) or (flush_lacks_space and self.disk.is_freeing)):
+        if not (self._may_wait() and self.disk.take_postponed(replicated)):
             return False
         self._await_compaction(REPEAT_POLLS * POLL_SECONDS)
         return True

@@ -243,8 +243,11 @@ class DiskBudget(GrowthGuard):
             if replicated and now > self._delayed_at[False] + WAITING_SECONDS:
                 # A replica that falls behind may need a resync, so it borrows what local writers do not wait for.
                 room += self._reserve // 8
+            # The log must not take the room of a running flush or step while ballast and old log can give way.
+            spare = self._working_bytes // 2
+            needed = max(spare, min(self._allotted + spare, self._free + self._releasable_bytes))
             # A batch may have only deletes, so `has_room` stops replicated writes.
-            if (room <= 0 and not replicated) or self._awaits_release(self._working_bytes // 2):
+            if (room <= 0 and not replicated) or self._awaits_release(needed):
                 seconds = POLL_SECONDS
             else:
                 room -= self._promised_bytes()
@@ -293,12 +296,6 @@ class DiskBudget(GrowthGuard):
         is_set, self._postponed.is_set = self._postponed.is_set, False
         is_admitted = (self.replicated_until if replicated else self.local_until) != 0
         return is_admitted and (is_set or self._awaits_space())
-
-    @property
-    def is_freeing(self) -> bool:
-        """Whether the headroom is used up, and compaction is expected to restore it."""
-        with self._lock:
-            return self._measure() and self.headroom_bytes <= 0 and not self.is_full
 
     def await_headroom(self, size: int) -> bool:
         """Have compaction free space until the headroom is `size`. Returns False if it cannot.
@@ -518,6 +515,10 @@ class DiskBudget(GrowthGuard):
         return max(self._ballast_target // 4, BALLAST_BYTES_MIN)
 
     @property
+    def _releasable_bytes(self) -> int:
+        return self._ballast + self._footprint.log_cut - self._footprint.log_start
+
+    @property
     def _manifest_bytes(self) -> int:
         """Room for the new manifest of a flush or a step. Most of it is the digest, which grows up to 256 KiB."""
         return (64 << 10) + min(self._footprint.table_bytes // 8, 320 << 10)
@@ -548,8 +549,7 @@ class DiskBudget(GrowthGuard):
 
     def _awaits_release(self, size: int) -> bool:
         """Whether `size` bytes are not free, but will be once the next review has released log and ballast."""
-        releasable = self._ballast + self._footprint.log_cut - self._footprint.log_start
-        if not self._free < size <= self._free + releasable + self._allotted:
+        if not self._free < size <= self._free + self._releasable_bytes + self._allotted:
             return False
         self._wanted_free = max(self._wanted_free, size)
         return True

@@ -109,7 +109,7 @@ class Reclaimer:
             self._mean_share = self._sampled_garbage / self._sampled_bytes
             self._sampled_bytes = self._sampled_garbage = 0.0
         counts = (numbers[name] for name in ("bytes_put", "flushes", "compactions"))
-        state = round(self._wanted_share(), 2), pinned_below, maintenance.key_horizons(), *counts
+        state = round(self._wanted_share(), 2), self._is_quiet, pinned_below, maintenance.key_horizons(), *counts
         is_due = state != self._round or maintenance.disk.delays_writers
         if is_due and self._table_bytes >= self._worthwhile_bytes():
             self._round = state
@@ -117,8 +117,9 @@ class Reclaimer:
 
     def _sample(self) -> None:
         self._unsampled, batch = self._unsampled[:-BATCH_TABLES], self._unsampled[-BATCH_TABLES:]
-        # Waiting writers lose more to the sampling than to a poor choice.
-        is_urgent = self._maintenance.disk.delays_writers
+        # Writers that wait, or soon will, lose more to the sampling than to a poor choice.
+        disk = self._maintenance.disk
+        is_urgent = disk.delays_writers or (disk.is_low and not (self._is_quiet or disk.is_full))
         shares = self._maintenance.sample_garbage(batch, SAMPLES, flushed=is_urgent)
         self._sampled_bytes += sum(table.size for table in shares)
         self._sampled_garbage += _garbage_bytes(shares)
@@ -146,13 +147,14 @@ class Reclaimer:
     def _wanted_share(self) -> float:
         """The least share of garbage for which a table is rewritten."""
         disk = self._maintenance.disk
+        # Under load, compaction should not spend its time on the worse half of the tables.
+        mean_share = min(max(self._mean_share, SHARE_MIN), QUIET_SHARE)
         if disk.delays_writers:
-            # Compaction should neither rest nor spend its time on the worse half of the tables.
-            return min(max(self._mean_share, SHARE_MIN), QUIET_SHARE)
+            return mean_share
         ratio = disk.headroom_bytes / max(self._table_bytes, 1)
         if self._is_quiet:
             return SHARE_MIN if disk.is_low else min(max(QUIET_HEADROOM_FACTOR * ratio, SHARE_MIN), QUIET_SHARE)
-        return min(max(BUSY_HEADROOM_FACTOR * ratio, SHARE_MIN), BUSY_SHARE)
+        return min(max(BUSY_HEADROOM_FACTOR * ratio, mean_share), BUSY_SHARE)
 
     def _worthwhile_bytes(self) -> int:
         """The least garbage in a batch of tables for which they are rewritten."""

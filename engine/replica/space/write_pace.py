@@ -12,7 +12,7 @@ __all__ = ["WritePace", "paced_rate"]
 
 # Bytes per second for each table's worth of headroom. Compaction frees space a table at a time.
 RATE_PER_TABLE: Final = 16 << 20
-RATE_MIN: Final = RATE_PER_TABLE // 4
+RATE_MIN: Final = RATE_PER_TABLE // 16
 # A turn admits the writes of this much time.
 TURN_SECONDS: Final = 0.002
 # Unused time carries over for this long, since a writer wakes late.

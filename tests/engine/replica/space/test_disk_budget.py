@@ -43,6 +43,16 @@ def squeeze(db, root):
     return foreign
 
 
+def test_writers_leave_a_running_flush_its_room(root):
+    with open_store(root) as db:
+        load(db, range(500))
+        with db.disk.allot(2 << 20):
+            fill(root, leave=1500 << 10)  # as a log that grows while the flush waits for a core
+            assert db.disk.delay() > 0
+            db.disk.review()
+            assert shutil.disk_usage(root).free > 2 << 20
+
+
 def test_overwrites_do_not_fill_the_volume_with_log(root):
     with open_store(root) as db:
         load(db, [*range(10)] * 200)

@@ -21,7 +21,7 @@ def written_in_a_second(rate, writers):
 
 def test_the_rate_falls_gradually_with_the_headroom():
     rates = [paced_rate(tables * TABLE_BYTES, TABLE_BYTES) for tables in (8, 4, 2, 1, 0, -1)]
-    assert rates == [32 * RATE_MIN, 16 * RATE_MIN, 8 * RATE_MIN, 4 * RATE_MIN, RATE_MIN, RATE_MIN]
+    assert rates == [megabytes << 20 for megabytes in (128, 64, 32, 16, 1, 1)]
 
 
 @pytest.mark.parametrize("rate", [4 << 20, 40 << 20])
