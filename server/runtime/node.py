@@ -35,6 +35,7 @@ from everwrite.errors import (
     StaleStoreError,
     StorageError,
 )
+from everwrite.replica.identity import PeerAnswers
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.process import systemd
 from everwrite.server.common.process.descriptors import raise_descriptor_limit
@@ -553,7 +554,11 @@ def _open(config: NodeConfig) -> everwrite.Database:
         boot_id=current_boot_id(),
         table_bytes=0,  # until the cluster version allows `enable_splitting`
     )
-    ask = None if config.certs is None else partial(trio.from_thread.run, ask_peers, config)
-    store = open_renamed(partial(open_store, ask_peers=ask), partial(open_store, background=False))
+
+    def ask(origin: int, timestamp: int) -> PeerAnswers:
+        return trio.from_thread.run(ask_peers, config, origin, timestamp)
+
+    open_node = partial(open_store, ask_peers=None if config.certs is None else ask)
+    store = open_renamed(open_node, partial(open_store, background=False))
     store.disk.checks_local = False  # the dispatcher enables it for each command that adds data
     return store
