@@ -41,3 +41,5 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
 cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noexcept nogil
 # As `get_quick`; unless `cached_only`, it may read a file.
 cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only, Slice* value) noexcept nogil
+# As `set_quick`, for SET NX of a key that has no entry.
+cdef int set_absent_quick(Keyspace keys, Slice key, Slice value) noexcept nogil

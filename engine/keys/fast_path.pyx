@@ -18,6 +18,7 @@ from everwrite.keys.delete_wins cimport stamp_basis
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.growth_guard cimport is_user_data
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.races.assumptions cimport ASSUMED_NX
 from everwrite.keys.races.race_checks cimport check_plain_races
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport (
@@ -173,6 +174,14 @@ cdef int _find_plain(
 
 
 cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noexcept nogil:
+    return _set_plain(keys, key, key_hash, value, False)
+
+
+cdef int set_absent_quick(Keyspace keys, Slice key, Slice value) noexcept nogil:
+    return _set_plain(keys, key, 0, value, True)
+
+
+cdef inline int _set_plain(Keyspace keys, Slice key, uint64_t key_hash, Slice value, bint if_absent) noexcept nogil:
     cdef uint8_t room[SHORT_KEY + 1]
     cdef Plain plain
     cdef int status = Status.WOULD_BLOCK
@@ -183,14 +192,18 @@ cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noe
         for i in range(0, min(value.size, <size_t>AWAITED), 64):
             prefetch_line(value.data + i)
         status = _find_plain(keys, &plain, room, key, key_hash, keys.own_origin)
-    if status != 1 or plain.form == PLAIN_COUNTER:
+    if status != 1 or plain.form == PLAIN_COUNTER or (if_absent and plain.form):
         return Status.WOULD_BLOCK
     # A number takes increments, so it needs a stamp. Other values may survive an eviction.
     if keys.evictions_win(key) and (plain.basis or parse_fixed(value, &number)):
         _stamp_plain(keys, &plain)
     elif plain.basis:
         return Status.WOULD_BLOCK
-    return _write_register(keys, &plain, _next_dot(keys), value, False)
+    cdef Dot dot = _next_dot(keys)
+    status = _write_register(keys, &plain, dot, value, False)
+    if if_absent and status == 1 and keys.assumptions is not None:
+        keys.assumptions.add(ASSUMED_NX, key, dot.timestamp)
+    return status
 
 
 cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogil:

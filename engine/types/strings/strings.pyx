@@ -14,7 +14,7 @@ from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_floor_anew,
     put_large_register, put_removals, put_resets, sum_checked,
 )
-from everwrite.keys.fast_path cimport get_short, increment_quick, set_quick
+from everwrite.keys.fast_path cimport get_short, increment_quick, set_absent_quick, set_quick
 from everwrite.keys.keyspace cimport Keyspace, SetFlag
 from everwrite.keys.races.order_checks cimport EFFECT_REMOVE, EFFECT_TTL, depend_on, effect_bit
 from everwrite.types.strings.siblings cimport one_sibling, op_sibling_write
@@ -55,6 +55,8 @@ cdef int _set_lww(
     cdef int status = Status.WOULD_BLOCK
     if flags == 0 and deadline_ms == 0:
         status = set_quick(keys, key, 0, value)
+    elif flags == SetFlag.SET_NX and deadline_ms == 0:
+        status = set_absent_quick(keys, key, value)
     if status != Status.WOULD_BLOCK:
         return status
     return _set_by_delta(keys, key, value, flags, deadline_ms, old, found)
