@@ -24,7 +24,7 @@ from everwrite.server.services.backup.index_copies import (
     definition_of,
     is_equivalent,
 )
-from everwrite.server.services.backup.key_writer import Scope, run_retried
+from everwrite.server.services.backup.key_writer import Scope, Send, run_retried, sender_of
 
 if TYPE_CHECKING:
     from everwrite.client.blocking import Client
@@ -149,14 +149,14 @@ def add_indexes(image: Image, scope: Scope, cluster: IndexClient, *, dry_run: bo
     return added
 
 
-def add_scripts(image: Image, client: Client) -> int:
+def add_scripts(image: Image, client: Client, writer: Send) -> int:
     """Load the scripts of SCRIPT LOAD and the missing function libraries, and return how many."""
     catalog = Catalog(image.stores[0])
-    present = {each[b"library_name"] for each in run_retried(client, [("FUNCTION", "LIST")])[0]}
+    present = {each[b"library_name"] for each in run_retried(sender_of(client), [(b"FUNCTION", b"LIST")])[0]}
     libraries = [each.code for name, each in catalog.libraries().items() if name not in present]
     scripts = catalog.loaded_scripts()
-    run_retried(client, [("SCRIPT", "LOAD", body) for body in scripts])
-    run_retried(client, [("FUNCTION", "LOAD", "REPLACE", code) for code in libraries])
+    run_retried(writer, [(b"SCRIPT", b"LOAD", body) for body in scripts])
+    run_retried(writer, [(b"FUNCTION", b"LOAD", b"REPLACE", code) for code in libraries])
     return len(scripts) + len(libraries)
 
 
@@ -167,7 +167,7 @@ def add_users(image: Image, client: Client) -> tuple[list[bytes], list[bytes]]:
     # Replacing `default` may end this connection's login.
     for name in sorted(records, key=lambda name: name == DEFAULT):
         try:
-            [reply] = run_retried(client, [("EW.PUTUSER", name, b"", records[name])])
+            [reply] = run_retried(sender_of(client), [(b"EW.PUTUSER", name, b"", records[name])])
         except AuthenticationError as error:
             # The new record closed the connection before the reply, and refused the retry's login.
             if name != DEFAULT or not str(error).startswith(("NOAUTH", "WRONGPASS")):

@@ -7,14 +7,15 @@ them, and a counter that is written as a value cannot be counted twice. Every co
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import chain, groupby, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from everwrite.bindings import access, contents
+from everwrite.client.pipeline import checked
 from everwrite.crdt.database_keys import client_key
 from everwrite.crdt.key_filter import NO_KEYS, KeyFilter
 from everwrite.errors import (
@@ -40,11 +41,13 @@ if TYPE_CHECKING:
 
     _Found = tuple[Database, bytes, str]
 
-__all__ = ["Counts", "Existing", "KeyWriter", "Scope", "run_retried"]
+__all__ = ["Counts", "Existing", "KeyWriter", "Scope", "Send", "run_retried", "sender_of"]
 
 # What becomes of the cluster's keys within the scope.
 Existing = Literal["refuse", "keep", "overwrite", "replace"]
-Words = tuple[bytes | str | int, ...]
+Words = tuple[bytes, ...]
+# Sends commands to one database, once. An error reply is an exception among the results.
+Send = Callable[[Sequence[Words]], list[Any]]
 
 BATCH_COMMANDS: Final = 1000
 BATCH_BYTES: Final = 1 << 20
@@ -85,17 +88,36 @@ class Counts:
     evicted: int = 0
 
 
+class _Batch(NamedTuple):
+    """The commands for a number of `keys`, after which `expired` ones were left out.
+
+    Attributes:
+        grouped: The keys, if the commands are MSETs.
+        rest: The further commands, if it is one large key.
+    """
+
+    commands: list[Words]
+    keys: int
+    expired: int = 0
+    grouped: Sequence[_Found] = ()
+    rest: Iterator[Words] | None = None
+
+
 class KeyWriter:
-    """`client_of` gives the client of a database. Methods raise an `EverwriteError`; `counts` stays valid then.
+    """`client_of` gives the client that reads a database, and `writer_of` the connection that writes it.
+
+    Methods raise an `EverwriteError`; `counts` stays valid then.
 
     Attributes:
         sketch_hashes: For the HyperLogLogs that it has written, whether they have Redis's hash function.
     """
 
-    def __init__(self, client_of: Callable[[int], Client], scope: Scope, progress: Progress) -> None:
+    def __init__(
+        self, client_of: Callable[[int], Client], writer_of: Callable[[int], Send], scope: Scope, progress: Progress
+    ) -> None:
         self.counts = Counts()
         self.sketch_hashes: set[bool] = set()
-        self._client_of, self.scope, self._progress = client_of, scope, progress
+        self._client_of, self._writer_of, self.scope, self._progress = client_of, writer_of, scope, progress
         self._total = 0
         self._erased: set[bytes] = set()
         self._spared = self._unknown = NO_KEYS
@@ -160,25 +182,29 @@ class KeyWriter:
         """How many of the image's keys in a database the cluster lacks, although they have not expired."""
         missing = 0
         for batch in self._live_batches(image, database):
-            replies = run_retried(self._client_of(database), [("EXISTS", client_key(each[1])) for each in batch])
+            replies = run_retried(self._writer_of(database), [(b"EXISTS", client_key(each[1])) for each in batch])
             missing += sum(not exists and _has_content(*each[:2]) for each, exists in zip(batch, replies, strict=True))
         return missing
 
     def write(self, image: Image, existing: Existing) -> None:
         """Write the image's keys."""
-        scope = self.scope
-        self._total = sum(1 for _ in self.keys(image))
+        self._total, keep = sum(1 for _ in self.keys(image)), existing == "keep"
         with ThreadPoolExecutor(1) as reader:
-            for database in scope.databases:
-                keys, keep = self._keys(image, database), existing == "keep"
-                self._write_keys(database, keys if keep else self._write_strings(database, keys, reader), keep=keep)
+            for database in self.scope.databases:
+                keys = self._keys(image, database)
+                batches = self._single_batches(keys, keep=True) if keep else self._grouped_batches(keys)
+                # The node works on one batch while the next is read.
+                following = reader.submit(next, batches, None)
+                while batch := following.result():
+                    following = reader.submit(next, batches, None)
+                    self._write_batch(self._writer_of(database), batch, keep=keep)
 
     def delete_others(self, image: Image) -> None:
         """Delete the keys of the scope that the image covers and does not have."""
         for database in self.scope.databases:
             for keys in self._others(image, database):
                 self._progress("deleting keys", self.counts.deleted, self.counts.deleted + len(keys))
-                self.counts.deleted += sum(run_retried(self._client_of(database), [("DEL", key) for key in keys]))
+                self.counts.deleted += sum(run_retried(self._writer_of(database), [(b"DEL", key) for key in keys]))
 
     def _others(self, image: Image, database: int) -> Iterator[list[bytes]]:
         had = self._had(image, database)
@@ -210,87 +236,81 @@ class KeyWriter:
 
         return had
 
-    def _write_keys(self, database: int, keys: Iterator[_Found], *, keep: bool) -> None:
+    def _grouped_batches(self, keys: Iterator[_Found]) -> Iterator[_Batch]:
+        """MSETs for the small strings without a TTL, and `_single_batches` for the other keys."""
+        for store, of_store in groupby(keys, itemgetter(0)):
+            while page := list(islice(of_store, 2 * BATCH_COMMANDS)):
+                strings = [each for each in page if each[2] == "string"]
+                values = contents.plain_strings(store, [each[1] for each in strings], GROUPED_VALUE_BYTES)
+                plain = {each[1]: value for each, value in zip(strings, values, strict=True) if value is not None}
+                pairs = [(client_key(stored), value) for stored, value in plain.items()]
+                groups = batches_of(pairs, lambda pair: len(pair[0]) + len(pair[1]), GROUP_BYTES, GROUP_KEYS)
+                if commands := [(b"MSET", *chain(*each)) for each in groups]:
+                    yield _Batch(commands, len(plain), grouped=[each for each in strings if each[1] in plain])
+                if len(plain) < len(page):
+                    yield from self._single_batches((each for each in page if each[1] not in plain), keep=False)
+
+    def _single_batches(self, keys: Iterable[_Found], *, keep: bool) -> Iterator[_Batch]:
+        """One command for each key, or a batch of its own for a key that needs several."""
         batch: list[Words] = []
-        size = 0
+        size = expired = 0
         for store, stored, kind in keys:
-            key, expiry_ms = client_key(stored), access.deadline(store, stored)
-            expired = expiry_ms is not None and expiry_ms <= time.time() * 1000
-            rest = commands_for(store, stored, key, keep=keep)
-            commands = [] if expired else [*islice(rest, 2)]
+            expiry_ms, rest = access.deadline(store, stored), commands_for(store, stored, client_key(stored), keep=keep)
+            commands = [] if expiry_ms is not None and expiry_ms <= time.time() * 1000 else [*islice(rest, 2)]
             if not commands:
-                self.counts.expired += 1
+                expired += 1
                 continue
             if kind == "hyperloglog":
                 self.sketch_hashes.add(has_redis_hash(contents.read_content(store, stored)))
             if len(commands) > 1:
-                self._write_large(self._client_of(database), key, chain(commands, rest), keep=keep)
+                yield _Batch(commands, 1, rest=rest)
                 continue
             batch += commands
             size += sum(map(len, commands[0]))
             if len(batch) >= BATCH_COMMANDS or size >= BATCH_BYTES:
-                self._flush(database, batch)
-                batch, size = [], 0
-        self._flush(database, batch)
+                yield _Batch(batch, len(batch), expired)
+                batch, size, expired = [], 0, 0
+        if batch or expired:
+            yield _Batch(batch, len(batch), expired)
 
-    def _write_strings(self, database: int, keys: Iterator[_Found], reader: Executor) -> Iterator[_Found]:
-        """Write the small strings without a TTL, and yield the other keys. `reader` prepares one page ahead."""
-        pages = _pages(keys)
-        following = reader.submit(lambda: next(pages, None))
-        while prepared := following.result():
-            page, groups, others = prepared
-            following = reader.submit(lambda: next(pages, None))
+    def _write_batch(self, send: Send, batch: _Batch, *, keep: bool) -> None:
+        counts = self.counts
+        if batch.rest is not None:
+            kept = int(not self._write_large(send, batch.commands[0][1], chain(batch.commands, batch.rest), keep=keep))
+        else:
             try:
-                if groups:
-                    run_retried(self._client_of(database), groups)
+                kept = run_retried(send, batch.commands).count(None) if batch.commands else 0
             except BackupError as error:
-                if _is_transient(error.__cause__):
+                if not batch.grouped or _is_transient(error.__cause__):
                     raise
                 # Some keys cannot share a command, such as those of a SERIAL bucket.
-                others = page
-            self.counts.restored += len(page) - len(others)
-            self._flush(database, [])
-            yield from others
-
-    def _flush(self, database: int, batch: list[Words]) -> None:
-        counts = self.counts
-        if batch:
-            replies = run_retried(self._client_of(database), batch)
-            kept = replies.count(None)
-            counts.kept += kept
-            counts.restored += len(batch) - kept
+                for each in self._single_batches(batch.grouped, keep=False):
+                    self._write_batch(send, each, keep=False)
+                return
+        counts.kept += kept
+        counts.restored += batch.keys - kept
+        counts.expired += batch.expired
         self._progress("restoring keys", counts.restored + counts.kept + counts.expired, self._total)
 
-    def _write_large(self, client: Client, key: bytes, commands: Iterator[Words], *, keep: bool) -> None:
+    def _write_large(self, send: Send, key: bytes, commands: Iterator[Words], *, keep: bool) -> bool:
+        """Returns False if the cluster's key was kept."""
         # Not NX: its retry could not tell the first piece from a key that was there.
-        if keep and run_retried(client, [("EXISTS", key)])[0]:
-            self.counts.kept += 1
-            return
+        if keep and run_retried(send, [(b"EXISTS", key)])[0]:
+            return False
         try:
             for command in commands:
-                run_retried(client, [command])
+                run_retried(send, [command])
         except BaseException as error:
             # The next attempt must not keep half a collection.
             try:
-                client.execute("DEL", key)
+                checked(send([(b"DEL", key)]))
             except EverwriteError:
                 cause = str(error) or "interrupted"
                 raise BackupError(
                     f"{cause}; key {shown_key(key)} may be incomplete: delete it, and restore again"
                 ) from error
             raise
-        self.counts.restored += 1
-
-
-def _pages(keys: Iterator[_Found]) -> Iterator[tuple[list[_Found], list[Words], list[_Found]]]:
-    """Pages of keys, each with the MSETs of its small strings, and its other keys."""
-    for store, of_store in groupby(keys, itemgetter(0)):
-        while page := list(islice(of_store, 2 * BATCH_COMMANDS)):
-            values = contents.plain_strings(store, [each[1] for each in page], GROUPED_VALUE_BYTES)
-            pairs = [(client_key(each[1]), v) for each, v in zip(page, values, strict=True) if v is not None]
-            batches = batches_of(pairs, lambda pair: len(pair[0]) + len(pair[1]), GROUP_BYTES, GROUP_KEYS)
-            groups: list[Words] = [(b"MSET", *chain(*each)) for each in batches]
-            yield page, groups, [each for each, value in zip(page, values, strict=True) if value is None]
+        return True
 
 
 def _is_live(store: Database, key: bytes) -> bool:
@@ -305,7 +325,19 @@ def _has_content(store: Database, key: bytes) -> bool:
     return any(each.field_expiries_ms.get(name, float("inf")) > now_ms for each in pages for name, _ in each.elements)
 
 
-def run_retried(client: Client, commands: Sequence[Words], *, raises: bool = True) -> list[Any]:
+def sender_of(client: Client) -> Send:
+    """A `Send` through a client."""
+
+    def send(commands: Sequence[Words]) -> list[Any]:
+        pipeline = client.pipeline()
+        for words in commands:
+            pipeline.execute(*words)
+        return pipeline.run(raise_errors=False)
+
+    return send
+
+
+def run_retried(send: Send, commands: Sequence[Words], *, raises: bool = True) -> list[Any]:
     """The replies to independent, idempotent commands, which are retried for a minute through failovers.
 
     Raises `BackupError` for any other refusal, and `AuthenticationError`. Without `raises`, these are replies.
@@ -314,11 +346,8 @@ def run_retried(client: Client, commands: Sequence[Words], *, raises: bool = Tru
     waiting = list(range(len(commands)))
     deadline = time.monotonic() + RETRY_SECONDS
     while True:
-        pipeline = client.pipeline()
-        for index in waiting:
-            pipeline.execute(*commands[index])
         try:
-            results = pipeline.run(raise_errors=False)
+            results = send([commands[index] for index in waiting])
         except EverwriteError as error:
             results = [error] * len(waiting)
         for index, result in zip(waiting, results, strict=True):
@@ -328,13 +357,11 @@ def run_retried(client: Client, commands: Sequence[Words], *, raises: bool = Tru
         if not waiting:
             return replies
         for index in waiting:
-            failure, (name, subject, *_) = replies[index], (*commands[index], "")
+            failure, (name, subject, *_) = replies[index], (*commands[index], b"")
             if isinstance(failure, AuthenticationError):
                 raise failure
             if not _is_transient(failure) or time.monotonic() > deadline:
-                shown = shown_key(subject) if isinstance(subject, bytes) else subject
-                command = name.decode() if isinstance(name, bytes) else name
-                raise BackupError(f"{command} {shown} failed: {failure}") from failure
+                raise BackupError(f"{name.decode()} {shown_key(subject)} failed: {failure}") from failure
         time.sleep(0.2)
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from everwrite.crdt.database_keys import (
     DATABASES,
@@ -41,7 +41,7 @@ from everwrite.server.services.backup.erased import erased_keys, erasures_of, re
 from everwrite.server.services.backup.flushes import join_shards, merge_flushes
 from everwrite.server.services.backup.image import Image, rebuilt
 from everwrite.server.services.backup.index_copies import IndexClient
-from everwrite.server.services.backup.key_writer import Counts, Existing, KeyWriter, Scope, run_retried
+from everwrite.server.services.backup.key_writer import Counts, Existing, KeyWriter, Scope, Send, run_retried, sender_of
 from everwrite.server.services.backup.residency import RestoreResidency
 from everwrite.server.services.backup.restore_coverage import RestoreCoverage
 from everwrite.server.services.backup.sketch_hashes import mixing_warning
@@ -49,13 +49,13 @@ from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.client.blocking import Client
-    from everwrite.server.services.backup.capture import Progress
     from everwrite.server.services.backup.download import Download
     from everwrite.server.services.backup.messages import Layout
     from everwrite.server.services.backup.nodes import Nodes
     from everwrite.server.services.backup.repository import Catalog, Entry
 
 __all__ = [
+    "Operation",
     "Restore",
     "Result",
     "catch_up",
@@ -222,6 +222,19 @@ class Result:
     unrepaired: list[bytes] = field(default_factory=list)
 
 
+class Operation(Protocol):
+    """A restore's registration with its cluster."""
+
+    def running(self) -> AbstractContextManager[None]:
+        """Around the restore's changes."""
+
+    def progress(self, activity: str, done: int, total: int) -> None:
+        """Show and report the progress."""
+
+    def writer_of(self, database: int) -> Send:
+        """A connection to a database, which the cluster refuses once the restore has ended or was cancelled."""
+
+
 @dataclass
 class Restore:
     """What to restore, and how. Without `config`, it is restored if all keys go to another cluster."""
@@ -248,13 +261,9 @@ class Restore:
         nodes: Nodes,
         target: Layout,
         client_of: Callable[[int], Client],
-        progress: Progress,
-        registered: Callable[[], AbstractContextManager[None]] = nullcontext,
+        operation: Operation,
     ) -> Result:
-        """Restore into the cluster of `nodes`, whose clients by database `client_of` gives. Raises `EverwriteError`.
-
-        The changes are made within `registered()`.
-        """
+        """Restore into the cluster of `nodes`, whose clients by database `client_of` gives. Raises `EverwriteError`."""
         if target.may_predate_0_4:
             raise BackupError(
                 "not every node has started with release 0.4 or later, and earlier releases can drop restored TTLs, so "
@@ -267,7 +276,7 @@ class Restore:
                     "first, or choose other databases with --database"
                 )
         residency = RestoreResidency(nodes, target)
-        writer = KeyWriter(client_of, residency.served(self.scope), progress)
+        writer = KeyWriter(client_of, operation.writer_of, residency.served(self.scope), operation.progress)
         # Also tries the connection before the download.
         found, lagging = writer.first_existing(), list[str]()
         if not self.dry_run and not (found and self.existing == "refuse"):
@@ -285,7 +294,7 @@ class Restore:
             config = whole and not is_source(target, [self.entry])
         keepers = regional_prefixes(nodes.settings()).values()
         result = Result(writer.counts, lagging=lagging)
-        with rebuilt(download, self.entry, self.at_ms, progress) as image, ExitStack() as operation:
+        with rebuilt(download, self.entry, self.at_ms, operation.progress) as image, ExitStack() as registered:
             download.resumable = False  # a refusal leaves no plaintext behind
             if self.needs_region and self.scope.region not in {*image.regions, *keepers}:
                 known = ", ".join(image.regions)
@@ -308,10 +317,10 @@ class Restore:
             result.unrepaired = [*map(client_key, image.unrepaired(writer.keys(image)))]
             self._check_scopes(image, nodes, adds_settings=config)
             residency.check(image, self.scope, spared, keeps_rules=self.config is not False)
-            capacity = Capacity(partial(_send, client_of), result.warnings.append)
+            capacity = Capacity(partial(_send, lambda each: sender_of(client_of(each))), result.warnings.append)
             if shortage := capacity.shortage(writer.load(image, self.existing), allow_eviction=self.allow_eviction):
                 raise BackupError(f"nothing was restored: {shortage}")
-            indexes = IndexClient(partial(_send, client_of), is_everwrite=True)
+            indexes = IndexClient(partial(_send, operation.writer_of), is_everwrite=True)
             saved = newest_in(image.stores[0]).settings if config else {}
             regions = image.backup.regions, target.regions
             settings = plan_settings(saved, nodes.settings(), regions, has_keys=found is not None)
@@ -321,7 +330,7 @@ class Restore:
                 writer.preview(image, self.existing)
                 result.indexes = add_indexes(image, self.scope, indexes, dry_run=True)
                 return result
-            operation.enter_context(registered())
+            registered.enter_context(operation.running())
             result.settings = add_settings(settings.first, nodes)
             self.started = download.resumable = True
             try:
@@ -340,10 +349,11 @@ class Restore:
                 texts = (mixing_warning(hashes, "restored", has_redis_hash=each) for each in writer.sketch_hashes)
                 result.warnings += filter(None, texts)
             if config:
+                run_retried(operation.writer_of(0), [(b"PING",)])  # the fence does not cover requests by HTTP
                 result.settings = sorted([*result.settings, *add_settings(settings.limits, nodes)])
                 result.homes = add_homes(image, nodes, target, result.warnings.append)
-                result.scripts = add_scripts(image, client_of(0))
-                operation.close()  # the users may end this login
+                result.scripts = add_scripts(image, client_of(0), operation.writer_of(0))
+                registered.close()  # the users may end this login
                 result.users, result.users_kept = add_users(image, client_of(0))
             _check_not_erased(new, image, writer)
         return result
@@ -389,8 +399,8 @@ class Restore:
                     )
 
 
-def _send(client_of: Callable[[int], Client], commands: Sequence[tuple[bytes, ...]], database: int | None) -> list[Any]:
-    return run_retried(client_of(database or 0), commands, raises=False)
+def _send(send_to: Callable[[int], Send], commands: Sequence[tuple[bytes, ...]], database: int | None) -> list[Any]:
+    return run_retried(send_to(database or 0), commands, raises=False)
 
 
 def _check_not_erased(orders: Collection[Order], image: Image, writer: KeyWriter) -> None:

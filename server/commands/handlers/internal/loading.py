@@ -78,6 +78,8 @@ def _document_pages(store: Database, stored: bytes) -> Iterator[KeyContent]:
 
 def payloads_of(content: KeyContent) -> list[bytes]:
     """The payloads that rebuild a key that is no string: the first with REPLACE or NX, the others with APPEND."""
+    if len(content.elements) <= PAYLOAD_ELEMENTS and len(whole := msgspec.msgpack.encode(content)) <= PAYLOAD_BYTES:
+        return [whole]
     return [msgspec.msgpack.encode(part) for part in content.split(PAYLOAD_ELEMENTS, PAYLOAD_BYTES)]
 
 

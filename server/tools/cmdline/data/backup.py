@@ -11,7 +11,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
@@ -461,8 +461,8 @@ def restore(
 
         try:
             operation = RestoreRegistration(redis, path, job, reporter.progress, reporter.warning, tls=tls)
-            with downloading(repository, scratch, kept) as download:
-                result = job.run(download, nodes, target, client_of, operation.progress, operation.running)
+            with closing(operation), downloading(repository, scratch, kept) as download:
+                result = job.run(download, nodes, target, client_of, operation)
         except (KeyboardInterrupt, EverwriteError):
             if job.started:
                 mode = "keep" if existing == "refuse" else existing

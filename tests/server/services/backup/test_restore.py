@@ -18,7 +18,7 @@ from everwrite.server.commands.handlers.internal import loading
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES
 from everwrite.server.services.backup import key_writer, schedule
 from everwrite.server.services.backup.destinations import Directory
-from everwrite.server.services.backup.key_writer import run_retried
+from everwrite.server.services.backup.key_writer import run_retried, sender_of
 from everwrite.server.services.backup.messages import Layout
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Archive, Backup, Entry, Repository
@@ -446,10 +446,10 @@ def test_restoring_the_default_users_password_ends_the_login_but_not_the_restore
     def resent(client, commands):
         """Lose the reply that races with the end of the login."""
         replies = run_retried(client, commands)
-        if commands and commands[0][0] == "EW.PUTUSER":
+        if commands and commands[0][0] == b"EW.PUTUSER":
             eventually(lambda: other.http("GET", "/v1/status")[0] == 401)
             with Client(f"127.0.0.1:{other.node.ports['redis']}") as reconnected:
-                return run_retried(reconnected, commands)
+                return run_retried(sender_of(reconnected), commands)
         return replies
 
     monkeypatch.setattr("everwrite.server.services.backup.config_writer.run_retried", resent)

@@ -47,10 +47,15 @@ def test_limits_come_after_the_keys_and_spare_a_cluster_that_has_keys(ew, tmp_pa
         assert (other.redis.dbsize(), other.redis.config_get("maxmemory")["maxmemory"]) == (50, "1024")
 
 
+def own_operations(ew, server):
+    """Other tests may have left a restore unfinished on the shared server."""
+    return [each for each in server.call(server.node.web.operations.listed) if str(ew.folder) in each.subject]
+
+
 @pytest.mark.slow
 def test_a_restore_is_an_operation_that_can_be_cancelled_and_repeated(ew, server, monkeypatch):
     def listed():
-        return server.call(server.node.web.operations.listed)
+        return own_operations(ew, server)
 
     def cancel_and_go_on(writer, *_):
         [operation] = listed()
@@ -71,3 +76,22 @@ def test_a_restore_is_an_operation_that_can_be_cancelled_and_repeated(ew, server
         assert (status != 0, "this restore would delete its keys" in err) == (True, True)
         running.close()
     assert (ew.restore(server, "--existing=replace")["restored"], listed()) == (1, [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["write", "delete_others"])
+def test_the_cluster_refuses_the_writes_of_a_cancelled_restore(ew, server, monkeypatch, step):
+    def after_a_cancellation(writer, *arguments):
+        [operation] = own_operations(ew, server)
+        assert server.http("POST", "/v1/operations/cancel", body=f'{{"id": "{operation.id}"}}')[0] == 200
+        server.redis.mset({"key": "new", "other": "new"})
+        original(writer, *arguments)
+
+    # Without a report, only the fence can stop it.
+    monkeypatch.setattr(registration, "REPORT_SECONDS", 600)
+    server.redis.set("key", "old")
+    ew.backup(server)
+    original = getattr(KeyWriter, step)
+    monkeypatch.setattr(KeyWriter, step, after_a_cancellation)
+    status, _, err = ew.run("restore", "repo", "--node", server.address, "--existing=replace")
+    assert (status, "was closed or cancelled" in err, server.redis.mget("key", "other")) == (1, True, [b"new"] * 2)
