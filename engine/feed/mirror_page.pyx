@@ -4,7 +4,8 @@ cimport cython
 from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_REGISTER, Change, Part, Patch, part_next, patch_next,
+    CHANGE_FULL_STATE, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_REGISTER, REGISTER_FOLD, Change, Part, Patch,
+    part_next, patch_next,
 )
 from everwrite.crdt.clock cimport vector_raise
 from everwrite.crdt.key_map cimport lists_key, selecting_number
@@ -121,8 +122,14 @@ cdef class MirrorPage(Page):
         cdef Slice base
         cdef int64_t size
         cdef bytearray data
+        cdef bint is_fold = False
         spans = []
         while part_next(&r, &part) == 1:
+            # A fold moves bit writes into the register. It changes the value only if it outlasts an eviction.
+            if part.tag == PART_REGISTER and part.flags == REGISTER_FOLD:
+                is_fold = not self.keys.is_shared_in(self.keys.evicting_databases, bytes_slice(stored))
+        r = reader_of(change.parts)
+        while not is_fold and part_next(&r, &part) == 1:
             if part.tag == PART_REGISTER or part.tag == PART_COUNTER or (part.tag == PART_ELEMENT and not part.flags):
                 return False
             if part.tag == PART_ELEMENT:

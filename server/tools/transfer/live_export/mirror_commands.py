@@ -22,6 +22,7 @@ from everwrite.server.commands.rdb.values import Hash, Set, SortedSet
 from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
 from everwrite.server.tools.transfer.live_export.mirror_feed import entry_of
 from everwrite.server.tools.transfer.live_export.mirror_index import Known, MirrorIndex
+from everwrite.server.tools.transfer.live_export.mirror_json import can_address, changes_to, edit_document
 from everwrite.server.tools.transfer.live_export.mirror_lists import edit_list
 from everwrite.server.tools.transfer.live_export.mirror_streams import StreamEdit, StreamState, read_stream_state
 from everwrite.server.tools.transfer.live_export.mirror_strings import edit_sketch, write_ranges
@@ -32,8 +33,9 @@ __all__ = ["Translation", "Translator", "failure_of", "may_fail"]
 
 _REMOVALS: Final = {"hash": b"HDEL", "set": b"SREM", "zset": b"ZREM"}
 _EDITED: Final = frozenset({*_REMOVALS, "list", "stream", "json"})
-# JSON modules differ in how a path escapes these.
-_ESCAPED: Final = re.compile(rb"[\"'\\\x00-\x1f]|/(/|$)")
+_ARRAY_EDITS: Final = (b"JSON.ARRAPPEND", b"JSON.ARRINSERT", b"JSON.ARRPOP", b"JSON.ARRTRIM")
+# A copy that expires sooner might be gone before its edits arrive.
+_EDITED_LIFE_MS_MIN: Final = 60_000
 
 
 class _NeedsWholeKey(Exception):
@@ -56,7 +58,7 @@ class Translation(NamedTuple):
 
 def may_fail(words: Command) -> bool:
     """Whether a command can fail even though only the export writes to the target."""
-    return words[0] in (b"EXISTS", b"JSON.SET", b"RENAME", b"XCLAIM")
+    return words[0] in (b"EXISTS", b"JSON.SET", b"RENAME", b"XCLAIM", *_ARRAY_EDITS)
 
 
 def failure_of(words: Command, reply: object) -> str:
@@ -141,6 +143,9 @@ class Translator:
             return self._write_sketch(event, key, known)
         if event.op == "set" and event.type not in _EDITED:
             return [_set(key, event.value, expiry_ms), *(write_ranges(key, event.elements) if event.elements else ())]
+        if (array_edits := self._edit_root_array(event, key)) is not None:
+            self._index.put(event.key, Known(event.type, expiry_ms))
+            return array_edits
         commands: list[Command] = []
         if event.op == "set":
             commands.append((b"UNLINK", key))
@@ -153,6 +158,21 @@ class Translator:
         self._index.put(event.key, Known(event.type, expiry_ms, state))
         # Each time, since the edits may have created the key anew.
         return commands + edits + ([(b"PEXPIREAT", key, expiry_ms)] if expiry_ms else [])
+
+    def _edit_root_array(self, event: Change, key: bytes) -> list[Command] | None:
+        """The feed gives a document that is an array whole at each change. None: it has to be written so."""
+        is_array = event.type == "json" and event.op == "set" and (event.value or b"").startswith(b"[")
+        if not is_array or event.snapshot or event.elements:
+            return None
+        ask, expiry_ms = partial(self._target.ask, event.key[0]), event.expires_at_ms
+        if (edits := changes_to(key, b"$", event.value, ask)) is None:
+            return None
+        [old_expiry_ms] = ask([(b"PEXPIRETIME", key)])
+        if old_expiry_ms == -1:
+            return edits + ([(b"PEXPIREAT", key, expiry_ms)] if expiry_ms else [])
+        if isinstance(old_expiry_ms, int) and old_expiry_ms > self._now_ms + _EDITED_LIFE_MS_MIN:
+            return [*edits, (b"PEXPIREAT", key, expiry_ms) if expiry_ms else (b"PERSIST", key)]
+        return None
 
     def _write_sketch(self, event: Change, key: bytes, known: Known | None) -> list[Command]:
         registers = ((name, each) for name, values in (event.elements or {}).items() for each in values)
@@ -176,7 +196,9 @@ class Translator:
         if event.type == "list":
             return [*edit_list(key, elements, self._index.items(event.key), ask)], b""
         if event.type == "json":
-            return [*_edit_document(key, event.value, elements)], b""
+            if not all(map(can_address, elements)):
+                raise _NeedsWholeKey
+            return [*edit_document(key, event.value, elements, ask)], b""
         if event.type != "stream":
             return [*self._edit_members(event, key, elements)], b""
         state = msgspec.msgpack.decode(known.state, type=StreamState) if known else StreamState()
@@ -219,16 +241,3 @@ def _staging_name(key: bytes) -> bytes:
     tags = chain([tag], (b"%d" % number for number in count()))
     names = (b"%b:part:%08x{%b}" % (EXPORT_CHECKPOINT, zlib.crc32(name), each) for each in tags)
     return next(each for each in names if key_slot(each) == slot)
-
-
-def _edit_document(key: bytes, whole: bytes | None, texts: dict[bytes, bytes | None]) -> Iterator[Command]:
-    if whole is not None:
-        yield b"JSON.SET", key, b"$", whole
-    for pointer, text in texts.items():
-        if _ESCAPED.search(pointer):
-            raise _NeedsWholeKey
-        names = (name.replace(b"~1", b"/").replace(b"~0", b"~") for name in pointer.split(b"/")[1:])
-        path = b"$" + b"".join(b'["%b"]' % name for name in names)
-        yield (b"JSON.DEL", key, path) if text is None else (b"JSON.SET", key, path, text)
-    if None in texts.values():
-        yield b"EXISTS", key  # Redis 8 deletes a document that has become empty

@@ -1,14 +1,17 @@
 """A live export sends about what has changed, and replaces a key in one step."""
 
+import json
 import random
 
 import pytest
 
-from everwrite.server.tools.transfer.live_export import mirror, mirror_streams
+from everwrite.server.tools.transfer.live_export import mirror, mirror_json, mirror_streams
 from everwrite.server.tools.transfer.live_export.mirror_streams import StreamEdit, read_stream_state
+from tests.server.commands.auth.conftest import running
 from tests.server.tools.transfer.live_export import test_mirror
-from tests.server.tools.transfer.live_export.test_mirror import damage
+from tests.server.tools.transfer.live_export.test_mirror import Export, damage
 from tests.server.tools.transfer.samples import LATER, run
+from tests.support import eventually
 from tests.support.compiled import patch_compiled
 from tests.support.differential import decode, random_commands
 from tests.support.sampling import seeds
@@ -45,6 +48,89 @@ def test_a_small_change_of_a_large_string_is_small(pair, change):
         catch_up(change.format(" ".join(map(str, range(4000, 4010)))))
         assert received(pair) - before < 5000
     pair.finish()
+
+
+def test_a_folded_bitmap_is_not_sent_again(pair):
+    def is_folded():
+        return store.why(b"bits")["rule"].startswith("lww")
+
+    store = pair.host.node.store
+    run(pair.ours, [["set", "bits", "\0" * 50_000]])
+    with pair.stepping() as catch_up:
+        before = received(pair)
+        catch_up(" / ".join(f"setbit bits {number * 64} 1" for number in range(200)))
+        eventually(lambda: pair.ours.ask("bitcount", "bits") and is_folded())
+        catch_up()
+        assert received(pair) - before < 25_000
+    pair.finish()
+
+
+@pytest.fixture(scope="module")
+def json_target(tmp_path_factory):
+    """A second node, in place of a Redis with a JSON module."""
+    with running(tmp_path_factory.mktemp("target")) as server:
+        server.port = server.node.ports["redis"]
+        yield server
+
+
+@pytest.fixture
+def documents(node, json_target):
+    with Export(node, json_target) as pair:
+        pair.clear()
+        yield pair
+
+
+@pytest.mark.parametrize("path", ["$", "$.list"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        "json.arrappend doc P 1", "json.arrinsert doc P 500 1 2", "json.arrpop doc P 0 / json.arrappend doc P 1",
+        "json.arrpop doc P 700", "json.arrtrim doc P 100 900", "json.numincrby doc P[400].n 1", "json.del doc P[9].n",
+        f"json.arrappend doc P[3].tags 1 / pexpireat doc {LATER}",
+    ],
+)  # fmt: skip
+def test_a_small_change_of_a_large_array_is_small(documents, path, change):
+    items = [{"n": number, "tags": ["t" * 20]} for number in range(1000)]
+    run(documents.ours, [["json.set", "doc", "$", json.dumps(items if path == "$" else {"list": items})]])
+    with documents.stepping() as catch_up:
+        before = received(documents)
+        catch_up(change.replace("P", path))
+        assert received(documents) - before < 5000
+    for words in ("json.get", "doc"), ("pexpiretime", "doc"):
+        assert documents.theirs.ask(*words) == documents.ours.ask(*words)
+
+
+@pytest.mark.parametrize("seed", seeds(20, 1))
+def test_random_edits_of_arrays_arrive(documents, monkeypatch, seed):
+    def value(depth):
+        match draw.randrange(6 if depth else 4):
+            case 4:
+                return [value(depth - 1) for _ in range(draw.randrange(9))]
+            case 5:
+                return {draw.choice(["a", "b", "c/d", "", '"']): value(depth - 1) for _ in range(3)}
+        return draw.choice([1, 1.0, True, None, "x" * 200, "y" * 300, draw.randrange(9)])
+
+    def edited(old):
+        if isinstance(old, dict):
+            return {name: edited(each) for name, each in old.items() if draw.random() > 0.1}
+        if not isinstance(old, list):
+            return old if draw.random() > 0.1 else value(2)
+        new = [edited(each) for each in old if draw.random() > 0.1]
+        at = draw.randrange(len(new) + 1)
+        return [*new[:at], *(value(2) for _ in range(draw.randrange(4))), *new[at:]]
+
+    monkeypatch.setattr(mirror_json, "COMPARED_BYTES_MIN", 0)
+    draw, items = random.Random(seed), []
+    run(documents.ours, [["json.set", "doc", "$", "{}"]])
+    with documents.stepping() as catch_up:
+        for _ in range(60):
+            text = json.dumps(items := edited(items))
+            run(documents.ours, [["json.set", "doc", "$.list", text], ["json.set", "root", "$", text]])
+            catch_up()
+            for key, path in ("doc", "$.list"), ("root", "$"):
+                copy = json.loads(decode(documents.theirs.ask("json.get", key, path)))
+                assert json.dumps(copy, sort_keys=True) == json.dumps([items], sort_keys=True)
+        assert (documents.report.recopied, documents.report.problems) == (0, [])
 
 
 @pytest.mark.parametrize("seed", seeds(40, 2))
