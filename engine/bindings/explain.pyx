@@ -1,11 +1,12 @@
 """Why a key shows what it shows, and when it was last written."""
 
-from libc.stdint cimport INT64_MAX, int64_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
+from everwrite.crdt.last_updates cimport has_ended_by_expiry, newest_client_update
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_FIELD_TTL, KIND_MULTI, KIND_NONE, KIND_STRING, Collection, Head, Row, head_context_dict, head_count,
+    KIND_BITS, KIND_MULTI, KIND_NONE, KIND_STRING, Collection, Row, head_context_dict, head_count,
     head_deadline, head_find, row_fraction, row_live, rows_sum, wide_t,
 )
 from everwrite.keys.data_type cimport DataType
@@ -143,35 +144,20 @@ def last_writes(Store store not None, list keys not None):
         for key in keys:
             name = slice_of(<const unsigned char*>key, len(key))
             kind = store._check(store.keyspace.begin(name))
-            newest = <int64_t>_newest_update(&store.keyspace.head)
+            newest = <int64_t>newest_client_update(&store.keyspace.head)
             if kind == KIND_NONE:
-                newest = 0 if store.keyspace.expired or _has_expired(&store.keyspace.head, newest) else -newest
-            found.append(newest)
+                has_expired = has_ended_by_expiry(&store.keyspace.head, newest, &store.keyspace.applied)
+                found.append(0 if store.keyspace.expired or has_expired else -newest)
+            else:
+                found.append(max(newest, 1))
     finally:
         store.unlock()
     return found
 
 
-cdef uint64_t _newest_update(Head* head) noexcept:
-    cdef uint64_t newest = head.dot.timestamp if head.has_register else 0
-    # The node itself removes expired fields, and the context includes that.
-    cdef bint has_field_ttls = head_find(head, KIND_FIELD_TTL) != NULL
-    cdef size_t i
-    cdef int j
-    if head.has_expiry:
-        newest = max(newest, head.expiry_dot.timestamp)
-    for i in range(head.size):
-        newest = max(newest, head.rows[i].counter, 0 if has_field_ttls else head.rows[i].context)
-    for j in range(head.collection_count):
-        newest = max(newest, head.collections[j].newest.timestamp)
-    return newest
-
-
-cdef bint _has_expired(Head* head, uint64_t newest) noexcept:
-    """Whether the newest update of a dead key has removed it as expired. A delete repeats or replaces the TTL."""
-    if head.has_register and head.tombstone and head.dot.timestamp == newest:
-        return False
-    return head.has_expiry and head.deadline == 0 and head.expiry_dot.timestamp < newest
+def forgotten_updates(Store store not None):
+    """The store's `ForgottenUpdates`, which bound what `last_writes` no longer tells."""
+    return store.maintenance.forgotten
 
 
 cdef list _values(Store store):

@@ -3,6 +3,7 @@
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
+from everwrite.crdt.last_updates cimport ForgottenUpdates
 from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport Element, Head, Row
@@ -36,6 +37,7 @@ cdef class Collector(CompactionFilter):
     cdef Buffer pack                    # of `head`, once it is collected
     cdef Buffer settled_key             # entry key of the head that `settled` tells of
     cdef bint settled
+    cdef ForgottenUpdates forgotten
 
     cdef int looks(self, const Merge* m, BlockCache cache) noexcept nogil
     cdef void _aim(self, Slice key) noexcept nogil

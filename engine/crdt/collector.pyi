@@ -4,6 +4,7 @@ from typing_extensions import disjoint_base
 
 from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.key_filter import KeyFilter
+from everwrite.crdt.last_updates import ForgottenUpdates
 from everwrite.crdt.placement import PlacementRule
 from everwrite.storage.compaction import CompactionFilter
 
@@ -16,4 +17,5 @@ class Collector(CompactionFilter):
         spared: bytes,
         placement: PlacementRule | None = ...,
         unheld: KeyFilter | None = ...,
+        forgotten: ForgottenUpdates | None = ...,
     ) -> Self: ...

@@ -9,6 +9,7 @@ from everwrite.crdt.clock cimport (
 from everwrite.crdt.horizons cimport Horizon
 from everwrite.crdt.key_filter cimport KeyFilter
 from everwrite.crdt.kind_traits cimport TRAITS
+from everwrite.crdt.last_updates cimport ForgottenUpdates, forgettable_update, newest_client_update
 from everwrite.crdt.packs cimport pack_decode, pack_encode, pack_may_have_rows
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
@@ -94,7 +95,7 @@ cdef class Collector(CompactionFilter):
     that had led to that one: a key that is written all the time may never be settled.
 
     Nothing goes from the leaves in `spared`, a bitmap that may be empty; `placement` maps keys to leaves. Nor does
-    anything go from the `unheld` keys.
+    anything go from the `unheld` keys. `forgotten` is told when a key loses the trace of its last update.
 
     A head and its elements may be collected in different steps, so a head keeps a kind while any table has an element
     of it. `elements` is a merge of all tables for such lookups.
@@ -102,9 +103,9 @@ cdef class Collector(CompactionFilter):
 
     def __cinit__(
         self, Horizon horizon not None, Horizon holders not None, bytes spared, PlacementRule placement=None,
-        KeyFilter unheld=None,
+        KeyFilter unheld=None, ForgottenUpdates forgotten=None,
     ):
-        self.horizons, self.all_holders, self.unheld = horizon, holders, unheld
+        self.horizons, self.all_holders, self.unheld, self.forgotten = horizon, holders, unheld, forgotten
         self.placement = PlacementRule() if placement is None else placement
         self.resumed_age = SIZE_MAX
         vector_init(&self.oldest)
@@ -204,6 +205,7 @@ cdef class Collector(CompactionFilter):
         cdef bint changed = False
         cdef int status = Status.OK
         cdef Dot deleted = self.head.deleted
+        cdef uint64_t updated = forgettable_update(&self.head, self.horizon) if self.forgotten is not None else 0
         if self._is_settled():
             changed = self._drop_totals(self.head.rows, self.head.size) != 0
             # A condition that fails for a live register holds once that is removed.
@@ -229,6 +231,8 @@ cdef class Collector(CompactionFilter):
         if deleted.timestamp and vector_covers(self.horizon, deleted.origin, deleted.timestamp):
             # Every update that it defeats has arrived.
             self.head.deleted, changed = Dot(0, 0), True
+        if changed and updated > newest_client_update(&self.head):
+            self.forgotten.note(key, updated)
         if not (
             self.head.has_register or self.head.has_expiry or self.head.size or self.head.collection_count
             or self.head.deleted.timestamp or self.head.has_lifetimes

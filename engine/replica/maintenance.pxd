@@ -40,6 +40,7 @@ cdef class Maintenance:
     cdef object compaction_thread
     cdef object compaction_wake
     cdef object log_thread
+    cdef readonly object forgotten      # the `ForgottenUpdates` of its compactions
 
     cdef object prepare(self)           # once the keyspace is open
     cdef object start(self, store)      # the threads, which call methods of `store` and refer to it weakly

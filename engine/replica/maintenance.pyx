@@ -22,6 +22,7 @@ from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
 from everwrite.replica.log.log_reader cimport log_has
 from everwrite.util.status cimport Status
 
+from everwrite.crdt.last_updates import ForgottenUpdates
 from everwrite.errors import ClosedError, CorruptionError, LogCutError, ReadOnlyError, StorageError
 from everwrite.keys.error_state import RETRY_SECONDS
 from everwrite.replica.log import log_retention
@@ -65,12 +66,14 @@ cdef class Maintenance:
         self.keys, self.staging = keys, staging
         self.identity_file = identity_file
         self.durable_vector = {}
+        self.forgotten = ForgottenUpdates()
         self.disk = keys.log.guard = DiskBudget(self)
 
     cdef object prepare(self):
         self.keys.lsm.table_bytes = min(self.keys.lsm.table_bytes, self.disk.table_bytes)
         self.compactor = Compactor(
-            self.keys.lsm, partial(flushed_horizon, self.keys), partial(new_collector, self.keys), self.disk.reserve,
+            self.keys.lsm, partial(flushed_horizon, self.keys),
+            partial(new_collector, self.keys, forgotten=self.forgotten), self.disk.reserve,
             partial(garbage_of, self.keys), partial(getattr, self.disk, "is_low"),
         )
         self.reclaimer = Reclaimer(weakref.proxy(self))

@@ -40,9 +40,9 @@ cdef enum GarbageSampling:
     GARBAGE_OWNER_BYTES = 16 << 10       # of keys that are gathered without the GIL
 
 
-def new_collector(Keyspace keys not None, horizon, holders, spared):
-    """The compaction filter for the result of `flushed_horizon`."""
-    return Collector(horizon, holders, spared, keys.placement, keys.unheld)
+def new_collector(Keyspace keys not None, horizon, holders, spared, forgotten=None):
+    """The compaction filter for the result of `flushed_horizon`. `forgotten` is as in `Collector`."""
+    return Collector(horizon, holders, spared, keys.placement, keys.unheld, forgotten)
 
 
 def estimate_garbage(Keyspace keys not None):

@@ -7,13 +7,15 @@ node closes those connections and refuses to attach new ones.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 from msgspec.structs import replace
 
-from everwrite.errors import ConfigError, ServerError
+from everwrite.errors import ConfigError, EverwriteError, ServerError
 from everwrite.replica.store import take_timestamp
+from everwrite.server.control.operations.forgotten_deletes import ForgottenDeletes
 from everwrite.server.control.operations.resumption import COORDINATING
 from everwrite.server.control.operations.runner import UNTIL_WOKEN, LongOperation, Runner
 from everwrite.server.control.operations.transfer_records import Kind, Progress, Transfer, TransferRecords
@@ -66,6 +68,7 @@ class Transfers:
     def __init__(self, store: Database, host: TransferHost) -> None:
         self._store, self.host = store, host
         self.records = TransferRecords(store)
+        self.forgotten = ForgottenDeletes(store)
         self._attached: dict[int, tuple[Client, str, int]] = {}
         self.runners = _Imports(self), _Exports(self), _Restores(self)
 
@@ -146,6 +149,13 @@ class Transfers:
                 del self._attached[client.id]
                 self.host.close_client(client.id)
         return [(name, run) for _, name, run in self._attached.values()]
+
+    def save_forgotten(self) -> None:
+        """Store where this node has forgotten deletes since the last write of each import that is not running."""
+        if self.forgotten.has_news:
+            imports, now_ms = [each for each in self.records.all() if each.kind == "import"], self._store.now_ms()
+            bounds = [each.progress.writes_until for each in imports if not each.is_running(now_ms)]
+            self.forgotten.save(bounds, keeps_others=len(bounds) < len(imports))
 
     def operations(self, kind: Kind) -> Iterator[LongOperation]:
         """The unfinished transfers of a kind."""
@@ -229,7 +239,7 @@ class _KindRunner(Runner):
     def __init__(self, transfers: Transfers) -> None:
         self._transfers = transfers
 
-    async def step(self, _nursery: trio.Nursery) -> float:
+    async def step(self, _nursery: trio.Nursery) -> float | None:
         """Close the connections of fenced runs."""
         return POLL_SECONDS if self._transfers.fence() else UNTIL_WOKEN
 
@@ -244,6 +254,20 @@ class _KindRunner(Runner):
 
 class _Imports(_KindRunner):
     kind = transfer_kind = "import"
+
+    async def step(self, _nursery: trio.Nursery) -> float | None:
+        """Also save the forgotten deletes."""
+        is_attached = bool(self._transfers.fence())
+        self._transfers.save_forgotten()
+        return POLL_SECONDS if is_attached else None
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        try:
+            await super().run()
+        finally:
+            with suppress(EverwriteError):
+                self._transfers.save_forgotten()
 
 
 class _Exports(_KindRunner):

@@ -112,6 +112,11 @@ class Registration:
         with self._lock:
             return int(self._connection.call(self._command, b"CLOCK")) if self.survey else 0
 
+    def forgotten_slots(self, timestamp: int) -> int:
+        """A bit for each Redis Cluster slot in which compaction has forgotten a delete from after `timestamp`."""
+        with self._lock:
+            return int.from_bytes(self._connection.call(self._command, b"FORGOTTEN", b"%d" % timestamp), "little")
+
     def lease(self, lease: Lease) -> None:
         """Announce writes, so that after a crash no later run takes them for an application's. "none" ends them."""
         with self._lock:

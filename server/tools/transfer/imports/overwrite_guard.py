@@ -2,6 +2,8 @@
 
 A key's state has the timestamp of its last write. The import knows the timestamp after its last copy, and that of each
 key that it has written since, so any newer one is an application's. The cluster stores only the newest of these.
+
+Compaction forgets deletes, but the cluster keeps their slots. A key in such a slot is *doubtful*.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from contextlib import contextmanager
 from itertools import chain
 from typing import Final, NamedTuple
 
+from everwrite.crdt.placement import key_slot
 from everwrite.errors import ConfigError
 from everwrite.server.commands.rdb.files import describe
 from everwrite.server.commands.rdb.values import Entry
@@ -40,6 +43,7 @@ class Conflict(NamedTuple):
 
     entry: Entry
     timestamp: int
+    is_doubtful: bool = False
 
 
 class OverwriteGuard:
@@ -62,6 +66,8 @@ class OverwriteGuard:
         self._own: dict[Key, int] = {}
         # `check_repeat` has found that no write up to this one would be lost.
         self._checked_until = 0
+        # The slots of the doubtful keys while a resumed import catches up, as bits, and since when they are.
+        self._doubted_slots, self._doubted_since = 0, self._deletes_until
         self._evicts = bool(evicting)
         self._evicting = range(1 << 16) if earlier and earlier.evicts and not evicting else evicting
         self._flushed_ms = survey.flushed_ms if survey else {}
@@ -82,29 +88,43 @@ class OverwriteGuard:
         self._values_until = max(registration.progress.values_until, self._checked_until)
         self._deletes_until = max(registration.progress.writes_until, self._checked_until)
 
+    def resume(self) -> None:
+        """Until `has_caught_up`, refuse to write doubtful keys too."""
+        self._doubted_slots = self._forgotten_slots()
+
+    def has_caught_up(self) -> None:
+        """Note that the source's changes from before the start of this run have been applied."""
+        self._doubted_slots = 0
+
     def check_repeat(self, entries: Callable[[], Iterable[Entry]], source: Callable[[], Activity | None]) -> None:
         """Check all `entries` of a full copy before it begins, if an earlier run may have written them."""
         earlier, survey = self._registration.earlier, self._registration.survey
         if earlier is None or survey is None or self._overwrite:
             return
-        # Garbage collection forgets deletes. But while the source is as it was, the cluster has made any difference.
+        # While the source is as it was, the cluster has made any difference.
         peers = earlier.progress.peers if earlier.region == survey.region and not self._was_flushed else []
         compares = bool(peers) and is_unchanged(peers[0], source())
-        written, different, missing, started = _Tally(), _Tally(), 0, self._registration.clock()
+        written, different, started = _Tally(), _Tally(), self._registration.clock()
         for database, batch in batches(entries()):
             if not self._target.connection.has_database(database):
                 continue
             keys = [*batch]
             stamps = dict(zip(keys, self._last_writes(database, keys), strict=True))
             newer = {key for key, stamp in stamps.items() if self._is_foreign(database, key, stamp)}
-            may_delete = self._may_have_deleted(database)
-            missing += may_delete and sum(not each for each in stamps.values())
-            for copy in self._target.read(database, keys if compares and may_delete else [*newer]):
-                reason = difference(entry := batch[copy.key], copy, int(time.time() * 1000))
-                if reason and copy.key in newer:
-                    written.add(Conflict(entry, abs(stamps[copy.key])))
-                is_own = copy.key not in newer and (reason == TTLS_DIFFER or self._is_copied(abs(stamps[copy.key])))
-                if reason and not is_own:
+            # After the timestamps, so that a compaction in between cannot hide a delete from both.
+            slots = self._forgotten_slots()
+            doubtful = {key for key in keys if slots and self._is_doubtful(database, key, stamps[key], slots)}
+            reads_all = compares and self._may_have_deleted(database)
+            for copy in self._target.read(database, keys if reads_all else [*newer | doubtful]):
+                entry, stamp = batch[copy.key], abs(stamps[copy.key])
+                if not (reason := difference(entry, copy, int(time.time() * 1000))):
+                    continue
+                # No delete can have changed the value of a string.
+                is_intact = isinstance(copy.value, bytes) and (copy.expiry_ms or not entry.expiry_ms)
+                is_suspect = copy.key in newer or (copy.key in doubtful and not is_intact)
+                if is_suspect:
+                    written.add(Conflict(entry, stamp, is_doubtful=copy.key not in newer))
+                if is_suspect or not (reason == TTLS_DIFFER or self._is_copied(stamp)):
                     different.add(Conflict(entry, 0))
         compares = compares and is_unchanged(peers[0], source())
         self._refuse(different if compares else written, "nothing was imported")
@@ -112,11 +132,6 @@ class OverwriteGuard:
         if earlier.progress.state == "cancelled" and next(self._target.key_batches(), None):
             self._report.warn(
                 "keys that the source has deleted since the cancelled import stay, unless you add --flush"
-            )
-        if missing and not compares and earlier.progress.state == "closed":
-            self._report.warn(
-                f"the target lacks {plural(missing, 'key')} of the source since the last import: if an application "
-                "has deleted any of them, this import brings them back"
             )
 
     def check_flush(self, key_batches: KeyBatches) -> None:
@@ -194,12 +209,25 @@ class OverwriteGuard:
         tally = _Tally()
         for database, keys in key_batches:
             stamps = self._last_writes(database, keys)
-            if not any(stamps):
+            if not any(stamps) and not self._doubted_slots:
                 continue
             for key, stamp in zip(keys, stamps, strict=True):
                 if self._is_foreign(database, key, stamp) and not (stamp < 0 and (database, key) in deleted):
                     tally.add(Conflict(Entry(database, key, None), abs(stamp)))
+                elif self._is_doubtful(database, key, stamp, self._doubted_slots) and (database, key) not in deleted:
+                    tally.add(Conflict(Entry(database, key, None), self._doubted_since + 1, is_doubtful=True))
         return tally
+
+    def _forgotten_slots(self) -> int:
+        if self._registration.earlier is None or self._overwrite or self._was_flushed:
+            return 0
+        return self._registration.forgotten_slots(self._doubted_since)
+
+    def _is_doubtful(self, database: int, key: bytes, stamp: int, slots: int) -> bool:
+        """Whether an application may have deleted the key, or a part of it, although `stamp` does not show that."""
+        if not (slots and slots >> key_slot(key) & 1) or (database, key) in self._own:
+            return False
+        return stamp > 0 or (stamp == 0 and self._may_have_deleted(database))
 
     def _is_foreign(self, database: int, key: bytes, stamp: int) -> bool:
         timestamp = abs(stamp)
@@ -258,15 +286,22 @@ class _Tally:
 
     def __init__(self) -> None:
         self._count, self._first, self.oldest = 0, Entry(0, b"", None), 0
+        self._doubtful = 0
 
     def add(self, conflict: Conflict) -> None:
         if not self._count:
             self._first, self.oldest = Entry(*conflict.entry[:2], None), conflict.timestamp
         self._count, self.oldest = self._count + 1, min(self.oldest, conflict.timestamp)
+        self._doubtful += conflict.is_doubtful
 
     def __bool__(self) -> bool:
         return self._count > 0
 
     def __str__(self) -> str:
-        keys = plural(self._count, "key")
-        return f"an application has written or deleted {keys} since the import did, such as {describe(self._first)}"
+        keys = f"{plural(self._count, 'key')} since the import did, such as {describe(self._first)}"
+        if not self._doubtful:
+            return f"an application has written or deleted {keys}"
+        return (
+            f"an application may have written or deleted {keys} (for {self._doubtful:,} of them, compaction has "
+            "dropped the record that would tell)"
+        )

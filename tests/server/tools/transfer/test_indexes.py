@@ -200,7 +200,7 @@ def test_a_dry_run_only_counts(source, target):
 
 def test_commands_of_a_replication_stream(source, target):
     chunks, report, position = [], Report(print), Position(exclusive=True)
-    link = SimpleNamespace(replication_id="", next_chunk=lambda _: chunks and chunks.pop())
+    link = SimpleNamespace(received=0, replication_id="", next_chunk=lambda _: chunks and chunks.pop())
     copy, unregistered = Scanner(target, report), Registration(target.endpoint, "import", "a", "", report)
     guard = OverwriteGuard(copy, unregistered, report, (), overwrite=False)
     follower = Follower(link, Scanner(source, report), copy, Checkpoint(target, "a"), position, guard, report)

@@ -57,10 +57,13 @@ class Pair(Export):
             assert self.server.http("POST", "/v1/operations/cancel", body=json.dumps({"id": each["id"]}))[0] == 200
 
     def collect_garbage(self):
+        """Have compaction forget all deletes so far."""
+
         def is_forgotten():
             self.server.node.store.compact()
-            return decode(self.ours.ask("ew.written", "login")) == [0]
+            return decode(self.ours.ask("ew.written", "sentinel")) == [0]
 
+        self.app("set sentinel 1 / del sentinel")
         eventually(is_forgotten)
 
     def content(self):
@@ -130,16 +133,61 @@ def test_the_refusal_counts_keys_also_in_a_dry_run_and_yields_to_overwrite(pair,
 
 
 @pytest.mark.soak
-def test_deletes_are_noticed_after_garbage_collection(pair):
-    pair.old(SHOP)
-    pair.from_server()
-    pair.app("del login / lpop jobs")
-    pair.collect_garbage()
-    with pytest.raises(ConfigError, match="written or deleted 2 keys"):
+@pytest.mark.parametrize("way", ["unchanged source", "repeated", "resumed", "resumed scan"])
+def test_deletes_are_noticed_after_garbage_collection(pair, way):
+    pair.old(SHOP + " / set session ada / xadd log 2-1 f v / zadd ranks 2 b")
+    if way.startswith("resumed"):
+        with pair.following(scan=way == "resumed scan"):
+            pass
+    else:
         pair.from_server()
-    pair.app("lpush jobs a")
-    pair.old("incr balance")
-    assert "this import brings them back" in pair.from_server().warnings[0]
+    pair.app("del session / lpop jobs / hdel cart tea / srem tags a / zrem ranks a / xdel log 1-1 / persist login")
+    pair.collect_garbage()
+    if way != "unchanged source":
+        # These are followed by copying the key.
+        keys = "session", "jobs", "cart", "tags", "ranks", "log", "login"
+        pair.old(" / ".join(f"pexpireat {key} {LATER + 9000}" for key in keys))
+    before = pair.content()
+    for _ in range(2):
+        with pytest.raises(ConfigError, match=r"written or deleted 7 keys .* add --overwrite"):
+            pair.from_server()
+    assert pair.content() == before
+    assert pair.from_server(overwrite=True, verify=True).ok
+    assert pair.from_server(verify=True).ok
+
+
+@pytest.mark.soak
+def test_garbage_collection_leaves_no_doubt_about_keys_that_only_imports_have_written(pair):
+    pair.old(SHOP + " / set brief 1 px 500 / sadd fleeting a / pexpire fleeting 500 / set gone 1")
+    with pair.following():
+        pair.old("del gone / srem tags a / lpop jobs / persist login")
+        pair.old(" / ".join(f"setbit bits {number * 64} 1" for number in range(40)))
+    pair.app("set unrelated 1 / del unrelated")
+    store = pair.server.node.store
+    eventually(lambda: not any(store.why(key)["expires_at_ms"] for key in (b"brief", b"fleeting")))
+    for script in (
+        "set brief 2 / sadd fleeting b / set gone 2 / sadd tags c / setbit bits 1 1",
+        "rpush jobs c / set new 1",
+    ):
+        pair.collect_garbage()
+        pair.old(script)
+        assert pair.from_server(verify=True).problems == []
+
+
+@pytest.mark.soak
+def test_a_forgotten_delete_is_noticed_after_a_restart(redis, tmp_path):
+    with running(tmp_path) as node, Pair(node, redis) as pair:
+        pair.clear()
+        pair.old(SHOP)
+        pair.from_server()
+        pair.app("srem tags a")
+        pair.collect_garbage()
+    with running(tmp_path) as node, Pair(node, redis) as pair:
+        pair.old("set new 1 / incr balance")
+        with pytest.raises(
+            ConfigError, match="may have written or deleted 1 key since the import did, such as key 'tags'"
+        ):
+            pair.from_server()
 
 
 @pytest.mark.parametrize("scan", [False, True])
