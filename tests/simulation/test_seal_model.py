@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
-from everwrite.server.replication.leadership.ledger import Ledger, Writes, cut_bounds, majority_position
+from everwrite.server.replication.leadership.ledger import Ledger, Writes, cut_and_held_position, majority_position
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.takeover import PositionReport
@@ -215,7 +215,7 @@ def _own_position(sealing: Sealing, *arguments: Any, late: bool) -> int | None:
 
 
 def _without_waiting(members: Iterable[str], leader: str, reported: Mapping[str, int]) -> tuple[int, int]:
-    needed, _ = cut_bounds(members, leader, reported)
+    needed, _ = cut_and_held_position(members, leader, reported)
     return needed, needed
 
 
@@ -223,7 +223,7 @@ def _without_waiting(members: Iterable[str], leader: str, reported: Mapping[str,
 BUGS: Final[dict[str, tuple[str, Callable[..., Any], int, str]]] = {
     "a seal that may be chosen is not adopted": ("ledger.Ledger.propose", _without_adoption, 3, "has changed"),
     "a cut at the successor's own position": ("sealing.Sealing._cut", _own_position, 3, "is void"),
-    "a cut that no majority holds": ("sealing.cut_bounds", _without_waiting, 5, "may miss"),
+    "a cut that no majority holds": ("sealing.cut_and_held_position", _without_waiting, 5, "may miss"),
     "a successor without the sealed logs": ("sealing.Sealing._check_history", lambda *_: [], 3, "lacks"),
 }
 

@@ -1,7 +1,7 @@
 """The election policy: when a node stands as a candidate, withdraws, and hands leadership over.
 
 All nodes derive the same order of candidates for each replica set (`CandidateOrder`), and stand one after the other in
-that order, so that votes rarely split. This affects only liveness: safety rests on `Grantor` and `Holder`.
+that order, so that votes rarely split. This affects only liveness: safety rests on the grants.
 """
 
 from __future__ import annotations

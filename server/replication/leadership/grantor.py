@@ -27,7 +27,7 @@ class _Promise:
 
 
 class Grantor:
-    """Grants leases of `duration` seconds. A holder is identified by its origin, so a crash makes it a new holder."""
+    """Grants leases of `duration` seconds. A holder is identified by its origin: a new incarnation is a new holder."""
 
     def __init__(self, duration: float, floor: int = 0) -> None:
         # An upper bound on the timestamps written under promises that were released or passed to another holder. The

@@ -35,8 +35,8 @@ class _Round:
     # The leader's timestamps under that lease stay below this.
     ceiling: int
     # The partitions outside the tenure that this node promised itself before the request left, which makes a single
-    # further grant decisive among three replicas. 0 while this node is on probation, and for one duration after a ring
-    # change.
+    # further grant decisive among three replicas. 0 while this node is on probation or in quarantine, or while an
+    # earlier ring's write sets still have to grant. A ring change clears it.
     own_promise: int = 0
 
 
@@ -58,7 +58,8 @@ class Vote:
     probation: bool
     # `Grantor.floor`: an upper bound on the timestamps of the earlier leaders that the grantor remembers.
     floor: int
-    # An upper bound on the timestamps of the leaders before the grantor's start: the highest ceiling it accepted then.
+    # Replaces the ceilings that the grantor forgot in its restart: the highest that it would have accepted at startup,
+    # which is its wall clock then, plus `max_clock_drift_ms` and one duration.
     forgotten: int
     # The partitions that the grantor has promised to this node without a break since a moment at which the lease was
     # valid. A tenure continues while a quorum of votes is unbroken. Invariant: a subset of `granted`.
@@ -98,7 +99,8 @@ class Holder:
         self._node, self._duration = node, duration
         # Write sets of recent rings that still have to grant, as (until when, members, partitions). Oldest first.
         self._old_sets: list[tuple[float, Members, int]] = []
-        # No lease is valid before this time. Set when the previous ring is unknown: after a start, or a missed ring.
+        # No lease is valid before this time. Set when the previous ring is unknown: after a missed ring, or a start
+        # under any ring but the first.
         self._quarantined_until = -math.inf
         self._rounds: dict[int, _Round] = {}  # by number
         # The vote that counts, by grantor. Invariant: a grantor in `_probation_votes` is also here.

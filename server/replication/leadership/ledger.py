@@ -6,8 +6,13 @@ A leader's write under its lease is *ordered*, and is in one of three states:
     committed       it is at or below the commit position, or at or below the cut of its tenure's seal
     void            it is beyond that cut, and every replica rolls it back
 
-A seal is proposed with the next tenure, and is *chosen*, as in Paxos, once a majority has stored it. Ledgers merge in
-any order, by taking the higher value for each partition. docs/internals/protocols/tenures.md has the rules.
+A `Tenure` is identified by its `start`, a timestamp above all writes of earlier leaders. A `Seal(origin, start, cut,
+end)` closes the tenure that began at `start`: its ordered writes in (start, cut] are committed, and those in (cut, end]
+are void. `end` is the successor's start. Both records are defined in protocol/wire/messages.py.
+
+A seal is proposed with the next tenure. It is *chosen*, as in Paxos, once the proposer has seen a majority store it
+while its lease was valid. Ledgers merge in any order, by taking the higher value for each partition.
+docs/internals/protocols/tenures.md has the rules.
 """
 
 from __future__ import annotations
@@ -20,7 +25,7 @@ from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
 from everwrite.server.replication.protocol.wire.messages import Seal, Tenure, TenureNews, Voters
 
-__all__ = ["ENDLESS", "Ledger", "Writes", "cut_bounds", "majority_position", "write_ranges"]
+__all__ = ["ENDLESS", "Ledger", "Writes", "cut_and_held_position", "majority_position", "write_ranges"]
 
 ENDLESS: Final = (1 << 64) - 1  # above every timestamp
 
@@ -42,13 +47,15 @@ class Ledger:
     def __init__(self) -> None:
         # The newest known tenure of each partition, proposed or chosen. Invariant: the masks are disjoint, and a
         # partition only ever moves to a tenure with a higher start, or from a proposal to its chosen form.
+        # A tenure with origin 0 has no leader and no writes to seal. Earlier releases stored one at a downgrade.
         self.tenures: dict[Tenure, int] = {}
         # The chosen seals. A seal never changes; its mask grows until `forget` drops it.
         self.seals: dict[Seal, int] = {}
         # For each seal, facts about the replicas that decided its cut. `VoidWrites` judges from them whether one lost
         # data.
         self.voters: set[Voters] = set()
-        # By the origin of a leader, its commit positions: a majority durably has its writes up to there.
+        # By the origin of a leader, its commit positions: while its lease was valid, it saw that a majority of each
+        # write set durably had its writes up to there.
         # Invariant: the masks of one origin are disjoint, and a partition's position never decreases.
         self.commits: dict[int, dict[int, int]] = {}
         # `tenures` and `seals` as of the last `take_changes`.
@@ -75,12 +82,13 @@ class Ledger:
         """
         seals: tuple[Seal, ...] = ()
         if previous is not None and previous.origin:
-            seals = (*previous.seals, *waivers, Seal(previous.origin, previous.start, max(cut, previous.start), start))
-        self.accept(Tenure(start, origin, node, False, seals), partitions)
+            seal = Seal(previous.origin, previous.start, cut=max(cut, previous.start), end=start)
+            seals = (*previous.seals, *waivers, seal)
+        self.accept(Tenure(start, origin, node, chosen=False, seals=seals), partitions)
 
     def choose(self, tenure: Tenure, partitions: int) -> None:
         """Mark a proposed tenure as chosen in `partitions`, where a majority has accepted it. Its seals take effect."""
-        self.accept(Tenure(tenure.start, tenure.origin, tenure.node, True, ()), partitions)
+        self.accept(Tenure(tenure.start, tenure.origin, tenure.node, chosen=True, seals=()), partitions)
         for seal in tenure.seals:
             self.seals[seal] = self.seals.get(seal, 0) | partitions
 
@@ -221,7 +229,7 @@ def _seal_skipped(
     for seal, partitions in seals:
         for origin, start, mask in chosen:
             if seal.start < start < seal.end and origin != seal.origin and mask & partitions:
-                yield Seal(origin, start, start, seal.end), mask & partitions
+                yield Seal(origin, start, cut=start, end=seal.end), mask & partitions
 
 
 def majority_position(positions: Iterable[int]) -> int:
@@ -230,12 +238,12 @@ def majority_position(positions: Iterable[int]) -> int:
     return descending[quorum_of(len(descending)) - 1]
 
 
-def cut_bounds(members: Iterable[str], leader: str, reported: Mapping[str, int]) -> tuple[int, int]:
-    """The bounds of the cut that seals the tenure of `leader`, from the positions in its log that a majority reported.
+def cut_and_held_position(members: Iterable[str], leader: str, reported: Mapping[str, int]) -> tuple[int, int]:
+    """The cut that seals the tenure of `leader`, and the position up to which a majority is known to hold its log.
 
-    Returns the position up to which writes may be committed, assuming that silent replicas are as far as the best
-    report, and the position up to which a majority is known to hold them. A silent `leader` counts as holding its own
-    writes.
+    `reported` has a majority's positions in that log. The cut is the highest position that may be committed, assuming
+    that silent replicas are as far as the best report. The second value only decides whether to wait; in it, a silent
+    `leader` counts as holding its own writes.
     """
     names, best = list(members), max(reported.values())
     maybe_committed = majority_position(reported.get(name, best) for name in names)

@@ -8,7 +8,14 @@ Every node is a grantor, and may also be a candidate or a leader. For a partitio
            -> resigning     commands have stopped, and it waits for their acknowledgements
            -> vacant        its next request releases the lease
 
-A tenure can also end in any state, when the lease lapses. `_step` is the main loop's body; start reading there.
+A lapse of the lease suspends commands and replies, but does not end the tenure. That ends, in any state, when another
+node leads or has a newer tenure, when this node gives up (`Election.abandoned`), or when no quorum has kept its
+promise without a break.
+
+A handover names no successor. The release lets the next candidate win without waiting for the promises to expire, and
+that candidate seals this tenure as after a crash.
+
+`_step` is the main loop's body; start reading there.
 
 Thread safety: none; the replication machine drives it.
 """
@@ -124,7 +131,7 @@ class Leases:
         # As a grantor. An earlier process of this node may have led; its surviving writes are in this store.
         self._grantor = Grantor(self._duration, floor=max(store.applied.values(), default=0))
         self._probation_until = math.inf  # its grants are on probation until one duration after `start`
-        self._forgotten = 0  # see `Vote.forgotten`
+        self._restart_floor = 0  # see `Vote.forgotten`
         self._leaders = KnownLeaders(self._duration)
         self._commits = CommitWatch(settings.request_timeout)
 
@@ -166,7 +173,7 @@ class Leases:
     def start(self, now: float) -> None:
         """Start the machine, on probation: an earlier process may have made promises, which last up to one duration."""
         self._probation_until = now + self._duration
-        self._forgotten = self._highest_ceiling()
+        self._restart_floor = self._highest_ceiling()
         self.wake(now)
 
     def wake(self, now: float) -> None:
@@ -323,11 +330,11 @@ class Leases:
             fresh=encode_mask(fresh),
             probation=now < self._probation_until,
             floor=self._grantor.floor,
-            forgotten=self._forgotten,
+            forgotten=self._restart_floor,
             able=encode_mask(self._able()),
             willing=self._willing(),
             relays=encode_mask(relays),
-            committed=self.positions.committed() if request.positions else None,
+            committed=self.positions.durable() if request.positions else None,
             known=self.positions.known() if settled else None,
             prefixes=self.positions.prefixes() if request.positions else None,
         )
@@ -520,11 +527,13 @@ class Leases:
             self._resign_at = now + POLL * self._interval
 
     def _finish_handover(self, now: float) -> None:
-        """Release the lease on the resigning partitions once the last write is acknowledged, or after one duration.
+        """Release the lease on the resigning partitions once the last write is acknowledged.
 
-        For one renewal interval it waits for all live replicas, so that any successor is up to date; then a majority
-        suffices. It runs only from a timer: an acknowledgement that was read together with a lease message has not
-        reached the request path yet, whose held replies the release would fail.
+        For one interval it waits for all live nodes of the region, so that any successor is up to date; then a majority
+        suffices. After one duration it releases the lease anyway, and the seal may void its last writes.
+
+        It runs only from a timer: an acknowledgement that was read together with a lease message has not reached the
+        request path yet, whose held replies the release would fail.
         """
         sets, alive = self._sets, self._alive(now)
         self._resign_at = now + POLL * self._interval
@@ -565,7 +574,7 @@ class Leases:
         request = LeaseRequest(
             round=self._round,
             wanted=encode_mask(wanted),
-            leading=encode_mask(self._holder.valid),
+            leading=encode_mask(self._holder.valid),  # also those that do not serve yet, or are being handed over
             ceiling=ceiling,
             issued=self._store.last_timestamp,
             able=encode_mask(able),

@@ -76,7 +76,7 @@ class Positions:
         """An upper bound on the writes that this replica may have acknowledged for a quorum of its region."""
         return merge(self.of_region(self._store.applied), self._joined)
 
-    def committed(self) -> dict[int, int]:
+    def durable(self) -> dict[int, int]:
         """How far this replica durably holds each log."""
         store = self._store
         return merge(self._committed(), store.durable_applied, {store.origin: store.last_timestamp})

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 
 from everwrite.server.common.placement.ring import quorum_of
-from everwrite.server.replication.leadership.ledger import Ledger, cut_bounds
+from everwrite.server.replication.leadership.ledger import Ledger, cut_and_held_position
 from everwrite.server.replication.leadership.replica_sets import Members, ReplicaSets, decode_mask, majority
 from everwrite.server.replication.leadership.takeover import PositionReport, split_by_position
 from everwrite.server.replication.protocol.wire.messages import Seal, Tenure, TenureNews, Voters
@@ -112,7 +112,11 @@ class Sealing:
         *,
         late: bool,
     ) -> int | None:
-        """The cut that seals `previous`; None until more reports arrive, or a majority has its log up to the cut."""
+        """The cut that seals `previous`: the highest position that may be committed.
+
+        Returns None until a majority has reported, and is known to hold that position. Once `late`, a sharded or
+        rebalancing region waives the second condition if the old leader is silent.
+        """
         if len(reports) < quorum_of(len(members)):
             return None
         if previous is None or not previous.origin:
@@ -122,7 +126,7 @@ class Sealing:
             node: min(max(report.position(previous.origin, partitions), previous.start), end)
             for node, report in reports.items()
         }
-        needed, held = cut_bounds(members, previous.node, positions)
+        needed, held = cut_and_held_position(members, previous.node, positions)
         # No node relays a dead leader's log in a sharded region. Catching up writes its keys back to a majority.
         unrelayed = late and previous.node not in reports and (sets.ring.sharded or sets.ring.target is not None)
         return needed if held >= needed or unrelayed else None
@@ -149,9 +153,9 @@ class Sealing:
             return None
         earlier = [*previous.seals, *(seal for seal, mask in self._ledger.seals.items() if mask & partitions)]
         found, waivers = True, []
-        for seal in (*earlier, newest := Seal(previous.origin, previous.start, cut, 0)):
-            best = min(seal.cut, max(report.committed.get(seal.origin, 0) for report in reports.values()))
-            if max(seal.start, own.committed.get(seal.origin, 0)) < best:
+        for seal in (*earlier, newest := Seal(previous.origin, previous.start, cut, end=0)):
+            best = min(seal.cut, max(report.durable.get(seal.origin, 0) for report in reports.values()))
+            if max(seal.start, own.durable.get(seal.origin, 0)) < best:
                 self.missing[seal.origin], found = max(best, self.missing.get(seal.origin, 0)), False
             elif max(seal.start, best) < seal.cut and seal is not newest and _waiver(seal) not in earlier:
                 if len(reports) == len(members):
@@ -171,7 +175,7 @@ def _voters(reports: Mapping[str, PositionReport], previous: Tenure, partitions:
 
 def _waiver(seal: Seal) -> Seal:
     """A copy of `seal` that voids the same writes but keeps none, which records that no leader waits for its cut."""
-    return Seal(seal.origin, seal.cut, seal.cut, seal.end)
+    return Seal(seal.origin, start=seal.cut, cut=seal.cut, end=seal.end)
 
 
 def _by_reports(

@@ -31,9 +31,9 @@ class PositionReport:
     # An upper bound on the writes that it may have acknowledged for a quorum. None while it may still acknowledge
     # leaderless writes, shortly after the region has grown from one node.
     known: Vector | None
-    # How far it durably holds each origin's log. This is its own fsync, not the commit by a majority.
-    committed: Vector
-    # How far it has every write to some partitions. A bootstrap can bring these ahead of `committed`.
+    # How far it durably holds each origin's log.
+    durable: Vector
+    # How far it has every write to some partitions. A bootstrap can bring these ahead of `durable`.
     prefixes: LogPrefixes = field(default_factory=list)
     # A timestamp after the start of its process.
     started: int = 0
@@ -44,7 +44,7 @@ class PositionReport:
         `partitions` must be one group of `split_by_position`.
         """
         reached = [at for each, at, mask in self.prefixes if each == origin and (decode_mask(mask) or -1) & partitions]
-        return max([self.committed.get(origin, 0), *reached])
+        return max([self.durable.get(origin, 0), *reached])
 
 
 def split_by_position(partitions: int, reports: Iterable[PositionReport], origin: int) -> list[int]:
@@ -135,10 +135,10 @@ class Takeover:
         if found & ~self._applied:
             self._applied |= found
             self._mark = known()
-        holding = {node: sets.all for node, each in reports if covers(each.committed, self._mark)}
+        holding = {node: sets.all for node, each in reports if covers(each.durable, self._mark)}
         self.behind &= ~majority(sets.writes, holding, self._applied & self.behind)
 
     def is_replicated(self, sets: ReplicaSets, context: Vector) -> bool:
         """Whether the reports show that a majority durably holds the updates in `context`."""
-        holding = {node: sets.all for node, each in self._reports.items() if covers(each.committed, context)}
+        holding = {node: sets.all for node, each in self._reports.items() if covers(each.durable, context)}
         return majority(sets.writes, holding, self.behind) == self.behind

@@ -1,9 +1,11 @@
 """The ledger's keeper, which stores it, exchanges it with peers, and applies it to the store.
 
-It also computes this node's commit positions as a leader. A change of the ledger goes through `publish`, in this order:
-journal the newly void writes, store the ledger, send it, and roll the store back.
+A change of the tenures or seals goes through `publish`, in this order: journal the newly void writes, store the ledger,
+send the change, and roll the store back. Invariant: on every link, such a change is sent before any message that
+results from it.
 
-Invariant: on every link, a change of the ledger is sent before any message that results from it.
+It also computes this node's commit positions as a leader. Those are sent and stored lazily, by `step` and
+`save_commits`.
 """
 
 from __future__ import annotations
@@ -114,7 +116,8 @@ class Tenures:
         self.newest: tuple[tuple[str, int, int], ...] = ()
         # The store has rolled back all that the ledger voids. While False, no new tenure serves, and `step` retries.
         self.applied = False
-        # This object has written to the log, which needs an fsync. The replication machine clears it.
+        # Requests an fsync of this object's own log entries; the replication machine clears it. Unrelated to
+        # `gate.uncommitted`, the writes that wait for a majority.
         self.uncommitted = False
         # Another replica has more of the sealed logs, so this node is unwilling to lead.
         self.lagging = False
@@ -203,7 +206,7 @@ class Tenures:
             return
         if not self._is_near(link):
             if isinstance(message, TenureNews):
-                self.remote_losses.note_seals(now, hello.region, message, self._forgotten())
+                self.remote_losses.note_seals(now, hello.region, message, self._seals_kept_from())
                 self._review_remote_losses(now)
             return
         if self._has_lost_writes(link, message):
@@ -220,7 +223,7 @@ class Tenures:
             return
         if message.durable:
             self.sealing.count(hello.node, message)
-        changed, accepted = self.ledger.merge(message, self._forgotten())
+        changed, accepted = self.ledger.merge(message, self._seals_kept_from())
         if changed:
             self.publish(now, accepted=accepted)
 
@@ -256,7 +259,7 @@ class Tenures:
         """Store, send and apply the ledger after a change. `accepted`: the change is a vote, and must be durable."""
         self.void_writes.note_seals()
         self._host.guarded(now, self._preserve_void_writes, now)
-        self.ledger.forget(self._forgotten())
+        self.ledger.forget(self._seals_kept_from())
         self._durable = bool(self._host.guarded(now, self._save, accepted or not self._durable))
         news = self.ledger.take_changes(durable=self._durable)
         if self._durable:
@@ -517,7 +520,7 @@ class Tenures:
             if origin in due or not due <= links.keys():
                 self._send(link, Commits([], wanted=True))
 
-    def _forgotten(self) -> int:
+    def _seals_kept_from(self) -> int:
         """The timestamp before which seals are dropped."""
         return max(self._database.horizon.values(), default=0) - SEAL_KEPT
 

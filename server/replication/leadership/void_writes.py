@@ -116,10 +116,12 @@ class VoidWrites:
             undecided |= (latest := self._unflushed(uncommitted[-1], bits))
             if partitions := _voided(self._stated, writes):
                 stated |= self._scan(writes._replace(partitions=partitions), bits)
-            forgotten = position > writes.after
-            for suspect in self._maybe_acknowledged(uncommitted[-1], ring, forgotten=forgotten) if latest else ():
-                (lost_last if forgotten else doubtful).update((k, latest[k]) for k in self._unflushed(suspect, bits))
-            if not forgotten:
+            voter_lost_data = position > writes.after
+            if latest:
+                suspects = lost_last if voter_lost_data else doubtful
+                for part in self._maybe_acknowledged(uncommitted[-1], ring, voter_lost_data=voter_lost_data):
+                    suspects.update((key, latest[key]) for key in self._unflushed(part, bits))
+            if not voter_lost_data:
                 continue
             committed.append(writes._replace(upto=position))
             logged = {key: (at, writes) for key, (at, _) in self._unflushed(committed[-1], bits).items()}
@@ -143,16 +145,17 @@ class VoidWrites:
             self._writes.roll_back(write_ranges(committed, bits), bits, purged)
         self.pending = []
 
-    def _maybe_acknowledged(self, writes: Writes, ring: Ring, *, forgotten: bool) -> list[Writes]:
-        """The parts of void `writes` that clients may have had replies to. `forgotten`: a voter has lost data."""
+    def _maybe_acknowledged(self, writes: Writes, ring: Ring, *, voter_lost_data: bool) -> list[Writes]:
+        """The parts of void `writes` that clients may have had replies to."""
         voters = [each for each in self._ledger.voters if (each.origin, each.end) == (writes.origin, writes.upto)]
         if writes.origin >> 16 != self._database.store_id:
             # Their leader judges the writes that it still has.
-            kept = 0 if forgotten else min((each.kept for each in voters if each.kept), default=ENDLESS)
+            kept = 0 if voter_lost_data else min((each.kept for each in voters if each.kept), default=ENDLESS)
             found = [writes._replace(after=max(writes.after, kept))]
         else:
             # Only a voter that has restarted since a write can have forgotten it.
-            end = writes.upto if forgotten else min(writes.upto, max((each.started for each in voters), default=0))
+            restarted = max((each.started for each in voters), default=0)
+            end = writes.upto if voter_lost_data else min(writes.upto, restarted)
             found = []
             for members, mask in ReplicaSets(ring).reads.items():
                 held = (ENDLESS if node == self._node else self._acks.bound(writes.origin, node) for node in members)
@@ -186,6 +189,7 @@ class VoidWrites:
         while start is not None:
             keys, start = updated_keys(self._database, {origin: after}, bitmap, bits, start)
             for key, context in zip(keys, contexts(self._database, keys), strict=True):
+                # An odd timestamp marks an ordered write.
                 if (at := context[origin]) & 1 and at <= upto:
                     # An even timestamp, so that the note's id differs from that of an uncommitted write.
                     found[key] = at - 1, writes
