@@ -63,7 +63,7 @@ cdef class BlockCache:
     cdef readonly unsigned long long misses
     cdef Attempt attempt
     cdef readonly unsigned long long stalls    # reads within an attempt that have waited for the device after all
-    cdef unsigned cold_attempts        # for so many more attempts the cache counts as cold: a recent one used the device
+    cdef unsigned cold_attempts        # it counts as cold for so many more, because one has needed the device
 
     cdef inline void begin_attempt(self, const uint64_t* log_end) noexcept nogil:
         self.attempt = Attempt(log_end, log_end[0], False, False)
@@ -74,6 +74,10 @@ cdef class BlockCache:
         cdef bint missed = self.attempt.missed
         self.attempt = Attempt(NULL, 0, False, False)
         return missed
+
+    cdef inline void forbid_restart(self) noexcept nogil:
+        """The running attempt has had an effect outside the log that no undo reaches."""
+        self.attempt.began_at = ~<uint64_t>0
 
     cdef inline bint allow_misses(self, bint value) noexcept nogil:
         """Set `may_miss`, and return the old value for the caller to restore."""

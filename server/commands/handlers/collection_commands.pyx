@@ -527,6 +527,8 @@ cdef void scan_elements(Store store, Call* call, int kind) noexcept nogil:
             return
         scan.count = SCANNED_AT_ONCE if size <= SCANNED_AT_ONCE else min(scan.count, <int64_t>PAGE_VISITS_MAX)
         start = scan.prefix
+        if call.depth and scan.cursor:
+            store.keyspace.lsm.cache.forbid_restart()   # this drops the cursor before, which a script may have used
         if cursors_find(call.cursors, scan.cursor, &place) and place.size >= 8 and (
             load_u64(place.data) == scan.key_hash
         ):

@@ -575,6 +575,8 @@ cdef void run_scan(Store store, Call* call) noexcept nogil:
         prefix = request.prefix
     elif request.has_pattern:
         prefix = slice_of(request.pattern.data, glob_literal_prefix(request.pattern))
+    if call.depth and request.cursor:
+        store.keyspace.lsm.cache.forbid_restart()   # this drops the cursor before, which a script may have used
     if request.cursor and not (
         cursors_find(call.cursors, request.cursor, &last)
         and database_number(database_of(last)) == database_number(call.database)

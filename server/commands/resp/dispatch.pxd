@@ -97,6 +97,7 @@ cdef struct Call:
     bint limits_all         # that bounds all that come later instead; 0: they aren't bounded
     bint unresolved         # set by a read of a key that has several values
     bint restarts           # the caller runs it again if it misses
+    bint repeated           # an earlier attempt has missed
     const Command* command
     int database            # its id; the keys in `args` are in stored form
     const KeyTable* databases   # NULL: no key is mapped

@@ -210,7 +210,8 @@ cdef bint _admit(Store store, const Command* command, Call* call) noexcept nogil
     if not (begun or call.allows_oom) and (<MemoryLimits>call.memory).refuses(command, call):
         reply_error(call.reply, oom_error())
         return False
-    (<MemoryLimits>call.memory).touch(command, call)
+    if call.depth or not call.repeated:
+        (<MemoryLimits>call.memory).touch(command, call)
     return True
 
 

@@ -553,6 +553,8 @@ cdef class Interpreter:
         """Start afresh after an abort, or if what outlives scripts (caches, upvalues of functions) is too large."""
         if self.session.output.capacity > KEPT_BUFFER_BYTES:
             buffer_free(&self.session.output)
+        if self.limits.aborted == Abort.ABORT_REFUSED and self.store.keyspace.lsm.cache.attempt.missed:
+            self.limits.aborted = Abort.ABORT_NONE      # routine, and the script is about to run again
         if self.limits.used > self.memory_limit_bytes and not self.limits.aborted:
             lua.cpcall(self.state, _collect, NULL)
         if self.limits.aborted or self.limits.used > self.memory_limit_bytes or (

@@ -418,6 +418,7 @@ cdef int _log(State* L) noexcept nogil:
             word = to_slice(L, index)
             put_text(L, limits, b" ", index > 2)
             put_text(L, limits, word.data, min(word.size, LOG_BYTES_MAX - limits.text.size))
+    (<Store>_session(L).store).keyspace.lsm.cache.forbid_restart()
     _write_log(<int>lua.tonumber(L, 1), buffer_slice(&limits.text))
     check_limits(L, limits)
     return 0

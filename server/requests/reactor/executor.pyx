@@ -525,7 +525,8 @@ cdef class Executor:
                 self.stats.failed += 1
                 reply_stopped(reply, self.store, False)
             else:
-                self.connections.key_samples.offer(command, &c.parser)
+                if c.disk.undone_ns == 0:
+                    self.connections.key_samples.offer(command, &c.parser)
                 self._run_on_store(c, command, level, text)
         if reply.failed:
             # Not even an error reply could be written: the connection would be out of step.
@@ -604,7 +605,7 @@ cdef class Executor:
         self.evictions.after_command()
 
     cdef bint _call(self, Connection* c, const Command* command, int level) noexcept nogil:
-        """Run a command's handler. False: it was not run, because its session has to wait."""
+        """Run a command's handler. False: it was not run, because its session has to wait or it has `missed`."""
         cdef Call* call = &self.frame.call
         cdef int64_t manual_ms = self.store.clock.manual_ms
         cdef size_t start = c.output.size
@@ -616,19 +617,23 @@ cdef class Executor:
             # A pause of the process must not carry the command past the end of the lease.
             self.store.clock.manual_ms = self.leaders.wall_ms
             self.store.clock.ordering = True
-        if c.session.causal and is_data_command(command, &c.parser):
+        call.restarts = may_restart(c) and not _is_woken(c, command)
+        call.repeated = c.disk.undone_ns != 0
+        self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
+        # Sessions, notifications and enclosing commands read their keys where they cannot miss.
+        if call.restarts and (c.session.causal or call.prepare != NULL or not command.restarts):
+            ready = self.disk_waits.readahead.has_keys(command, call.args, call.count)
+        if ready and c.session.causal and is_data_command(command, &c.parser):
             ready = session_begin(self.store, self.levels, c, command, &self.frame.seen)
         # A session's dependencies are no write of the command.
         before = self.store.keyspace.last_timestamp()
         if ready:
             call.selectable = &c.batch.selectable[0] if c.batch.selects else NULL
-            call.restarts = may_restart(c) and not _is_woken(c, command)
-            self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
             run_command(self.store, command, call)
-            self.missed = self.store.keyspace.lsm.cache.end_attempt()
             call.selectable = NULL
-            if self.missed:
-                call.hits, call.misses, call.aborted = hits, misses, True
+        self.missed = self.store.keyspace.lsm.cache.end_attempt()
+        if self.missed:
+            call.hits, call.misses, call.aborted = hits, misses, True
         if self.events.has_staged:
             # A discarded EVAL_RO may have stored its script.
             changed = self.store.keyspace.last_timestamp() != before and not self.script_scope.stale

@@ -23,6 +23,9 @@ cdef class Readahead:
     cdef int started                    # reads that the current probe has found under way
     cdef int reads_max
 
+    # Within an attempt on a cold cache, load the heads of a command's keys. False: the attempt has missed.
+    cdef bint has_keys(self, const Command* command, const Slice* args, size_t count) noexcept nogil
+
     # The following calls start at most so many reads in all.
     cdef inline void begin(self, int reads_max) noexcept nogil:
         self.started, self.reads_max = 0, reads_max

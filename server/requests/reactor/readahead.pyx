@@ -44,6 +44,19 @@ cdef class Readahead:
         buffer_free(&self.name)
         head_free(&self.head)
 
+    cdef bint has_keys(self, const Command* command, const Slice* args, size_t count) noexcept nogil:
+        if self.lsm.cache.cold_attempts == 0:
+            return True
+        cdef KeyWalk walk = keys_begin(command, args, count)
+        cdef Slice stored
+        self.lsm.cache.allow_misses(True)
+        while not self.lsm.cache.attempt.missed and walk.found < PROBED_KEYS_MAX and keys_next(&walk):
+            if walk.key.size <= KEY_BYTES_MAX and put_entry_key(&self.name, SPACE_USER, walk.key) == 0:
+                self.lsm.get(buffer_slice(&self.name), &self.pin, &stored)
+        self.lsm.cache.allow_misses(False)
+        pin_release(&self.pin)
+        return not self.lsm.cache.attempt.missed
+
     cdef void start_arguments(self, const Command* command, const Slice* args, size_t count) noexcept nogil:
         cdef KeyWalk walk = keys_begin(command, args, count)
         cdef unsigned long long hits = self.lsm.cache.hits

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import random
 import threading
 from collections.abc import Iterator
@@ -141,6 +142,35 @@ def test_a_command_that_always_misses_runs_in_the_end(node: Node) -> None:
         assert node.ask(peer, "eval", script, "0") == b"*2\r\n:500\r\n" + bulk(b"1")
     assert node.disk_waits() == 1
     assert node.frontend.statistics()["disk_stalls"] > 0
+
+
+def test_a_restarted_script_is_stored_and_other_scripts_stay_compiled(node: Node) -> None:
+    library = "#!lua name=l\nlocal n = 0 redis.register_function('count', function() n = n + 1 return n end)"
+    script = b"return redis.call('hget', 'hash', 'field:250')"
+    with node.connect() as peer:
+        node.disk.refusal = errno.EOPNOTSUPP
+        node.ask(peer, "function", "load", library)
+        assert node.ask(peer, "fcall", "count", "0") == b":1\r\n"
+        node.store.compact()
+        node.disk.refusal = errno.EAGAIN
+        node.park(peer, request("eval", script, "0"))
+        node.disk.refusal = None
+        assert node.replies(peer) == [bulk(FIELDS[b"field:250"])]
+        assert node.ask(peer, "script", "exists", hashlib.sha1(script).hexdigest()) == b"*1\r\n:1\r\n"
+        assert node.ask(peer, "fcall", "count", "0") == b":2\r\n"
+
+
+def test_notifications_do_not_read_for_themselves_on_a_cold_cache(node: Node) -> None:
+    with node.connect() as peer, node.connect() as subscriber:
+        node.ask(peer, "config", "set", "notify-keyspace-events", "EA")
+        node.ask(subscriber, "psubscribe", "*")
+        node.ask(peer, "incr", "a")
+        node.store.compact()
+        node.disk.blocking_reads = 0
+        node.park(peer, request("incr", "a"))
+        assert node.disk.blocking_reads == 0
+        node.disk.refusal = None
+        assert node.replies(peer) == [b":3\r\n"]
 
 
 def test_a_parked_client_may_be_closed(node: Node) -> None:
