@@ -32,7 +32,11 @@ def steps_of(old: Range, new: Range | None, after: EffectiveRules) -> Iterator[P
         yield PlannedEffect("scope", "made global", ends="one region writes each key")
     elif new is None or new.instance != old.instance:
         kept = f", and kept by {new.instance}" if new else ""
-        yield PlannedEffect("scope", f"made regional{kept}", ends="all regions share the keys")
+        if old.owner:
+            text = f"made regional{kept}, so its home {old.owner} no longer writes them for all regions"
+            yield PlannedEffect("scope", text, ends="a lock or counter is one for all regions")
+        else:
+            yield PlannedEffect("scope", f"made regional{kept}", ends="all regions share the keys")
     if new is None:
         return
     yield from _storage(old, new, after)
@@ -45,6 +49,8 @@ def steps_of(old: Range, new: Range | None, after: EffectiveRules) -> Iterator[P
         yield PlannedEffect("policy", f"merged by {new.policy} instead of {old.policy}", ends=ends)
     if new.limit.size and (new.limit, new.pool) != (old.limit, old.pool):
         ends = "no key is evicted" * (new.limit.evicts and not old.limit.evicts)
+        if new.limit.evicts and old.limit.evicts and old.limit.is_volatile and not new.limit.is_volatile:
+            ends = "only keys with a TTL are evicted"
         yield PlannedEffect("limit", f"under {limit_text(new.pool, new.limit)}", ends=ends)
     elif old.limit.size and not new.limit.size:
         yield PlannedEffect("limit", "no longer limited")

@@ -61,6 +61,8 @@ class Overview:
                 "database": None if prefix else instance.number,
                 "prefix": prefix.decode(errors="backslashreplace") or None,
                 "scope": "regional" if not instance.is_global else "homed" if owner else "global",
+                # Only the regional prefixes of a database whose other keys are shared.
+                "partial": not (prefix or instance.is_global or instance.number in regional_in(settings)),
                 "region": None if instance.is_global else instance.region,
                 "owner": owner or None,
                 "stored_in": storing if restricted else None,

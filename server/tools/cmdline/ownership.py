@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 import click
 
 from everwrite.errors import AuthenticationError, EverwriteError, ServerError
+from everwrite.server.common.planning.ownership_groups import grouped
 from everwrite.server.tools.cmdline.support.node_api import await_order, node_option
 from everwrite.server.tools.cmdline.support.options import echo_line, output_option, shown_time
 from everwrite.server.tools.cmdline.support.unreplicated import instance_name
 
 __all__ = ["ownership"]
+
+PREFIXES_PER_LINE: Final = 4
 
 
 @click.command()
@@ -23,9 +26,9 @@ __all__ = ["ownership"]
 def ownership(address: str, output: str, exact: bool) -> None:
     """Show the scope and home of each database and bucket.
 
-    The column `owner` has the home: the region that executes the writes. Each row also has its conflict policy, its
-    size in the node's region, its limit, and the number of keys with writes that were set aside. A count that ends
-    in + is a lower bound. Notes below the table show moves, takeovers and resolvers.
+    The home is the region that executes the writes. Buckets with the same rule share a row. Each row also has its
+    conflict policy, its size in the node's region, its limit, and the number of keys with writes that were set aside.
+    A count that ends in + is a lower bound. Notes below the table show moves, takeovers and resolvers.
     """
     from everwrite.server.tools.labs.view import columns
 
@@ -45,9 +48,9 @@ def ownership(address: str, output: str, exact: bool) -> None:
         if rows or not errors:
             click.echo(json.dumps([_with_details(row, homes, instances, buckets) for row in rows], indent=2))
     else:
-        titles = "name", "scope", "owner", "failover", "policy", "keys", "size", "limit", "unreplicated", "stored in"
+        titles = "name", "scope", "home", "failover", "policy", "keys", "size", "limit", "unreplicated", "stored in"
         if rows or not errors:
-            click.echo(columns([titles, *map(_cells, rows)]))
+            click.echo(columns([titles, *(line for row in grouped(rows) for line in _lines(row))]))
         for line in _details(homes, instances, buckets, brief=bool(rows)):
             echo_line(f"note: {line}")
     if errors:
@@ -90,12 +93,22 @@ def _details(homes: Any, instances: Any, buckets: Any, *, brief: bool) -> Iterat
             )
 
 
+def _lines(row: Any) -> Iterator[tuple[str, ...]]:
+    """A row's cells. Its prefixes go on in further lines."""
+    database = "regional prefixes in " * bool(row.get("partial")) + f"database {row['database']}"
+    names = [*(row["prefixes"] or [database])]
+    names[-1] += f" of {row['region']}" if row["region"] else ""
+    cells = _cells(row)
+    for at in range(0, len(names), PREFIXES_PER_LINE):
+        name = ", ".join(names[at : at + PREFIXES_PER_LINE]) + "," * (at + PREFIXES_PER_LINE < len(names))
+        yield (f"  {name}", *[""] * len(cells)) if at else (name, *cells)
+
+
 def _cells(row: Any) -> tuple[str, ...]:
     from rich.filesize import decimal
 
     more = "" if row["complete"] else "+"
     return (
-        (row["prefix"] or f"database {row['database']}") + (f" of {row['region']}" if row["region"] else ""),
         row["scope"],
         (row["owner"] or "all") + ", moving" * row["moving"],
         row["failover"] or "-",

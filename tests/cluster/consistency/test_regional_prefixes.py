@@ -84,6 +84,11 @@ def test_every_database_with_regional_keys_is_listed(lab, clients):
     for path in ("/v1/databases", "/v1/ownership"):
         rows = json.loads(send(lab.port("us-east", "http"), "GET", path))
         assert [(row["database"], row["region"]) for row in rows if row["database"]] == [(4, "apac")]
+    rows = json.loads(send(lab.port("us-east", "http"), "GET", "/v1/ownership?grouped=true"))
+    assert [(row["scope"], row["partial"]) for row in rows if row["database"]] == [
+        ("global", False),
+        ("regional", True),
+    ]
 
 
 def test_http_serves_the_keys_of_its_region(lab, clients):

@@ -9,10 +9,15 @@ const REFRESH_MS = 10_000;
 
 let requestedAt = -Infinity;
 
+function names(row) {
+  if (row.prefixes.length === 0) return [`${row.partial ? "regional prefixes in " : ""}database ${row.database}`];
+  return row.prefixes.flatMap((prefix) => [h("code", { class: "wrap" }, prefix), " "]);
+}
+
 function cells(row) {
   const more = row.complete ? "" : "+";
   return [
-    [row.prefix ? h("code", { class: "wrap" }, row.prefix) : `database ${row.database}`, row.region && h("small", {}, `of ${row.region}`)],
+    [...names(row), row.region && h("small", {}, `of ${row.region}`)],
     row.scope,
     [row.owner ?? "all regions", row.moving && pill("warn", "moving")],
     row.failover ?? DASH,
@@ -28,7 +33,7 @@ async function refresh() {
   if (performance.now() < requestedAt + REFRESH_MS) return;
   requestedAt = performance.now();
   const headings = ["Name", "Scope", "Home", "Failover", "Policy", ">Keys", ">Size", ">Limit", ">Unreplicated keys"];
-  const content = await request("v1/ownership").then((rows) => !rows.running && table(headings, rows.map(cells)), failure);
+  const content = await request("v1/ownership?grouped=true").then((rows) => !rows.running && table(headings, rows.map(cells)), failure);
   if (content) render(byId("owners"), content);
 }
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import base64
-from typing import TYPE_CHECKING, Annotated, Final
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 from starlette.requests import Request
@@ -11,6 +12,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES
+from everwrite.server.common.planning.ownership_groups import grouped
 from everwrite.server.control.database_moves.messages import Discard, Order, Show, ShowLate, ShowOwners, Transfer
 from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.error_responses import bad_request
@@ -74,7 +76,10 @@ _QUERY: Final = (
     Parameter("region", "The region whose instance was taken over; none for a database with a home."),
     Parameter("cursor", "The cursor of the previous page.", parse=_cursor),
 )
-_EXACT: Final = (choice("exact", "Scan all keys, instead of 10,000 for each row and node.", ["true", "false"]),)
+_OWNERS: Final = (
+    choice("exact", "Scan all keys, instead of 10,000 for each row and node.", ["true", "false"]),
+    choice("grouped", "Join the buckets that share a rule, and list them as `prefixes`.", ["true", "false"]),
+)
 _RUNNING: Final = {202: "Still running: repeat the request to wait for its result."}
 _EXAMPLE: Final = '{"database": 1, "region": "apac"}'
 
@@ -82,18 +87,21 @@ _EXAMPLE: Final = '{"database": 1, "region": "apac"}'
 def database_routes(host: Standby) -> list[Route]:
     """The routes of /v1/ownership and /v1/databases."""
 
-    async def answer(order: Order) -> Response:
-        result = await host.order(order)
-        return json_response({"running": True}, 202) if result is None else json_response(msgspec.json.decode(result))
+    async def answer(order: Order, shown: Callable[[Any], object] = lambda result: result) -> Response:
+        if (result := await host.order(order)) is None:
+            return json_response({"running": True}, 202)
+        return json_response(shown(msgspec.json.decode(result)))
 
     async def show(_request: Request) -> Response:
         """List the instances of the regional databases, and the databases with writes that were set aside."""
         return await answer(Show())
 
-    @describe(query=_EXACT, other_statuses=_RUNNING)
+    @describe(query=_OWNERS, other_statuses=_RUNNING)
     async def owners(request: Request) -> Response:
         """List each database and bucket with its scope, home, policy, size, limit and unreplicated writes."""
-        return await answer(ShowOwners(parse_query(request.scope["query_string"], _EXACT).get("exact") == "true"))
+        query = parse_query(request.scope["query_string"], _OWNERS)
+        order = ShowOwners(query.get("exact") == "true")
+        return await (answer(order, grouped) if query.get("grouped") == "true" else answer(order))
 
     @describe(body=InstanceTakeover, other_statuses=_RUNNING)
     async def take_over(request: Request) -> Response:

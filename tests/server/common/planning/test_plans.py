@@ -34,6 +34,20 @@ def test_a_file_lifts_no_rule_by_omission(regions):
     assert model.refusal(Change({}, omitted, force=True)) == model.refusal(Change({})) == ""
 
 
+def test_a_regional_prefix_names_the_homed_database_that_it_splits():
+    model = Model("databases.2.home=a")
+    assert [(each.subject, each.ends) for each in model.plan(model.setting("buckets.q:.scope=regional")).effects] == [
+        ("bucket q: in all databases but 2", "all regions share the keys"),
+        ("bucket q: in database 2", "a lock or counter is one for all regions"),
+    ]
+
+
+def test_a_policy_that_also_evicts_keys_without_a_ttl_ends_a_guarantee():
+    model = Model("memory.maxmemory=1mb memory.maxmemory-policy=volatile-lru")
+    [effect] = model.plan(model.setting("memory.maxmemory-policy=allkeys-lru")).effects
+    assert effect.ends == "only keys with a TTL are evicted"
+
+
 def test_a_starred_prefix_is_refused_for_residency_and_otherwise_draws_a_warning():
     model = Model()
     assert "not a pattern" in model.refusal(model.setting("buckets.eu:*.regions=a"))

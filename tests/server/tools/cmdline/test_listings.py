@@ -1,6 +1,7 @@
 """`ownership` and `conflicts list --unreplicated` show all that the older commands show."""
 
 import json
+import re
 
 import pytest
 from click.testing import CliRunner
@@ -61,6 +62,27 @@ def test_ownership_has_moves_takeovers_and_resolvers(answers):
     rows = json.loads(run("ownership --output=json").stdout)
     details = [(row["home"], row["instance"], row["resolver"]) for row in rows]
     assert details == [(None, None, None), (None, TAKEN, None), (HOME, None, "shop:merge")]
+
+
+def test_ownership_groups_buckets_by_rule_and_shows_a_shared_database_as_global(answers):
+    regional = ROW | {"scope": "regional", "region": "us", "owner": "us", "failover": "manual"}
+    prefixes = ["a:", "a:nested", "b:", "c:", "d:"]
+    answers["/v1/ownership"] = [
+        regional | {"database": 1, "partial": True},
+        *(regional | {"prefix": prefix} for prefix in prefixes),
+        *(ROW | {"prefix": prefix, "scope": "homed", "owner": "eu"} for prefix in ("h:", "i:")),
+    ]
+    lines = [re.split(r"(?<=\S)  +", line) for line in run("ownership").stdout.splitlines()[:7]]
+    assert [(*line[:3], *line[5:6]) for line in lines] == [
+        ("name", "scope", "home", "keys"),
+        ("database 1", "global", "all", "0"),
+        ("regional prefixes in database 1 of us", "regional", "us", "1"),
+        ("a:, a:nested, b:, c:,", "regional", "us", "4"),
+        ("  d: of us",),
+        ("h:", "homed", "eu", "1"),
+        ("i:", "homed", "eu", "1"),
+    ]
+    assert len(json.loads(run("ownership --output=json").stdout)) == 8
 
 
 def test_ownership_shows_the_homes_although_the_keys_cannot_be_counted(answers):
