@@ -225,7 +225,7 @@ cdef struct QuorumRead:
 cdef struct DiskWait:
     # Owner: disk_waits.
     int64_t since_ns            # monotonic time at which the pending command first waited; 0: it has not
-    int64_t undone_ns           # spent on its attempts that have missed
+    uint64_t undone_reads       # of blocks, by its attempts that have missed
     bint met_damage             # it has met a damaged table
 
 

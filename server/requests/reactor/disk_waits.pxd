@@ -23,13 +23,17 @@ cdef enum:
     # A failed read looks like a slow one, and only a blocking read gets its error.
     DISK_WAIT_NS_MAX = 1_000_000_000
     # Each attempt repeats the work of the one before, which soon costs other clients more than a blocking read.
-    UNDONE_NS_MAX = 10_000_000
+    UNDONE_READS_MAX = 10_000
 
 
 cdef inline bint may_restart(const Connection* c) noexcept nogil:
     return c.disk.since_ns == 0 or (
-        c.disk.undone_ns < UNDONE_NS_MAX and monotonic_ns() - c.disk.since_ns < DISK_WAIT_NS_MAX
+        c.disk.undone_reads < UNDONE_READS_MAX and monotonic_ns() - c.disk.since_ns < DISK_WAIT_NS_MAX
     )
+
+
+cdef inline void note_undone(Connection* c, uint64_t reads) noexcept nogil:
+    c.disk.undone_reads += reads
 
 
 # The error for a command that has `met_damage`, once it has waited long enough; else NULL.
@@ -38,7 +42,7 @@ cdef const char* repair_refusal(const Connection* c) noexcept nogil
 
 cdef inline void end_disk_wait(Connection* c) noexcept nogil:
     """The connection goes on to its next command."""
-    c.disk.since_ns, c.disk.undone_ns, c.disk.met_damage = 0, 0, False
+    c.disk.since_ns, c.disk.undone_reads, c.disk.met_damage = 0, 0, False
 
 
 cdef inline bint is_paced(Store store, const Command* command) noexcept nogil:

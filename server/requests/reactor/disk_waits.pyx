@@ -102,7 +102,6 @@ cdef class DiskWaits:
     ) noexcept nogil:
         cdef int64_t now = monotonic_ns(), interval
         cdef int others = self.parked.size // sizeof(ParkedCommand)
-        c.disk.undone_ns += now - began_ns
         self.readahead.begin(max(DISK_READS_MAX // (others + 1), 1))
         self.readahead.start_arguments(command, c.parser.args, c.parser.count)
         if c.disk.since_ns == 0:
@@ -111,7 +110,8 @@ cdef class DiskWaits:
             if c.session.database == 0:
                 self.readahead.start_pipeline(following.data, following.size)
         interval = max((now - c.disk.since_ns) // DISK_POLL_DIVISOR, <int64_t>others * DISK_POLL_NS_EACH)
-        if not _park_until(self, c, now + max(interval, <int64_t>DISK_POLL_NS_MIN)):
+        # A long attempt leaves other clients at least as much time as it has taken.
+        if not _park_until(self, c, now + max(interval, now - began_ns, <int64_t>DISK_POLL_NS_MIN)):
             self.connections.drop(c)
 
     cdef bint park_paced(self, Connection* c) noexcept nogil:

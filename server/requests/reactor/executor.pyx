@@ -42,7 +42,7 @@ from everwrite.server.requests.reactor.admission cimport (
     ADMIT_DEFER_BRIEFLY, ADMIT_FORWARD, ADMIT_REFUSE, ADMIT_RETURN, ADMIT_ROUTE, ADMIT_RUN, Admission, may_write,
 )
 from everwrite.server.requests.reactor.command_stats cimport CommandStats
-from everwrite.server.requests.reactor.disk_waits cimport DiskWaits, end_disk_wait, is_paced, may_restart
+from everwrite.server.requests.reactor.disk_waits cimport DiskWaits, end_disk_wait, is_paced, may_restart, note_undone
 from everwrite.server.requests.reactor.events cimport Events
 from everwrite.server.requests.reactor.evictions cimport Evictions
 from everwrite.server.requests.reactor.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forwarder
@@ -86,6 +86,10 @@ cdef bint _chains(Admission admission, Connection* c, size_t size) noexcept nogi
 cdef inline bint _is_woken(const Connection* c, const Command* command) noexcept nogil:
     """Such a client is never parked, because it must get its element before any other command runs."""
     return c.blocking.ticket and command.may_block
+
+
+cdef inline uint64_t _block_reads(Store store) noexcept nogil:
+    return store.keyspace.lsm.cache.hits + store.keyspace.lsm.cache.misses
 
 
 cdef inline bint _waits_for_turn(Executor executor, Connection* c, const Command* command) noexcept nogil:
@@ -525,7 +529,7 @@ cdef class Executor:
                 self.stats.failed += 1
                 reply_stopped(reply, self.store, False)
             else:
-                if c.disk.undone_ns == 0:
+                if c.disk.undone_reads == 0:
                     self.connections.key_samples.offer(command, &c.parser)
                 self._run_on_store(c, command, level, text)
         if reply.failed:
@@ -609,7 +613,7 @@ cdef class Executor:
         cdef Call* call = &self.frame.call
         cdef int64_t manual_ms = self.store.clock.manual_ms
         cdef size_t start = c.output.size
-        cdef uint64_t before, hits = call.hits, misses = call.misses
+        cdef uint64_t before, hits = call.hits, misses = call.misses, reads = _block_reads(self.store)
         cdef bint leased = self.leaders.governs(level, c.batch.flags), ready = True, changed
         call.level = level
         call.leased = leased
@@ -618,7 +622,7 @@ cdef class Executor:
             self.store.clock.manual_ms = self.leaders.wall_ms
             self.store.clock.ordering = True
         call.restarts = may_restart(c) and not _is_woken(c, command)
-        call.repeated = c.disk.undone_ns != 0
+        call.repeated = c.disk.undone_reads != 0
         self.store.keyspace.lsm.cache.begin_attempt(&self.store.log.wal.end)
         # Sessions, notifications and enclosing commands read their keys where they cannot miss.
         if call.restarts and (c.session.causal or call.prepare != NULL or not command.restarts):
@@ -634,6 +638,7 @@ cdef class Executor:
         self.missed = self.store.keyspace.lsm.cache.end_attempt()
         if self.missed:
             call.hits, call.misses, call.aborted = hits, misses, True
+            note_undone(c, _block_reads(self.store) - reads + 1)
         if self.events.has_staged:
             # A discarded EVAL_RO may have stored its script.
             changed = self.store.keyspace.last_timestamp() != before and not self.script_scope.stale

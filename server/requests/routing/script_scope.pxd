@@ -37,7 +37,7 @@ cdef class ScriptScope(KeyScope):
     cdef inline void begin(self, const Connection* c) noexcept nogil:
         self.connection = c
         self.stale = self.timed_out = self.lacks = False
-        self.may_repeat = c.batch.traced or c.disk.undone_ns
+        self.may_repeat = c.batch.traced or c.disk.undone_reads
         self.in_session = c.session.causal or (c.batch.traced and c.session.seen.size != 0)
 
     cdef inline bint is_trial(self) noexcept nogil:
