@@ -20,6 +20,7 @@ class RunEntry(msgspec.Struct):
     origin: int
     closed_since: int
     unsent: dict[int, int]
+    ends: dict[int, int] = {}
 
 
 class ReportEntry(msgspec.Struct):

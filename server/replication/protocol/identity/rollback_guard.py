@@ -37,8 +37,8 @@ _PREFIX: Final = b"stale/"
 REVIEW_SECONDS: Final = 1.0
 # A process counts as running until it has missed so many heartbeats.
 MISSED_HEARTBEATS: Final = 2.5
-# Bounds the entry of a node that never meets a peer.
-UNSENT_MAX: Final = 256
+# In each map of a `RunEntry`.
+NOTED_ORIGINS_MAX: Final = 256
 
 
 class Confirmation:
@@ -142,15 +142,18 @@ class OwnLog:
         if not last.clean or self.follows_rollback:
             self.closed_since = store.origin
         # The origins that no peer has been sent, each with a timestamp from before its first write.
-        self._unsent = dict(sorted(entry.unsent.items())[-UNSENT_MAX:])
+        self._unsent = dict(sorted(entry.unsent.items())[-NOTED_ORIGINS_MAX:])
+        # By earlier origin: no timestamp of it is newer, unless the directory was rolled back.
+        self._ends = dict(sorted(entry.ends.items())[-NOTED_ORIGINS_MAX:])
         if last.has_peers and last.origin != store.origin:
+            self._ends[last.origin] = last.timestamp_max
             self._unsent[store.origin] = self._begun
         self._is_noted, self._is_ending = not last.has_peers, False
 
     def note_run(self) -> None:
         """Write the `RunEntry` if it is outdated. On a full disk, `review` tries again."""
         if not self._is_noted:
-            entry = RunEntry(self.store.origin, self.closed_since, self._unsent)
+            entry = RunEntry(self.store.origin, self.closed_since, self._unsent, self._ends)
             with suppress(ReadOnlyError):
                 self.store.system_set(self._entry_name, msgspec.msgpack.encode(entry))
                 self._is_noted = True
@@ -207,9 +210,10 @@ class OwnLog:
             store.system_set(renaming_name(store.store_id), msgspec.msgpack.encode(new_origins))
             self._restart(min(clashes))
 
-    def _is_forgotten(self, origin: int) -> bool:
+    def _is_forgotten(self, origin: int, timestamp: int) -> bool:
         """Each run begins with a write, which only a rollback removes from a synced log."""
-        return origin not in self._known_origins and has_kept_log(self.store, origin)
+        is_missing = origin not in self._known_origins and has_kept_log(self.store, origin)
+        return is_missing or timestamp > self._ends.get(origin, timestamp)
 
     def _check_earlier_runs(self, applied: Mapping[int, int]) -> None:
         store, last = self.store, self.store.predecessor
@@ -219,7 +223,7 @@ class OwnLog:
             if origin >> 16 == store.store_id
             and origin != store.origin
             and origin > self._rolled_back_origin
-            and ((origin, timestamp) > (last.origin, last.timestamp_max) or self._is_forgotten(origin))
+            and ((origin, timestamp) > (last.origin, last.timestamp_max) or self._is_forgotten(origin, timestamp))
         ]
         if unknown and last.origin:
             self._note_rollback(max(store.origin, *unknown))
