@@ -93,6 +93,9 @@ cdef int _keep_overwritten_ttl(Keyspace keys, const Change* change) noexcept nog
     cdef Part part
     if keys.head.has_lifetimes or not keys.head.has_expiry or held.origin == change.dot.origin:
         return Status.OK
+    # A store that only copies a cluster's data, as a backup does, cannot know whether that has been finalized.
+    if not (keys.has_other_regions or last_own_update(keys)):
+        return Status.OK
     if vector_covers(keys.key_horizon(), held.origin, held.timestamp) or not takes_updates(keys):
         return Status.OK
     if change.flags & CHANGE_FULL_STATE:

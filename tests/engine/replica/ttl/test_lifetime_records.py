@@ -286,6 +286,16 @@ def test_a_node_writes_records_only_once_it_is_told_to(tmp_path, finalized):
     assert manifest.decode(path.read_bytes(), str(path)).version == (4 if finalized else 3)
 
 
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+def test_a_store_that_only_copies_concurrent_ttls_starts_no_record(deliver):
+    a, b = sharing(2)
+    copy = open_store(9, now_ms=NOW_MS)
+    for db in (a, b):
+        db.expire(KEY, 100 * db.store_id)
+        deliver(db, copy)
+    assert next(iter(copy.resync_batches({})))[1] == 1  # the version of the batch
+
+
 def test_a_store_that_has_only_received_a_record_is_closed_as_newer(tmp_path):
     _, sender = sharing(2)
     del sender[KEY]
