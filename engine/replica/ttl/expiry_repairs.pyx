@@ -103,13 +103,10 @@ cdef class SurvivorsTtl(Repair):
         cdef bint corrects = is_repaired(&keys.head) and is_own(keys, keys.head.expiry_dot.origin)
         if wanted.deadline != (head_deadline(&keys.head) if corrects else self.held.deadline):
             _report_overwritten_ttl(keys, self.key, self.held.dot)
-        if wanted.deadline == head_deadline(&keys.head):
+        if corrects and ttl_after_resets(&keys.head).deadline == 0 and not _has_survivors(keys, self.key, wanted.dot):
+            wanted.deadline = 0     # a later delete has removed the updates that the repair was made for
+        if wanted.deadline == head_deadline(&keys.head) or not (corrects or _has_survivors(keys, self.key, wanted.dot)):
             return 0
-        cdef bint is_own_value = keys.head.has_register and not keys.head.tombstone
-        if not (corrects or (is_own_value and is_own(keys, keys.head.dot.origin))):
-            if not shows_survivors(keys, wanted.dot):
-                return 0
-            checked(keys, keys.begin(bytes_slice(self.key)))
         note_ttl_repair(keys)
         checked(keys, delta_begin(keys) or put_expiry(&keys.delta, wanted.deadline))
         checked(keys, record_ttl_repair(keys, self.held if is_unlisted_ttl(&keys.head, self.held) else no_ttl_write()))
@@ -258,6 +255,15 @@ cdef class Extension(Repair):
                 checked(keys, put_field_ttl(keys, bytes_slice(name), int(deadline)))
             previous = name
         return made + 1 + checked(keys, delta_end(keys)) if begun else made
+
+
+cdef bint _has_survivors(Keyspace keys, bytes key, Dot ttl) except -1:
+    """As `shows_survivors`, but this store's own SET counts, and the key stays loaded."""
+    if keys.head.has_register and not keys.head.tombstone and is_own(keys, keys.head.dot.origin):
+        return True
+    cdef bint found = shows_survivors(keys, ttl)
+    checked(keys, keys.begin(bytes_slice(key)))
+    return found
 
 
 cdef bytes _sum_of_strings(list values):

@@ -152,6 +152,10 @@ cdef bint _may_lose_ttl(Keyspace keys, const BeforeMerge* before) noexcept nogil
         dot_compare(newest_reset(head), before.own.reset) != 0
         or dot_compare(explicit_ttl(head).dot, before.written.dot) != 0
     )
+    # A delete may have removed the survivors for which this store has repaired the TTL.
+    if is_repaired(head) and is_own(keys, head.expiry_dot.origin) and head_deadline(head):
+        if dot_compare(newest_reset(head), before.own.reset) != 0:
+            return True
     # Only these two can bring back a key that has expired.
     if head.has_lifetimes and not (is_repaired(head) and has_passed(before.own.ttl, keys.clock.now_ms())):
         changed |= dot_compare(head.lifetimes.dropped.dot, before.dropped) != 0

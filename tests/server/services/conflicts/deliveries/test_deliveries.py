@@ -113,6 +113,12 @@ THREE_REGIONS = [
         "sadd k x; 1:A(del k) 2:B(sadd k b / pexpire k 15000) 4:C(sadd k c / pexpire k 1000000) 5:A(sadd k a)",
         b":978900",
     ),
+    # The delete removes the value whose TTL a repair has restored.
+    (
+        "counter",
+        "incr k; 0:B(pexpire k 25000) 3:A(set k 5 px 1000000) 4:B(incr k) 5:B(del k / incrby k 20)",
+        b"20\r\n:-1",
+    ),
     # Two regions end the lifetime of a bitmap that the third has extended.
     (
         "bitmap",
