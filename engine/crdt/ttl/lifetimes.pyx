@@ -361,9 +361,12 @@ cdef bint is_unseen_ttl(const Head* head, Dot write) noexcept nogil:
 
 
 cdef bint is_unlisted_ttl(const Head* head, TtlWrite held) noexcept nogil:
-    if held.deadline or dot_compare(held.dot, head.replacement.dot) == 0 or not is_unseen_ttl(head, held.dot):
+    if held.deadline or held.dot.timestamp == 0 or dot_compare(held.dot, head.replacement.dot) == 0:
         return False
-    return not (head.has_lifetimes and has_unseen_ttl(&head.lifetimes.unseen, held.dot))
+    # By log, a newer write that a reset has seen replaces `held` without a trace, so it must not count in a state.
+    return not head.has_lifetimes or (
+        dot_compare(held.dot, head.lifetimes.dropped.dot) > 0 and not has_unseen_ttl(&head.lifetimes.unseen, held.dot)
+    )
 
 
 cdef void _add_implied_ttl(const Head* head, UnseenTtls* unseen, Dot value) noexcept nogil:

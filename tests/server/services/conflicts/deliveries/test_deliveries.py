@@ -119,6 +119,15 @@ THREE_REGIONS = [
         "incr k; 0:B(pexpire k 25000) 3:A(set k 5 px 1000000) 4:B(incr k) 5:B(del k / incrby k 20)",
         b"20\r\n:-1",
     ),
+    # A replacement that has lost does not decide the TTL of its region's later updates.
+    (
+        "set",
+        (
+            "sadd k x / pexpire k 15000; 0:B(sadd j b / rename j k) 1:A(sadd j a / rename j k) 3:B(sadd k c) "
+            "4:A(pexpire k 1000000) 5:A(del k)"
+        ),
+        b"c\r\n:978900",
+    ),
     # Two regions end the lifetime of a bitmap that the third has extended.
     (
         "bitmap",
