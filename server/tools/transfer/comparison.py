@@ -96,9 +96,8 @@ def _copies(target: Scanner, database: int, keys: list[bytes], large: dict[bytes
 def _others(target: Scanner, seen: KeySet, scope: Scope) -> Iterator[tuple[Entry, str]]:
     for database, keys in target.key_batches():
         now_ms = int(time.time() * 1000)
-        for copy in target.read(
-            database, [key for key in seen.add_new(database, keys) if scope.has(database, key)], {}
-        ):
+        others = [key for key in seen.add_new(database, keys) if scope.has(database, key)]
+        for copy in target.read_present(database, others):
             if reason := difference(absent := Entry(database, copy.key, None), copy, now_ms):
                 yield absent, reason
 

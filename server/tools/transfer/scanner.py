@@ -155,6 +155,16 @@ class Scanner:
         values |= self._collections(database, sizes, kinds)
         return [self.entry(database, key, values[key], expiry) for key, expiry in zip(keys, replies[1::2], strict=True)]
 
+    def read_present(self, database: int, keys: Sequence[bytes]) -> list[Entry]:
+        """As `read`, for keys that are not transferred. The value of a large or unreadable one is empty."""
+        report = self._report
+        self._report = unreadable = Report(lambda _: None)
+        try:
+            entries = self.read(database, keys, {})
+        finally:
+            self._report = report
+        return [each._replace(value=b"") if unreadable.has_skipped(each) else each for each in entries]
+
     def _types(self, database: int, keys: Sequence[bytes]) -> dict[bytes, Any]:
         replies = self.connection.pipeline([(b"TYPE", key) for key in keys], database)
         for reply in replies if ErrorReply in map(type, replies) else ():

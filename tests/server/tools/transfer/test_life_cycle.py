@@ -441,3 +441,10 @@ def test_a_cluster_that_is_not_finalized_gets_a_warning(redis, tmp_path):
             [warning] = report.warnings
             assert (report.ok, "upgrade finalize" in warning) == (True, True)
         assert old.node.store.system_items(b"transfer/") == []
+
+
+def test_verification_ignores_an_applications_keys_that_redis_cannot_hold(pair):
+    pair.app("ew.setmax record 7")
+    pair.old(SHOP)
+    report = pair.from_server(verify=True)
+    assert (report.problems, report.only_in_target) == ([], 1)
