@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tests.combination import checks, copies, erasure, plans, residency, scripts, search, users, way_back
+from tests.combination import checks, copies, erasure, plans, residency, scripts, search, users, way_back, way_in
 from tests.combination.cluster import FIRST_REGION
 from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
@@ -401,6 +401,7 @@ def export(run, rng, fault):
 
 
 operation("live export")(way_back.follow_and_cut_over)
+operation("live import", needs=lambda shape: shape.finalized)(way_in.follow_and_cut_over)
 
 
 @operation("import", "import", quiet=True)
