@@ -12,6 +12,7 @@ from typing import Any, Final
 
 MOVED: Final = {
     "everwrite.backup": "everwrite.integrity.backup",
+    "everwrite.crdt.kinds": "everwrite.types.table",
     "everwrite.database": "everwrite.api.database",
     "everwrite.discarded": "everwrite.bindings.discarded",
     "everwrite.faulty_files": "everwrite.fs.faulty_files",
@@ -81,6 +82,7 @@ MOVED_PACKAGES: Final = {
 # The packages of release 0.5 whose modules are now in subfolders, or in or below the listed packages.
 SPLIT_PACKAGES: Final[dict[str, tuple[str, ...]]] = {
     "crdt": ("types",),
+    "feed": ("types",),
     "keys": ("types",),
     "replica": (),
     "server.commands.handlers": ("server.commands.types",),
@@ -90,6 +92,7 @@ SPLIT_PACKAGES: Final[dict[str, tuple[str, ...]]] = {
     "server.requests.conflicts": ("server.services.conflicts",),
     "server.requests.eviction": ("server.control.eviction",),
     "server.requests.quorum": ("server.requests.rpc", "server.requests.overload"),
+    "server.requests.routing": ("server.requests.reactor",),
     "server.requests.search": ("server.search",),
     "server.services.web": (),
     "server.tools.cmdline": (),

@@ -3,11 +3,14 @@
 import subprocess
 import sys
 from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
 from everwrite._moved import MOVED, MOVED_PACKAGES
 from tests.project.sources import module_of, sources
+from tests.support import lines_of
 
 MODULES = [module_of(path) for path in sources(".py", ".pyx")]
 
@@ -15,7 +18,8 @@ MODULES = [module_of(path) for path in sources(".py", ".pyx")]
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
 def test_an_old_path_is_the_moved_module(old, new):
     package, _, name = old.rpartition(".")
-    assert getattr(import_module(package), name) is import_module(new)
+    if package != "everwrite.crdt":  # it has never offered its modules as attributes without an import
+        assert getattr(import_module(package), name) is import_module(new)
     assert import_module(old) is import_module(new)
 
 
@@ -45,6 +49,14 @@ def test_modules_moved_with_their_package(old, new):
 )
 def test_modules_of_split_packages_keep_their_paths(old, new):
     assert import_module(f"everwrite.{old}") is import_module(f"everwrite.{new}")
+
+
+def test_the_modules_of_release_0_5_are_found():
+    # Internal ones that the changelog lists as removed.
+    removed = ("everwrite.api.stream_groups", "everwrite.keys.footprint", "everwrite.server.commands.table.")
+    names = lines_of(Path(__file__).with_name("modules-0.5.txt"))
+    missing = [name for name in names if not name.startswith(removed) and find_spec(name) is None]
+    assert not missing, "add them to engine/_moved.py"
 
 
 def test_a_running_node_of_release_0_5_can_start_its_resolver_worker():

@@ -18,4 +18,4 @@ def decode(reply: bytes) -> Any:
 
 def error_text(reply: bytes) -> str:
     """The text of an error reply, beginning with its code."""
-    return reply[1:].decode(errors="replace").strip()
+    return reply[1:].decode(errors="replace").removesuffix("\r\n")
