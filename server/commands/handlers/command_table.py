@@ -30,7 +30,7 @@ __all__ = [
 # The modules of `commands` that have rows, each with the group that COMMAND DOCS names.
 FAMILIES: Final = {
     "types.strings.rows": "string",
-    "table.keys": "generic",
+    "handlers.key_rows": "generic",
     "types.hashes.rows": "hash",
     "types.hashes.field_rows": "hash",
     "types.sets.rows": "set",
@@ -42,16 +42,16 @@ FAMILIES: Final = {
     "types.streams.rows": "stream",
     "types.json.rows": "json",
     "table.search": "search",
-    "table.transactions": "transactions",
-    "table.blocking": "blocking",
-    "table.scripting": "scripting",
+    "handlers.transaction_rows": "transactions",
+    "handlers.blocking_rows": "blocking",
+    "scripting.rows": "scripting",
     "table.pubsub": "pubsub",
     "table.connection": "connection",
     "table.server": "server",
     "table.acl": "acl",
     "table.sentinel": "sentinel",
     "table.cluster": "cluster",
-    "table.extensions": "everwrite",
+    "handlers.extension_rows": "everwrite",
 }
 # As in Redis, HELP has one of these categories if all other subcommands have it.
 _TOPICS: Final = frozenset({"@connection", "@keyspace", "@scripting", "@stream"})

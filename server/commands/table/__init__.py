@@ -1,1 +1,1 @@
-"""The rows of the command table, one module per family of commands."""
+"""Rows of the commands that a service in a later layer answers: those on connections, nodes, users and indexes."""

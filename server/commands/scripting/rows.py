@@ -1,14 +1,12 @@
 """Rows of the command table: scripting commands."""
 
-import importlib
 from typing import Final
 
 from everwrite.server.commands.handlers import merges
 from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Native, Row, key_count
+from everwrite.server.commands.scripting import commands
 
-# The handlers are in a later layer, so both kinds are found by name.
-commands = importlib.import_module("everwrite.server.commands.scripting.commands")
 RUN = Native("everwrite.server.commands.scripting.interpreter")
 WRITES = "noscript stale skip_monitor may_replicate no_mandatory_keys routed atomic"
 READS = "readonly noscript stale skip_monitor no_mandatory_keys routed"
