@@ -6,7 +6,7 @@ import pytest
 
 import everwrite
 from everwrite.bindings.access import keep_system_resident
-from everwrite.errors import StorageError
+from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.checked_table import is_unreadable_table
 from everwrite.storage.compactor import Compactor
@@ -47,3 +47,9 @@ def test_system_entries_are_read_and_written_while_no_table_is_readable():
             store[b"key"]
         assert is_unreadable_table(caught.value)
         files.heal()
+
+
+def test_an_unreadable_table_is_known_by_its_file_and_not_by_the_message():
+    assert is_unreadable_table(CorruptionError("damaged", path="/data/tables/7.table"))
+    assert not is_unreadable_table(CorruptionError("/my.tables/wal/0.log: damaged", path="/my.tables/wal/0.log"))
+    assert not is_unreadable_table(StorageError(5, "reading is not what failed", "/data/tables/7.table"))
