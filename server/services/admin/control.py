@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from everwrite.errors import EverwriteError
 from everwrite.server.commands.handlers.command_table import row_of
@@ -72,7 +72,7 @@ class Control:
         self.info_fields["memory"].append(self._script_memory)
         self.info_fields["keyspace"].append(KeyspaceInfo(host.store, lambda: host.frontend.key_map).fields)
         self.info_fields["persistence"] += [server.persistence, compaction.persistence]
-        self._commands: dict[str, Callable[[Client, list[bytes]], Any]] = {
+        self._commands: dict[str, Callable[[Client, list[bytes]], object]] = {
             "info": lambda client, args: self.info(args, client),
             "config|resetstat": self._reset_statistics,
             **command_info.COMMANDS,
@@ -122,11 +122,12 @@ class Control:
 
     def _answer(self, client: Client, args: list[bytes]) -> bytes | None:
         if args[0] == _UNRESOLVED_MARK:
-            return self._commands[UNRESOLVED](client, args[1:])
+            return cast("bytes | None", self._commands[UNRESOLVED](client, args[1:]))
         row = row_of(args)
         assert row is not None
         if row.run is not None and row.name not in self._commands:
-            return self._commands[DEFERRED](client, args)
+            self._commands[DEFERRED](client, args)
+            return None
         run = self._commands.get(row.name) or self._commands.get(word(args[0]))
         if row.name.endswith("|help") and row.name not in self._commands:
             run = command_info.help_of
