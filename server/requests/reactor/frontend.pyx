@@ -497,6 +497,7 @@ cdef class Frontend:
         self.frame.call.gate = NULL if barred is None else <void*>self.admission.gate
         if barred:
             self.blocking.wake_barred(barred)
+            self.connections.wake_up()
 
     def set_homes(self, homes):
         """Say which keys are written in which region; see `Levels.set_homes`."""
