@@ -200,6 +200,7 @@ class Intake:
 
     async def _reply_to(self, client: Client, command: Command, alone: bool, deadline: float) -> bytes:
         send_pipeline = self._stages.home_writes.send_pipeline
+        alone = alone or self._is_barred(command.words)
         if not alone and (replies := await send_pipeline(client, command, deadline, self._serve_region)):
             return replies
         answer = await self._route(command, deadline)
@@ -230,8 +231,11 @@ class Intake:
 
     # -- parts
 
+    def _is_barred(self, words: Sequence[bytes]) -> bool:
+        return self._elsewhere is not None and self._elsewhere.takes(words)
+
     def _waits(self, words: Sequence[bytes], level: Level) -> bool:
-        if self._elsewhere is not None and self._elsewhere.takes(words):
+        if self._is_barred(words):
             return True
         return level.of_regions or has_flag(words, "resolves") or self.home_of(words) is not None
 

@@ -342,3 +342,14 @@ def test_undeclared_keys_stay_out_of_an_excluded_region(lab):
     with pytest.raises(redis.ResponseError, match="stored only in"):
         outside.eval("return redis.call('GET', ARGV[1])", 0, KEY)
     assert outside.pipeline(transaction=False).select(3).set("a", 1).flushdb().exists("a").execute()[-1] == 0
+
+
+def test_a_pipeline_to_a_home_takes_no_barred_key_along(lab):
+    outside, first, _ = lab.clients()
+    configure(lab, f"buckets.eu:.regions={FIRST},{SECOND}", "buckets.eu:.elsewhere=forward")
+    for prefix in ("eu:", "homed:"):
+        tool(lab, FIRST, "home", "move", prefix, FIRST)
+    pipeline = outside.pipeline(transaction=False).set(KEY, MARKER).set("homed:a", 1).append(KEY, "!").incr("homed:a")
+    assert pipeline.execute() == [True, True, len(MARKER) + 1, 2]
+    assert (first.get(KEY), outside.get("homed:a")) == (MARKER + b"!", b"2")
+    assert marked_files(lab, OUTSIDE) == []
