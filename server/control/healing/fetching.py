@@ -126,7 +126,7 @@ class RepairRun:
             if not repair.missing():
                 break
             reason = await ask_peer(self.config, peer, refetch(repair))
-            self.log_too_short |= reason is LOG_TOO_SHORT
+            self.log_too_short |= reason == LOG_TOO_SHORT
             refusals.append(f"{peer.node or peer.address}: {reason}")
         self.log_too_short &= not repair.ready
         return "" if repair.ready else "; ".join(refusals) or "no other replica can be asked"

@@ -32,6 +32,7 @@ __all__ = [
     "decode_json",
     "describe",
     "duration",
+    "moment",
     "parse_key",
     "parse_query",
     "parse_segment",
@@ -173,6 +174,17 @@ def duration(name: str, description: str, unit: str, most: int) -> Parameter:
         {"type": "string", "pattern": "^[0-9]+[smhd]$"},
     )
     return Parameter(name, f"{description} In {unit}, or with a unit: `5m`.", {"anyOf": [count, with_unit]}, parse)
+
+
+def moment(name: str, description: str, *, required: bool = False) -> Parameter:
+    """A point in time, as a whole number."""
+
+    def parse(text: str) -> int:
+        if not text.isascii() or not text.isdigit() or len(text) > 15:
+            raise ValueError(f"must be a whole number, not {text[:40]!r}")
+        return int(text)
+
+    return Parameter(name, description, {"type": "integer", "minimum": 0, "maximum": 10**15 - 1}, parse, required)
 
 
 def choice(name: str, description: str, words: Sequence[str]) -> Parameter:

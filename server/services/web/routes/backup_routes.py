@@ -15,7 +15,7 @@ from everwrite.server.commands.auth.rules import READ
 from everwrite.server.services.backup import messages
 from everwrite.server.services.web.bodies import error_response, json_response
 from everwrite.server.services.web.guard import USER_KEY
-from everwrite.server.services.web.specs import Parameter, describe, parse_query
+from everwrite.server.services.web.specs import Parameter, describe, moment, parse_query
 
 if TYPE_CHECKING:
     from everwrite.server.services.web.node import HttpNode
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 MSGPACK: Final = "application/msgpack"
 NEEDED: Final = frozenset({b"dump", b"acl|getuser"})
-_COMPLETED: Final = (Parameter("at_ms", "The time of the backup's state, in Unix ms.", parse=int, required=True),)
+_COMPLETED: Final = (moment("at_ms", "The time of the backup's state, in Unix ms.", required=True),)
 
 
 def _relayed(kind: type[messages.Request]) -> Callable[[T], T]:

@@ -21,7 +21,7 @@ from everwrite.server.common.settings.global_settings import NO_POLICY, taken
 from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.control.config_sync.config_agent import Wish
 from everwrite.server.services.web.bodies import error_response, json_body, json_response
-from everwrite.server.services.web.specs import LIMIT, Parameter, choice, describe, parse_query
+from everwrite.server.services.web.specs import LIMIT, Parameter, choice, describe, moment, parse_query
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
@@ -42,21 +42,12 @@ class BucketPolicy(msgspec.Struct, forbid_unknown_fields=True):
     resolver: str = ""
 
 
-def _moment(name: str, description: str) -> Parameter:
-    def parse(text: str) -> int:
-        if not text.isascii() or not text.isdigit() or len(text) > 15:
-            raise ValueError(f"must be a whole number, not {text[:40]!r}")
-        return int(text)
-
-    return Parameter(name, description, {"type": "integer", "minimum": 0, "maximum": 10**15 - 1}, parse)
-
-
 _FILTERS = (
     Parameter("prefix", "Only keys that begin with this.", parse=lambda text: text.encode("latin-1")),
     Parameter("region", "Only conflicts that this region lost."),
     choice("rule", "Only conflicts that this rule decided.", RULES),
-    _moment("since_ms", "Only from this Unix time in milliseconds on."),
-    _moment("until_ms", "Only up to this Unix time in milliseconds."),
+    moment("since_ms", "Only from this Unix time in milliseconds on."),
+    moment("until_ms", "Only up to this Unix time in milliseconds."),
     LIMIT,
 )
 
