@@ -71,6 +71,7 @@ class Predecessor(NamedTuple):
     timestamp_max: int = 0
     clean: bool = False  # it was closed, and its log is whole
     has_peers: bool = False  # this run is a node's, whose peers can show a rollback
+    held: tuple[tuple[int, int], ...] = ()  # the positions in the store's origins that peers had during the open
 
 
 class PeerAnswers(NamedTuple):
@@ -90,6 +91,7 @@ class NodeStart(NamedTuple):
     newest_origin: int = 0  # the store's highest origin that is known
     is_confirmed: bool = False  # no peer has more of the previous run than the log
     slot: int | None = None  # of `start_slot`, if a forgotten run may have taken the next incarnation
+    held: tuple[tuple[int, int], ...] = ()  # see `Predecessor`
 
 
 @dataclass(frozen=True)
@@ -164,10 +166,11 @@ def node_start(
     newest_origin = max(rolled_back_origin, 0, *own, *held)
     if answers.is_complete:
         has_all = held.get(old.origin, 0) <= own.get(old.origin, 0)
-        return NodeStart(newest_origin, has_all and rolled_back_origin < old.origin)
+        return NodeStart(newest_origin, has_all and rolled_back_origin < old.origin, held=(*held.items(),))
     recent = sum(timestamp >> 16 > now_ms - _LOOP_MS for timestamp in own.values())
-    is_looping = recent >= _LOOP_ORIGINS or not (old.clean or old.origin in own)
-    return NodeStart(newest_origin, slot=None if is_looping else start_slot(now_ms, place))
+    # Two clones would take the same next incarnation, so a stopped or moved directory always gets a slot.
+    is_looping = not old.clean and old.place == place and (recent >= _LOOP_ORIGINS or old.origin not in own)
+    return NodeStart(newest_origin, slot=None if is_looping else start_slot(now_ms, place), held=(*held.items(),))
 
 
 def next_identity(
@@ -194,9 +197,9 @@ def next_identity(
     if is_copy(old, place, is_node=is_node) or incarnation > INCARNATION_MAX:
         return Identity(fresh_store_id, 1, False, 0, 0, 0, place, old.log_id, old.placement, old.placement_state)
     timestamp_max = old.clock if old.clean else old.clock_bound_ms << 16
-    predecessor = (
-        Predecessor(old.origin, timestamp_max, is_clean, start is not None) if old.incarnation else Predecessor()
-    )
+    predecessor = Predecessor()
+    if old.incarnation:
+        predecessor = Predecessor(old.origin, timestamp_max, is_clean, start is not None, start.held if start else ())
     return replace(old, clean=False, incarnation=incarnation, place=place, predecessor=predecessor)
 
 

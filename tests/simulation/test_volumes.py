@@ -114,6 +114,22 @@ def test_a_rolled_back_replica_forms_no_majority_with_a_lagging_one(members, rol
     assert not restored.replicator.membership._register.is_suspended()
 
 
+def test_a_rollback_counts_although_the_peer_that_has_shown_it_is_gone():
+    region, intact, restored, lagging = started()
+    lagging.crash()
+    files, _ = take_snapshot(restored, cold=True)
+    region.wait(4.0)
+    assert region.incr(region.leader) == 2
+    restored.crash()
+    put_back(restored, files)
+    restored.start()
+    intact.crash()
+    lagging.start()
+    region.wait(6.0)
+    assert region.incr(lagging) is None
+    assert_intact(region, 2)
+
+
 @ROLES
 def test_a_node_outranks_the_runs_that_it_has_forgotten(role):
     region, first, second, _ = started()

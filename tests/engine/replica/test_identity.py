@@ -34,6 +34,13 @@ def test_starts_from_one_snapshot_get_different_origins():
     assert all(origin > first and origin >> 16 == first >> 16 for origin in origins)
 
 
+def test_clones_of_a_store_that_was_restarted_often_get_different_origins():
+    files = MemoryFiles()
+    for second in range(6):
+        start(files, START_MS + 1000 * second)
+    assert start(files.copy(), START_MS + 10_000) != start(files.copy(), START_MS + 11_000)
+
+
 def test_a_start_outranks_the_origin_that_peers_have_shown():
     files = MemoryFiles()
     with everwrite.open("/data", files=files, background=False, ask_peers=no_answers) as store:

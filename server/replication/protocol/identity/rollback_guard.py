@@ -211,15 +211,17 @@ class OwnLog:
             self._restart(min(clashes))
 
     def _is_forgotten(self, origin: int, timestamp: int) -> bool:
-        """Each run begins with a write, which only a rollback removes from a synced log."""
-        is_missing = origin not in self._known_origins and has_kept_log(self.store, origin)
+        """Each run begins with a write, which only a rollback removes from a synced log, and notes the run before."""
+        was_skipped = min(self._ends, default=origin) < origin and origin not in self._ends
+        is_missing = origin not in self._known_origins and (was_skipped or has_kept_log(self.store, origin))
         return is_missing or timestamp > self._ends.get(origin, timestamp)
 
     def _check_earlier_runs(self, applied: Mapping[int, int]) -> None:
         store, last = self.store, self.store.predecessor
         unknown = [
             origin
-            for origin, timestamp in applied.items()
+            # A peer that has shown the rollback during the open may be gone by now.
+            for origin, timestamp in (*applied.items(), *last.held)
             if origin >> 16 == store.store_id
             and origin != store.origin
             and origin > self._rolled_back_origin
