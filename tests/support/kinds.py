@@ -1,4 +1,4 @@
-"""A sample value of every type. A type without one fails tests/engine/bindings/test_contents.py."""
+"""A sample value of every type. A type without one fails tests/engine/types/test_table.py."""
 
 from __future__ import annotations
 

@@ -36,6 +36,8 @@ from tests.server.tools.transfer.workload import POOLS, write
 from tests.support import eventually
 from tests.support.compiled import patch_compiled
 from tests.support.differential import commands_of, decode, random_commands, redis_server
+from everwrite.types.table import TYPE_NAMES
+from tests.support.kinds import SAMPLES
 from tests.support.sampling import seeds, sized
 from tests.support.serving import request
 
@@ -392,6 +394,17 @@ def test_what_the_target_cannot_hold_is_named(pair, tmp_path):
             assert sorted(each["key"] for each in other.report.problems) == ["document", "far", "flag"]
         report = other.export()
         assert (report.skipped, report.different, decode(other.theirs.ask("keys", "*"))) == (3, 0, [b"plain"])
+
+
+def test_each_type_of_the_table_is_exported_or_named(pair):
+    keys = {kind.encode() for kind in TYPE_NAMES}
+    for kind in TYPE_NAMES:
+        SAMPLES[kind].write(pair.host.node.store, kind.encode(), 1)
+    report = pair.export()
+    named = {each["key"].encode() for each in report.problems}
+    assert report.different == 0
+    assert named - {b"json"} == {b"flag", b"max", b"min"}  # the target may lack the JSON module
+    assert set(decode(pair.theirs.ask("keys", "*"))) == keys - named
 
 
 def test_evictions_at_the_target_are_a_failure(pair, tmp_path):
