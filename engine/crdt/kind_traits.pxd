@@ -3,7 +3,7 @@
 `types/table.pyx` fills it when the engine is imported. It is constant afterwards.
 """
 
-from everwrite.crdt.state cimport KIND_LAST
+from everwrite.crdt.state cimport KIND_LAST, MAX_KEY, MAX_VALUE
 from everwrite.util.coding cimport Slice
 
 
@@ -14,10 +14,11 @@ cdef struct KindTraits:
     bint conditions         # a write may end with a `WriteCondition`
     bint joined             # an element shows something of all its concurrent writes
     bint expiring           # elements may have TTLs; see field_expiry.pxd
-    bint named              # commands name the elements, which are independent of each other
+    bint named              # commands name the elements: any name fits and counts, and none depends on another
     bint coalesced          # a script's updates of different elements may share a dot; see coalescing.pxd
     bint scored             # elements show scores, and have an index by score; see keys/order_index.pxd
     bint positional         # names hold positions (positions.pxd), and ranks follow the names
+    bint indexed            # it needs `before_join` and `reindex`
     bint ranked             # it may have entries in SPACE_RANK
     bint summary            # the first element, named b"\0", describes the others. It is counted with them.
     bint large              # it has any number of elements: they are freed in the background, and read in pages
@@ -63,13 +64,17 @@ cdef inline bint is_summary(int kind, Slice name) noexcept nogil:
     return TRAITS[kind].summary and name.size == 1 and name.data[0] == 0
 
 
+# These run for every element of every change, so the most common kinds need no call.
 cdef inline bint element_name_fits(int kind, Slice name) noexcept nogil:
-    return (<KindFormat>DATA_TYPES[kind]).name_fits(name)
+    return name.size <= MAX_KEY if TRAITS[kind].named else (<KindFormat>DATA_TYPES[kind]).name_fits(name)
 
 
 cdef inline bint element_value_fits(int kind, Slice value) noexcept nogil:
+    cdef int size = TRAITS[kind].value_bytes
+    if TRAITS[kind].named and (value.size <= MAX_VALUE if size < 0 else value.size == <size_t>size):
+        return True
     return (<KindFormat>DATA_TYPES[kind]).value_fits(value)
 
 
 cdef inline bint element_counts(int kind, Slice name) noexcept nogil:
-    return (<KindFormat>DATA_TYPES[kind]).counts(name)
+    return TRAITS[kind].named or (<KindFormat>DATA_TYPES[kind]).counts(name)

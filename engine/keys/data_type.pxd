@@ -19,12 +19,12 @@ from everwrite.util.coding cimport Buffer, Reader, Slice
 cdef class DataType(KindFormat):
     # ---- joining `keys.their_element` into `keys.element`, in the order of the calls ----
 
-    cdef int before_join(self, Keyspace keys, bint live, const Seen* seen) noexcept nogil
+    cdef int before_join(self, Keyspace keys, bint live, const Seen* seen) noexcept nogil   # if `indexed`
     # 1 if the writes that the join has left depend on something that is gone. They are then dropped.
     cdef int has_ended(self, Keyspace keys) noexcept nogil
     # The element has several writes. To get `note_losers` after the change, a type fills `keys.notes.losers`.
     cdef int mark_losers(self, Keyspace keys) noexcept nogil
-    # The element has changed, and is stored unpacked. Its values are only valid in `keys.encoded`, and if it is live.
+    # If `indexed`: the element has changed, and is stored unpacked. Only `keys.encoded` has its values, if it is live.
     cdef int reindex(self, Keyspace keys, bint live) noexcept nogil
     cdef int after_removal(self, Keyspace keys, Slice name) noexcept nogil      # a delta has left it without a write
     cdef int note_losers(self, Keyspace keys, const Change* change) noexcept nogil

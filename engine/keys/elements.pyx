@@ -238,14 +238,14 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     cdef void* data_type = DATA_TYPES[kind]
     cdef Sum item = element_item(&keys.element, kind, name) if live_before else no_sum()
     cdef int64_t size = (<DataType>data_type).footprint(&keys.element, name) if keys.sizes.wanted and live_before else 0
-    cdef int status = (<DataType>data_type).before_join(keys, live_before, seen)
+    cdef int status = (<DataType>data_type).before_join(keys, live_before, seen) if TRAITS[kind].indexed else 0
     keys.order.listed_before = live_before
     status = status or join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
     if status < 0:
         return status
     if status & CONFLICT and TRAITS[kind].type_kind != Kind.KIND_STRING:
         keys.conflicts_add_remove += 1
-    ended = (<DataType>data_type).has_ended(keys) if keys.element.size else 0
+    ended = (<DataType>data_type).has_ended(keys) if keys.element.size and not TRAITS[kind].named else 0
     if ended < 0:
         return ended
     if ended:
@@ -282,7 +282,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
         return Status.ERR_MEMORY
     if live != live_before and element_counts(kind, keys.name):
         held.count += 1 if live else -1
-    return Status.OK if kind == keys.head.pack.kind else (<DataType>data_type).reindex(keys, live)
+    return (<DataType>data_type).reindex(keys, live) if TRAITS[kind].indexed and kind != keys.head.pack.kind else 0
 
 
 cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* parts) noexcept nogil:

@@ -25,7 +25,7 @@ cdef class JsonType(DataType):
     """Its content is pairs of a location and a text, as `op_json_write` takes them."""
 
     name, redis_name, packed_max = "json", "ReJSON-RL", 128
-    traits = "counters decimal positional ranked large whole nested"
+    traits = "counters decimal positional indexed ranked large whole nested"
     rule = "JSON: per path, the newest write that no remove has seen, plus its increments"
 
     cdef bint name_fits(self, Slice name) noexcept nogil:

@@ -18,7 +18,7 @@ cdef class SortedSetType(DataType):
     """An element is a member, and its writes are scores; see crdt/scores.pxd."""
 
     name, event_name, value_bytes, packed_max = "sorted set", "zset", SCORE_SIZE, 16
-    traits = "counters conditions named coalesced scored ranked large listed"
+    traits = "counters conditions named coalesced scored indexed ranked large listed"
     rule = "sorted set: per member, the newest score that no remove has seen, plus its increments"
 
     cdef int before_join(self, Keyspace keys, bint live, const Seen* seen) noexcept nogil:

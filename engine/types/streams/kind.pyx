@@ -17,7 +17,7 @@ from everwrite.util.coding cimport Reader, Slice, get_slice, get_varint, reader_
 cdef class StreamType(DataType):
     """Its elements are the summary, the entries, and the records of consumer groups; see stream_format.pxd."""
 
-    name, traits = "stream", "joined coalesced summary ranked large listed raw"
+    name, traits = "stream", "joined coalesced summary indexed ranked large listed raw"
     rule = "stream: every entry that no trim or delete has seen, by ID"
 
     cdef bint name_fits(self, Slice name) noexcept nogil:
