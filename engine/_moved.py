@@ -22,6 +22,8 @@ MOVED: Final = {
     "everwrite.register_views": "everwrite.api.register_views",
     "everwrite.report": "everwrite.integrity.report",
     "everwrite.server.cli": "everwrite.server.tools.cmdline.cli",
+    "everwrite.server.commands.rdb.footprint": "everwrite.server.commands.types.form_table",
+    "everwrite.server.commands.rdb.types": "everwrite.server.commands.types.form_table",
     "everwrite.server.config": "everwrite.server.common.settings.config",
     "everwrite.server.node": "everwrite.server.runtime.node",
     "everwrite.server.node_config": "everwrite.server.common.settings.node_config",
@@ -30,6 +32,8 @@ MOVED: Final = {
     # A running node starts these two by name, also after the package was upgraded under it.
     "everwrite.server.resolver_worker": "everwrite.server.services.conflicts.resolver_worker",
     "everwrite.server.services.resolver_worker": "everwrite.server.services.conflicts.resolver_worker",
+    "everwrite.server.tools.transfer.mirror_lists": "everwrite.server.commands.types.lists.export",
+    "everwrite.server.tools.transfer.mirror_streams": "everwrite.server.commands.types.streams.export",
     "everwrite.siblings": "everwrite.bindings.siblings",
     "everwrite.snapshot": "everwrite.api.snapshot",
     "everwrite.stability": "everwrite.crdt.stability",

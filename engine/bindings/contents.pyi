@@ -1,7 +1,7 @@
 from collections.abc import Iterable
 
-from everwrite.crdt.content import KeyContent
 from everwrite.replica.store import Store
+from everwrite.types.content import KeyContent
 
 RESTORABLE_KINDS: tuple[str, ...]
 

@@ -25,8 +25,8 @@ from everwrite.util.status cimport Status, check
 
 from operator import itemgetter
 
-from everwrite.crdt.content import NO_CONTENT, KeyContent
 from everwrite.errors import ProtocolError
+from everwrite.types.content import NO_CONTENT, KeyContent
 from everwrite.types.table import KIND_NAMES, KIND_NUMBERS, TYPE_NAMES
 
 # The kinds that another one can hide, and `reinstate` can show again.

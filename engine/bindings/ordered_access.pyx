@@ -11,13 +11,13 @@ from everwrite.bindings.access cimport released
 from everwrite.crdt.positions cimport place_name
 from everwrite.crdt.state cimport KIND_BOUNDED, KIND_SORTED_SET, SPACE_ELEMENT, element_key, wide_t
 from everwrite.keys.collections cimport op_remove_elements
+from everwrite.replica.store cimport Store
+from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.types.lists.sequences cimport AFTER_POSITION, AT_INDEX, BEFORE_POSITION, Items
 from everwrite.types.sorted_sets.sorted_sets cimport (
     SCORE_GREATER, SCORE_LESS, SCORE_NEW, SCORE_OLD, Members, members_close, members_next, members_open,
     op_sorted_set_add, op_sorted_set_increment, op_sorted_set_score,
 )
-from everwrite.replica.store cimport Store
-from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
 from everwrite.util.coding cimport (
     Buffer,
@@ -301,8 +301,8 @@ def bounded_keys(Store store not None, bytes place=b"", int looks=100):
         while status == 1 and looks > 0:
             looks -= 1
             with nogil:
-                status = _next_bounded(store, it, &edge)
-            if status == KIND_BOUNDED:
+                status = _next_of_kind(store, KIND_BOUNDED, it, &edge)
+            if status > 1:
                 found.append(edge.data[5 : edge.size - 1])
                 status = 1
         store._check(status)
@@ -313,8 +313,8 @@ def bounded_keys(Store store not None, bytes place=b"", int looks=100):
         buffer_free(&edge)
 
 
-cdef int _next_bounded(Store store, LsmIterator* it, Buffer* edge) noexcept nogil:
-    """Seek `edge`, and put there what to seek next: KIND_BOUNDED when it has come to such an element of the key that
+cdef int _next_of_kind(Store store, int wanted, LsmIterator* it, Buffer* edge) noexcept nogil:
+    """Seek `edge`, and put there what to seek next: the kind when it has come to such an element of the key that
     `edge` names, 1 when it hasn't, 0 at the end, or an error."""
     cdef Slice stored, key
     cdef int kind
@@ -328,10 +328,10 @@ cdef int _next_bounded(Store store, LsmIterator* it, Buffer* edge) noexcept nogi
         return 0
     key = slice_of(stored.data + 5, load_u32_big(stored.data + 1))
     kind = stored.data[5 + key.size]
-    # Either this key's bounded counter, or the next key.
-    if element_key(edge, key, KIND_BOUNDED if kind < KIND_BOUNDED else KIND_BEHIND_ALL, slice_of(NULL, 0)) < 0:
+    # Either this key's elements of the kind, or the next key.
+    if element_key(edge, key, wanted if kind < wanted else KIND_BEHIND_ALL, slice_of(NULL, 0)) < 0:
         return Status.ERR_MEMORY
-    return KIND_BOUNDED if kind == KIND_BOUNDED else 1
+    return wanted if kind == wanted else 1
 
 
 # ---- sequences ----

@@ -14,6 +14,7 @@ cdef struct KindTraits:
     bint conditions         # a write may end with a `WriteCondition`
     bint joined             # an element shows something of all its concurrent writes
     bint expiring           # elements may have TTLs; see field_expiry.pxd
+    bint ttls               # the elements are those TTLs, of the type of which the kind is a part
     bint named              # commands name the elements: any name fits and counts, and none depends on another
     bint coalesced          # a script's updates of different elements may share a dot; see coalescing.pxd
     bint scored             # elements show scores, and have an index by score; see keys/order_index.pxd

@@ -7,8 +7,9 @@ from libc.string cimport memcmp, memset
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.databases cimport without_database
+from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.placement cimport cluster_slot
-from everwrite.crdt.state cimport KIND_FIELD_TTL, Head, row_live
+from everwrite.crdt.state cimport Head, row_live
 from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, next_lifetime_end
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, empty_slice, reader_of
 
@@ -36,7 +37,7 @@ cdef uint64_t newest_client_update(const Head* head) noexcept nogil:
     cdef size_t i
     cdef int j
     for j in range(head.collection_count):
-        has_own_updates |= head.collections[j].kind == KIND_FIELD_TTL
+        has_own_updates |= TRAITS[head.collections[j].kind].ttls
     if head.has_register and not is_folded:
         newest = max(newest, head.dot.timestamp)
     if head.has_expiry:

@@ -26,4 +26,3 @@ cdef class MirrorPage(Page):
     cdef bint _add_ranges(self, const Change* change, bytes stored) except -1
     cdef int _add_named(self, int kind, const Change* change, event) except -1
     cdef int _put_named(self, int kind, Slice name, event) except -1
-    cdef object _summary(self)

@@ -11,14 +11,11 @@ from everwrite.crdt.clock cimport vector_raise
 from everwrite.crdt.key_map cimport lists_key, selecting_number
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_summary
 from everwrite.crdt.state cimport (
-    BITS_WORD, KIND_MULTI, KIND_NONE, KIND_STREAM, KIND_STRING, Head, element_live, head_count, head_deadline,
+    BITS_WORD, KIND_MULTI, KIND_NONE, KIND_STRING, Head, element_live, head_count, head_deadline,
 )
-from everwrite.feed.page cimport ELEMENT_BYTES, Effects, Page, _is_mixed, _next_element, _open_elements, _read_effects
+from everwrite.feed.page cimport ELEMENT_BYTES, Effects, Page, _is_mixed, _read_effects
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport is_defeated
-from everwrite.storage.walk cimport Walk, walk_free
-from everwrite.types.streams.stream_format cimport STREAM_ACKNOWLEDGED, STREAM_ENTRY, STREAM_PENDING
-from everwrite.types.streams.streams cimport Summary, op_stream_load
 from everwrite.types.strings.bit_writes cimport op_bits_begin, read_bits, size_with_bits
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, Slice, empty_slice, load_u32_big, reader_of, slice_of
@@ -101,8 +98,9 @@ cdef class MirrorPage(Page):
                 continue
             count = head_count(&self.keys.head, kind)
             live = [name for name, value in event.elements.items() if value is not None]
-            if kind == KIND_STREAM:
-                if sum([name[0] == STREAM_ENTRY for name in live]) + 1 == count and not self.remainders:
+            if TRAITS[kind].summary:
+                items = sum([(<DataType>DATA_TYPES[kind]).is_item(bytes_slice(name)) for name in live])
+                if items + 1 == count and not self.remainders:
                     self._emit_whole(kind)
                     continue
                 self.streams[stored] = event
@@ -110,8 +108,10 @@ cdef class MirrorPage(Page):
                 event.op = "set"
             self.events.append(event)
         for stored, event in self.streams.items():
-            self._load(bytes_slice(stored))
-            event.value = self._summary()
+            kind, self.floor = self._load(bytes_slice(stored)), 0
+            # None while the log has more of the key, since the summary must not precede its elements.
+            if not self._key_changes_later():
+                event.value = (<DataType>DATA_TYPES[kind]).mirrored_summary(self.keys)
         return 0
 
     cdef bint _add_ranges(self, const Change* change, bytes stored) except -1:
@@ -172,33 +172,14 @@ cdef class MirrorPage(Page):
             if part.tag != PART_ELEMENT or not self._shows(kind, part.name):
                 continue
             self._put_named(kind, part.name, event)
-            if kind == KIND_STREAM and part.name.data[0] == STREAM_PENDING:
-                acknowledgement = bytes([STREAM_ACKNOWLEDGED]) + slice_bytes(part.name)[1:]
-                self._put_named(kind, bytes_slice(acknowledgement), event)
+            if (other := (<DataType>DATA_TYPES[kind]).mirrored_with(part.name)) is not None:
+                self._put_named(kind, bytes_slice(other), event)
         return 0
 
     cdef int _put_named(self, int kind, Slice name, event) except -1:
         check(self.keys.load_element(kind, name))
         self.size += ELEMENT_BYTES
         return self._put_current(kind, name, event.elements, event.fields_expire_at_ms)
-
-    cdef object _summary(self):
-        """Of the loaded stream; None while the log has more of it, since the last ID must not precede its entries."""
-        cdef Summary summary
-        cdef Walk walk
-        cdef Slice name
-        cdef bytes stored = slice_bytes(self.keys.loaded_key())
-        self.floor = 0
-        if self._key_changes_later() or not check(op_stream_load(self.keys, bytes_slice(stored), &summary)):
-            return None
-        start = bytes([STREAM_ENTRY])
-        try:
-            _open_elements(self.keys, KIND_STREAM, bytes_slice(start), &walk)
-            first = slice_bytes(name) if summary.length and _next_element(self.keys, &walk, &name) else None
-        finally:
-            walk_free(&walk, self.keys.lsm)
-        last, deleted = (summary.last.ms, summary.last.seq), (summary.max_deleted.ms, summary.max_deleted.seq)
-        return last, deleted, summary.added, first
 
     cdef int _load(self, Slice key) except -1:
         cdef int kind = Page._load(self, key)
@@ -220,7 +201,7 @@ cdef class MirrorPage(Page):
     cdef int _emit_collection(self, str op, int kind, Slice start, bint only_final=False) except -1:
         before = len(self.remainders)
         Page._emit_collection(self, op, kind, start)
-        if kind == KIND_STREAM and len(self.remainders) == before:
+        if TRAITS[kind].summary and len(self.remainders) == before:
             self.streams[slice_bytes(self.keys.loaded_key())] = self.events[len(self.events) - 1]
         return 0
 

@@ -58,6 +58,10 @@ cdef class DataType(KindFormat):
     cdef object shown_value(self, Slice value)
     # Of a `nested` kind: the texts that a change has edited, by pointer, with None for a removed one. None: all of it.
     cdef dict edited_values(self, Keyspace keys, const Change* change)
+    # For a live export: the value of an event of a `listed` kind with a summary, and the other element whose current
+    # state must come with this one, or None.
+    cdef object mirrored_summary(self, Keyspace keys)
+    cdef bytes mirrored_with(self, Slice name)
 
     # ---- names and values that hold timestamps or positions ----
 

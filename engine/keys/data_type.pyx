@@ -20,6 +20,7 @@ cdef class DataType(KindFormat):
     name = ""           # in the embedded API and in backups; empty for a part of another type
     event_name = ""     # in the change feed and in reports, if it differs
     redis_name = ""     # the reply of TYPE, if it differs from that
+    alias = ""          # another name that SCAN TYPE accepts
     rule = ""           # how `why` explains its merge
     unit = "elements"   # what `why` counts
     traits = ""         # flags of `KindTraits`, which also describes the next two
@@ -99,6 +100,12 @@ cdef class DataType(KindFormat):
         return slice_bytes(value)
 
     cdef dict edited_values(self, Keyspace keys, const Change* change):
+        return None
+
+    cdef object mirrored_summary(self, Keyspace keys):
+        return None
+
+    cdef bytes mirrored_with(self, Slice name):
         return None
 
     cdef bytes restamped_name(self, bytes name, restamper):

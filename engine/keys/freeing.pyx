@@ -91,7 +91,7 @@ cdef int _covers_elements(Keyspace keys, int kind, const Seen* seen, Slice reset
 cdef int _mark_cleared(Keyspace keys, int kind) noexcept nogil:
     cdef Collection* held = head_collection(&keys.head, kind)
     held.count, held.levels = 0, LEVELS_CLEARED
-    if kind == Kind.KIND_FIELD_TTL:
+    if TRAITS[kind].ttls:
         keys.head.field_deadline = 0
     keys.all_freed = False
     keys.sizes.growth, keys.sizes.cleared = 0, True
@@ -133,7 +133,7 @@ cdef int _defer_kinds(Keyspace keys, int mask, const Seen* seen, int reset_kind,
         if not (mask >> kind & 1 and _is_deferrable(keys, kind)):
             continue
         # The TTL of a live field is looked up without the head.
-        if kind == Kind.KIND_FIELD_TTL and not head_is_cleared(&keys.head, Kind.KIND_MAP):
+        if TRAITS[kind].ttls and not head_is_cleared(&keys.head, TRAITS[kind].type_kind):
             continue
         status = _covers_elements(keys, kind, seen, resets if kind == reset_kind else empty_slice())
         if status > 0:
@@ -171,7 +171,7 @@ cdef inline bint _has_space(int kind, int space) noexcept nogil:
         return TRAITS[kind].ranked
     if space == SPACE_ORDER:
         return TRAITS[kind].scored
-    return space == SPACE_ELEMENT or (space == SPACE_FIELD_EXPIRY and kind == Kind.KIND_FIELD_TTL)
+    return space == SPACE_ELEMENT or (space == SPACE_FIELD_EXPIRY and TRAITS[kind].ttls)
 
 
 cdef int _free_counted(Keyspace keys, const Walk* walk, Element* element) noexcept nogil:

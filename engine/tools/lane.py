@@ -23,11 +23,11 @@ import msgpack
 from everwrite.api.database import Database, open_database
 from everwrite.bindings import access, contents, json_access, stream_access
 from everwrite.crdt.clock import merge
-from everwrite.crdt.content import NO_CONTENT, KeyContent
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import ConfigError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.repair.read_repair import question_about
+from everwrite.types.content import NO_CONTENT, KeyContent
 
 __all__ = ["Addition", "Part", "Shown", "additions", "beyond", "replay"]
 

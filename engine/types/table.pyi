@@ -1,3 +1,4 @@
+from functools import cache
 from typing import Any
 
 KINDS: tuple[Any, ...]
@@ -7,4 +8,5 @@ REDIS_NAMES: tuple[str, ...]
 KIND_NUMBERS: dict[str, int]
 TYPE_NAMES: tuple[str, ...]
 
-def types_with(trait: str) -> frozenset[str]: ...
+@cache
+def types_with(traits: str) -> frozenset[str]: ...

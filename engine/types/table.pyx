@@ -1,7 +1,9 @@
 """The table of data types. A kind's index in `KINDS` is its number in `state.Kind`, in stores and in changes."""
 
-from everwrite.crdt.kind_traits cimport TRAITS, install_kinds
+from everwrite.crdt.kind_traits cimport install_kinds
 from everwrite.keys.data_type cimport DataType
+
+from functools import cache
 
 from everwrite.types.bounded_counters.kind import BoundedCounterType
 from everwrite.types.hashes.kind import FieldTtlPart, HashType
@@ -27,6 +29,8 @@ KIND_NUMBERS = {name: number for number, name in enumerate(KIND_NAMES) if name}
 TYPE_NAMES = tuple(KIND_NUMBERS)[1:]
 
 
-def types_with(str trait):
-    """The names of the types that have a flag of `KindTraits`."""
-    return frozenset([name for name in TYPE_NAMES if (<dict>TRAITS[KIND_NUMBERS[name]])[trait]])
+@cache
+def types_with(str traits):
+    """The names, also those in the feed, of the types that have all these flags of `KindTraits`."""
+    found = [kind.kind for kind in KINDS if kind.name and set(traits.split()) <= set(kind.traits.split())]
+    return frozenset([names[number] for number in found for names in (KIND_NAMES, EVENT_NAMES)])

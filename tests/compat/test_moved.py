@@ -18,7 +18,8 @@ MODULES = [module_of(path) for path in sources(".py", ".pyx")]
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
 def test_an_old_path_is_the_moved_module(old, new):
     package, _, name = old.rpartition(".")
-    if package != "everwrite.crdt":  # it has never offered its modules as attributes without an import
+    # These have never offered their modules as attributes without an import.
+    if not package.endswith((".crdt", ".rdb", ".transfer")):
         assert getattr(import_module(package), name) is import_module(new)
     assert import_module(old) is import_module(new)
 
@@ -54,6 +55,7 @@ def test_modules_of_split_packages_keep_their_paths(old, new):
 def test_the_modules_of_release_0_5_are_found():
     # Internal ones that the changelog lists as removed.
     removed = ("everwrite.api.stream_groups", "everwrite.keys.footprint", "everwrite.server.commands.table.")
+    removed += ("everwrite.server.tools.transfer.large_keys",)
     names = lines_of(Path(__file__).with_name("modules-0.5.txt"))
     missing = [name for name in names if not name.startswith(removed) and find_spec(name) is None]
     assert not missing, "add them to engine/_moved.py"

@@ -7,9 +7,9 @@ from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers, vecto
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.kind_traits cimport TRAITS
 from everwrite.crdt.state cimport (
-    KIND_BITS, KIND_FIELD_TTL, KIND_MAP, KIND_STRING, SPACE_USER, Collection, ContextWalk, Element, Head, Lifetimes,
-    Row, TtlWrite, context_next, context_walk, element_encode, head_decode, head_encode, head_evicted, head_find,
-    head_free, head_init, head_kind, head_row, row_live,
+    KIND_BITS, KIND_FIELD_TTL, KIND_STRING, SPACE_USER, Collection, ContextWalk, Element, Head, Lifetimes, Row,
+    TtlWrite, context_next, context_walk, element_encode, head_decode, head_encode, head_evicted, head_find, head_free,
+    head_init, head_kind, head_row, row_live,
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
@@ -243,7 +243,7 @@ cdef int _put_unstable_elements(Keyspace keys, Buffer* into) noexcept nogil:
         status = walk_element(&walk, keys.lsm, &keys.their_element)
         if status >= 0 and _has_unstable_write(&keys.their_element, keys.key_horizon()):
             status = _put_element_state(keys, kind, name, &keys.their_element, into)
-            if kind == KIND_MAP and keys.head.field_deadline:
+            if TRAITS[kind].expiring and keys.head.field_deadline:
                 status = status or _put_ttl_of_field(keys, name, &keys.their_element, into)
             fitting = into.size if into.size <= ENDED_STATE_BYTES_MAX else fitting
     walk_free(&walk, keys.lsm)

@@ -26,7 +26,7 @@ cdef class HashType(DataType):
 cdef class FieldTtlPart(DataType):
     """See field_expiry.pxd, which also describes the index."""
 
-    part_of, traits, value_bytes = KIND_MAP, "conditions indexed large", 8
+    part_of, traits, value_bytes = KIND_MAP, "conditions ttls indexed large", 8
 
     cdef bint is_item(self, Slice name) noexcept nogil:
         return False

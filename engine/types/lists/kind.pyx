@@ -10,7 +10,8 @@ from everwrite.util.coding cimport Slice
 cdef class ListType(DataType):
     """An element is an item, named by its position."""
 
-    name, event_name, traits, packed_max = "sequence", "list", "positional indexed ranked large listed", 32
+    name, alias, event_name, packed_max = "sequence", "sequence", "list", 32
+    traits = "positional indexed ranked large listed"
     rule = "sequence: every item that no remove has seen, by position, each with its newest value"
 
     cdef bint name_fits(self, Slice name) noexcept nogil:

@@ -8,10 +8,15 @@ from everwrite.crdt.join cimport Seen
 from everwrite.crdt.state cimport MAX_KEY, Element
 from everwrite.keys.data_type cimport DataType, text_footprint
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.types.streams.pending_index cimport pending_index_after, pending_index_before
-from everwrite.types.streams.stream_format cimport STREAM_ENTRY, StreamId, load_id, stream_name_valid
-from everwrite.util.arguments cimport slice_bytes
-from everwrite.util.coding cimport Reader, Slice, get_slice, get_varint, reader_left, reader_of
+from everwrite.types.streams.stream_format cimport (
+    STREAM_ACKNOWLEDGED, STREAM_ENTRY, STREAM_PENDING, StreamId, load_id, stream_name_valid,
+)
+from everwrite.types.streams.streams cimport Summary, op_stream_load
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport Reader, Slice, get_slice, get_varint, put_u8, reader_left, reader_of
+from everwrite.util.status cimport check
 
 
 cdef class StreamType(DataType):
@@ -69,3 +74,22 @@ cdef class StreamType(DataType):
         while reader_left(&r) and not r.failed:
             fields.append(slice_bytes(get_slice(&r)))
         return fields
+
+    cdef object mirrored_summary(self, Keyspace keys):
+        """The last ID, the highest deleted one, the number of additions, and the name of the first entry."""
+        cdef Summary summary
+        cdef Walk walk
+        cdef Slice name
+        cdef bytes key = slice_bytes(keys.loaded_key())
+        if not check(op_stream_load(keys, bytes_slice(key), &summary)):
+            return None
+        try:
+            check(keys.walk_elements(self.kind, &walk) or put_u8(&walk.edge, STREAM_ENTRY))
+            first = slice_bytes(name) if summary.length and check(walk_next(&walk, keys.lsm, &name)) else None
+        finally:
+            walk_free(&walk, keys.lsm)
+        last, deleted = (summary.last.ms, summary.last.seq), (summary.max_deleted.ms, summary.max_deleted.seq)
+        return last, deleted, summary.added, first
+
+    cdef bytes mirrored_with(self, Slice name):
+        return bytes([STREAM_ACKNOWLEDGED]) + slice_bytes(name)[1:] if name.data[0] == STREAM_PENDING else None

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from everwrite.bindings import access, contents, register_access
-from everwrite.crdt.content import KeyContent
+from everwrite.bindings import access
 from everwrite.server.commands.handlers.replacing import Replacing
-from everwrite.server.commands.rdb import hyperloglog, payloads
-from everwrite.server.commands.rdb.key_reader import KeyReader
-from everwrite.server.commands.rdb.types import BY_KIND, commands_of
+from everwrite.server.commands.rdb import payloads
 from everwrite.server.commands.rdb.values import RdbError, TooLarge, Value
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, word
+from everwrite.server.commands.types.form_table import BY_KIND, commands_of
+from everwrite.server.commands.types.hyperloglog.form import restore_sketch
 
 if TYPE_CHECKING:
     from everwrite.server.commands.handlers.store_calls import StoreCall
@@ -46,7 +44,8 @@ def restore(call: StoreCall) -> object:
     except RdbError:
         raise CommandError("ERR Bad data format") from None
     with Replacing(call, key):
-        _write_value(call, key, value)
+        for words in () if restore_sketch(call, key, value) else commands_of(key, value):
+            call.run(*words)
         if ttl_ms:
             call.run("pexpireat" if "absttl" in options else "pexpire", key, ttl_ms)
     return OK
@@ -75,24 +74,10 @@ def _read_value(call: StoreCall, key: bytes) -> Value | None:
     kind = access.kind(call.store, call.stored(key))
     if kind == "none":
         return None
-    if kind == "hyperloglog":
-        # No command reads or writes its registers.
-        elements = contents.read_content(call.store, call.stored(key)).elements
-        return hyperloglog.string_of(elements)
     if kind not in BY_KIND:
         raise CommandError(f"ERR Redis has no format for a {kind}: use COPY, or a backup")
-    run, value_type = partial(call.run, protocol=2), BY_KIND[kind]
     try:
-        return value_type.parse(KeyReader(run, key), run(*value_type.whole_command(key)))
+        value: Value | None = BY_KIND[kind].dump(call, key)
     except RdbError as error:
         raise CommandError(f"ERR {error}") from None
-
-
-def _write_value(call: StoreCall, key: bytes, value: Value) -> None:
-    if isinstance(value, bytes) and (registers := hyperloglog.registers_of(value)) is not None:
-        redis_hash = hyperloglog.has_redis_hash(value) and register_access.allows_redis_hash(call.store)
-        content = KeyContent("hyperloglog", hyperloglog.elements_of(registers, redis_hash=redis_hash))
-        contents.add_content(call.store, call.stored(key), content)
-        return
-    for words in commands_of(key, value):
-        call.run(*words)
+    return value

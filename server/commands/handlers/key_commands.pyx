@@ -38,12 +38,13 @@ from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, last_fault
 
-from everwrite.types.table import REDIS_NAMES
+from everwrite.types.table import KINDS, REDIS_NAMES
 
-_TYPE_NAMES = [name.encode() for name in REDIS_NAMES]
+_TYPE_NAMES = [(name.encode(), (kind.alias or name).encode()) for name, kind in zip(REDIS_NAMES, KINDS)]
 cdef const char* type_names[KIND_LAST + 1]
-for _kind, _name in enumerate(_TYPE_NAMES):
-    type_names[_kind] = PyBytes_AS_STRING(_name)
+cdef const char* type_aliases[KIND_LAST + 1]
+for _kind, (_name, _alias) in enumerate(_TYPE_NAMES):
+    type_names[_kind], type_aliases[_kind] = PyBytes_AS_STRING(_name), PyBytes_AS_STRING(_alias)
 
 cdef enum:
     DEADLINE_MS_MAX = 3600000
@@ -57,13 +58,11 @@ cdef enum:
 
 
 cdef bint is_type_name(Slice name, int kind) noexcept nogil:
-    if kind == Kind.KIND_SORTED_SET and is_word(name, b"SORTED SET"):
-        return True
-    if kind == Kind.KIND_SEQUENCE and is_word(name, b"SEQUENCE"):
-        return True
-    if name.size != strlen(type_names[kind]):
-        return False
-    return strncasecmp(<const char*>name.data, type_names[kind], name.size) == 0
+    return _is_spelled(name, type_names[kind]) or _is_spelled(name, type_aliases[kind])
+
+
+cdef bint _is_spelled(Slice name, const char* text) noexcept nogil:
+    return name.size == strlen(text) and strncasecmp(<const char*>name.data, text, name.size) == 0
 
 
 cdef int delete_key(Store store, const Call* call, Slice key) noexcept nogil:

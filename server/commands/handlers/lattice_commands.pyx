@@ -54,6 +54,7 @@ cdef enum:
     QUOTA_SECONDS_MAX = 366 * 86400
 
 _LATTICES = [name.encode() for name in KIND_NAMES]
+_LATTICES[KIND_MULTI] = b"siblings"
 cdef const char* lattices[KIND_LAST + 1]
 for _lattice_kind, _lattice_name in enumerate(_LATTICES):
     lattices[_lattice_kind] = PyBytes_AS_STRING(_lattice_name)
@@ -140,8 +141,6 @@ cdef void run_lattice(Store store, Call* call) noexcept nogil:
                 reply_simple(call.reply, b"counter")
                 return
         reply_simple(call.reply, b"register")
-    elif kind == KIND_MULTI:
-        reply_simple(call.reply, b"siblings")
     else:
         reply_simple(call.reply, lattices[kind])
 
@@ -243,9 +242,7 @@ cdef void run_bounded(Store store, Call* call) noexcept nogil:
     ):
         reply_not_integer(call.reply)
         return
-    kind = op_type(store.keyspace, call.args[1])
-    if kind > 0 and kind != KIND_BOUNDED:
-        kind = Status.ERR_WRONG_TYPE
+    kind = store.keyspace.begin_as(call.args[1], KIND_BOUNDED)
     if kind < 0:
         reply_status(call.reply, kind)
         return

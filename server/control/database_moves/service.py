@@ -44,7 +44,7 @@ from everwrite.server.control.database_moves.overview import Overview
 from everwrite.server.replication.protocol.wire.request_kinds import INSTANCES
 from everwrite.server.requests.homes.moves import name_of
 from everwrite.server.requests.rpc.rpc import InTurn, Request, call_peers
-from everwrite.types.table import EVENT_NAMES, KIND_NAMES
+from everwrite.types.table import EVENT_NAMES, KIND_NAMES, KINDS, types_with
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
@@ -295,6 +295,6 @@ def _shown_key(stored: bytes) -> dict[str, object]:
 
 def _shown_element(kind: str, name: bytes, value: bytes) -> dict[str, object]:
     # The name of a list's item is its position, and a set's member has no value.
-    parts = {} if kind in ("string", "sequence") else {"name": name}
-    parts |= {} if kind == "set" else {"value": value}
+    parts = {} if kind == "string" or kind in types_with("listed positional") else {"name": name}
+    parts |= {} if kind in types_with("listed") and not KINDS[KIND_NAMES.index(kind)].value_bytes else {"value": value}
     return {label: shown_bytes(part, whole=True) for label, part in parts.items()}

@@ -29,6 +29,7 @@ from everwrite.server.commands.handlers.lattice_commands import (
     rights_wanted,
 )
 from everwrite.server.replication.protocol.wire.request_kinds import RIGHTS
+from everwrite.types.table import types_with
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -226,7 +227,7 @@ class Rights:
         place: bytes | None = b""
         while place is not None:
             found, place = bounded_keys(self._store, place, LOOKS)
-            yield from (key for key in found if self._store.kind(key) == "bounded counter")
+            yield from (key for key in found if self._store.kind(key) in types_with("rights"))
             yield None
 
     def _give_all(self, key: bytes, heir: int) -> int:

@@ -26,11 +26,13 @@ from everwrite.errors import (
     Unavailable,
     shown_key,
 )
-from everwrite.server.commands.handlers.internal.loading import commands_for, content_pages, has_redis_hash
+from everwrite.server.commands.handlers.internal.loading import commands_for, content_pages
 from everwrite.server.commands.handlers.key_sizes import memory_usage
+from everwrite.server.commands.types.hyperloglog.form import sketch_hashes
 from everwrite.server.common.util.batches import batches_of
 from everwrite.server.services.backup.capacity import SIZE_SAMPLES, Incoming, Load
 from everwrite.server.services.backup.erased import erased_keys
+from everwrite.types.table import types_with
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -260,8 +262,7 @@ class KeyWriter:
             if not commands:
                 expired += 1
                 continue
-            if kind == "hyperloglog":
-                self.sketch_hashes.add(has_redis_hash(contents.read_content(store, stored)))
+            self.sketch_hashes |= sketch_hashes(store, stored, kind)
             if len(commands) > 1:
                 yield _Batch(commands, 1, rest=rest)
                 continue
@@ -319,7 +320,7 @@ def _is_live(store: Database, key: bytes) -> bool:
 
 def _has_content(store: Database, key: bytes) -> bool:
     """As `_is_live`, but false also for a hash whose fields have all expired by now."""
-    if not _is_live(store, key) or store.kind(key) != "map":
+    if not _is_live(store, key) or store.kind(key) not in types_with("expiring"):
         return _is_live(store, key)
     pages, now_ms = content_pages(store, key), time.time() * 1000
     return any(each.field_expiries_ms.get(name, float("inf")) > now_ms for each in pages for name, _ in each.elements)

@@ -31,6 +31,7 @@ from everwrite.bindings.discarded import DOUBTFUL, LOST, OVERRIDE, VOID_RULES, D
 from everwrite.errors import EverwriteError, FormatError, StorageError
 from everwrite.replica.store import clock_of
 from everwrite.types.json.json_view import ROOT_LOCATION
+from everwrite.types.table import types_with
 from everwrite.util.resources import is_disk_full
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ class Conflict(msgspec.Struct, array_like=True, frozen=True):
 
         One write of a document can lose at several paths, so a checksum of the path is mixed into its origin.
         """
-        location = content[0][0] if self.kind == "json" and (content := self.content) else ROOT_LOCATION
+        location = content[0][0] if self.kind in types_with("nested") and (content := self.content) else ROOT_LOCATION
         return f"{self.loser[1]:016x}{self.loser[0] ^ crc32(location) ^ crc32(ROOT_LOCATION):016x}"
 
 

@@ -8,22 +8,17 @@ from typing import Any, Final
 
 import msgspec
 
+from everwrite.server.commands.types.form_table import BY_KIND
+from everwrite.server.commands.types.forms import PREVIEW_ELEMENTS
+from everwrite.types.table import KIND_NUMBERS, KINDS, types_with
 from everwrite.util.json_bytes import shown_bytes
 
 __all__ = ["PREVIEWS", "key_report", "preview_command"]
 
-PREVIEW_ELEMENTS: Final = 20
 # A JSON document is shown whole, or only by its number of values.
 _PREVIEW_JSON_VALUES: Final = 1000
 # By type, the command that reads the first elements of a collection, without its key.
-PREVIEWS: Final[Mapping[str, tuple[bytes, ...]]] = {
-    "set": (b"SSCAN", b"0", b"COUNT", b"%d" % PREVIEW_ELEMENTS),
-    "map": (b"HSCAN", b"0", b"COUNT", b"%d" % PREVIEW_ELEMENTS),
-    "sorted set": (b"ZRANGE", b"0", b"%d" % (PREVIEW_ELEMENTS - 1), b"WITHSCORES"),
-    "sequence": (b"LRANGE", b"0", b"%d" % (PREVIEW_ELEMENTS - 1)),
-    "stream": (b"XRANGE", b"-", b"+", b"COUNT", b"%d" % PREVIEW_ELEMENTS),
-    "json": (b"JSON.GET",),
-}
+PREVIEWS: Final = {kind: form.preview for kind, form in BY_KIND.items() if form.preview}
 
 
 def preview_command(kind: str, key: bytes) -> list[bytes]:
@@ -55,16 +50,16 @@ async def key_report(
     size, value = None, why.get("value")
     elements: list[list[bytes]] | None = None
     if kind in PREVIEWS:
-        size = substates[kind]["fields" if kind == "map" else "elements"]
-        if kind == "stream":  # its elements include its summary and consumer groups
-            size = await run([b"XLEN", why["key"]]) or 0
-        if kind in previews and kind == "json" and size > _PREVIEW_JSON_VALUES:
+        size, is_whole = substates[kind][KINDS[KIND_NUMBERS[kind]].unit], kind in types_with("whole")
+        if kind in types_with("summary"):  # which counts as an element
+            size = await run([BY_KIND[kind].size_command, why["key"]]) or 0
+        if kind in previews and is_whole and size > _PREVIEW_JSON_VALUES:
             elements = []
         elif kind in previews and (reply := await run(preview_command(kind, why["key"]))) is not None:
-            if kind == "json":
+            if is_whole:
                 size, value = None, reply
             else:
-                elements = _elements(kind, reply)
+                elements = BY_KIND[kind].previewed(reply)[:PREVIEW_ELEMENTS]
     values = [] if value is None else value if isinstance(value, list) else [value]
     # A partial preview proves nothing, so the newest write stands in for the elements.
     content = visible if size is not None and size > len(elements or ()) else elements
@@ -82,14 +77,6 @@ async def key_report(
         "expires_at_ms": why["expires_at_ms"],
         "fingerprint": _fingerprint([kind, values, size, content]),
     }
-
-
-def _elements(kind: str, reply: Any) -> list[list[bytes]]:
-    if kind == "stream":
-        return [[entry_id, *fields[: 2 * PREVIEW_ELEMENTS]] for entry_id, fields in reply]
-    flat = reply[1] if kind in ("set", "map") else reply
-    width = 2 if kind in ("map", "sorted set") else 1
-    return [flat[at : at + width] for at in range(0, len(flat), width)][:PREVIEW_ELEMENTS]
 
 
 def _fingerprint(parts: object) -> str:

@@ -9,18 +9,16 @@ import heapq
 import random
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
-from itertools import islice
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from everwrite.client.replies import ErrorReply
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import AuthenticationError, ServerError
 from everwrite.server.commands.rdb.files import describe
-from everwrite.server.commands.rdb.footprint import footprint
 from everwrite.server.commands.rdb.key_reader import KeyReader
-from everwrite.server.commands.rdb.types import BY_NAME, type_of
-from everwrite.server.commands.rdb.values import Entry, Hash, List, RdbError, Set, SortedSet, Stream, Value
+from everwrite.server.commands.rdb.values import Entry, RdbError, Value
+from everwrite.server.commands.types.form_table import BY_NAME, footprint, type_of
 from everwrite.server.tools.transfer.connection import Words
 from everwrite.server.tools.transfer.loader import ARGUMENT_BYTES_MAX
 from everwrite.server.tools.transfer.report import Report
@@ -102,12 +100,14 @@ class Census:
     def add_entry(self, entry: Entry) -> None:
         """Count a key of a file."""
         assert entry.value is not None
-        kind, length = type_of(entry.value).name, _length(entry.value)
+        kind, length = type_of(entry.value).name, type_of(entry.value).length(entry.value)
         if self._is_importable(entry, kind, length, 1):
             size = footprint(entry)
             count = _items_to_read(kind, length, size)
             if piece := self._add(entry.database, kind, size, count / length if count < length else 1, 1):
-                piece.entry = entry._replace(value=_head(entry.value, count)) if count < length else entry
+                piece.entry = (
+                    entry._replace(value=type_of(entry.value).head(entry.value, count)) if count < length else entry
+                )
 
     def add_page(self, scanner: Scanner, page: Page) -> None:
         """Count keys of a server, and read those that join the sample. Raises what `Connection.call` raises."""
@@ -184,7 +184,7 @@ class Census:
         for piece, key, kind, count, length in wanted:
             if count < length and (value := _first_page(scanner, database, key, kind, count)):
                 # A scan's page has about as many elements as were asked for.
-                piece.size *= _length(value) / count
+                piece.size *= type_of(value).length(value) / count
                 piece.entry = Entry(database, key, value)
 
 
@@ -197,54 +197,9 @@ def _items_to_read(kind: bytes, length: int, size: int) -> int:
     return count if kind == b"string" else min(count, PAGE_ITEMS)
 
 
-def _length(value: Value) -> int:
-    match value:
-        case bytes() as items:
-            return len(items)
-        case List(elements) | Set(elements):
-            return len(elements)
-        case Hash(fields):
-            return len(fields)
-        case SortedSet(scores):
-            return len(scores)
-        case Stream(entries):
-            return len(entries)
-    return 1
-
-
-def _head(value: Value, count: int) -> Value:
-    match value:
-        case bytes():
-            return value[:count]
-        case List(items):
-            return List(items[:count])
-        case Set(members):
-            return Set(members[:count])
-        case Hash(fields, expiries):
-            kept = dict(islice(fields.items(), count))
-            return Hash(kept, {name: expiries[name] for name in kept.keys() & expiries.keys()})
-        case SortedSet(scores):
-            return SortedSet(dict(islice(scores.items(), count)))
-        case Stream(entries):
-            return replace(value, entries=entries[:count], groups=[])
-    return value
-
-
 def _first_page(scanner: Scanner, database: int, key: bytes, kind: bytes, count: int) -> Value | None:
     def call(*words: bytes) -> Any:
         return scanner.connection.call(*words, database=database)
 
     reader = KeyReader(call, key, count, field_ttls=scanner.connection.has_field_ttls)
-    match kind:
-        case b"list":
-            return reader.parse_list(next(reader.list_pages(), []))
-        case b"set":
-            return reader.parse_set(next(reader.member_pages(), []))
-        case b"zset":
-            return next(reader.score_pages(), None)
-        case b"hash":
-            return next(reader.field_pages(), None)
-        case b"stream":
-            entries = next(reader.entry_pages(), None)
-            return Stream(entries, entries[-1][0], (0, 0), len(entries), []) if entries else None
-    return bytes(call(b"GETRANGE", key, b"0", b"%d" % (count - 1)))
+    return next(BY_NAME[kind].pages(reader), None)

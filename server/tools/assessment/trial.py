@@ -8,9 +8,8 @@ from dataclasses import dataclass, fields
 from typing import Final
 
 from everwrite.api.database import Database
-from everwrite.server.commands.rdb.footprint import footprint
-from everwrite.server.commands.rdb.types import commands_of
 from everwrite.server.commands.rdb.values import Entry
+from everwrite.server.commands.types.form_table import commands_of, footprint
 from everwrite.server.tools.assessment.census import Census, Stratum
 from everwrite.server.tools.transfer.imports.scratch_server import scratch_store
 from everwrite.server.tools.transfer.loader import Loader

@@ -10,10 +10,9 @@ from operator import itemgetter
 from typing import Final
 
 from everwrite.errors import ServerError
-from everwrite.server.commands.rdb.types import type_of
-from everwrite.server.commands.rdb.values import Entry, Hash, RdbError, Value
+from everwrite.server.commands.rdb.values import Entry, RdbError, Value
+from everwrite.server.commands.types.form_table import BY_NAME, type_of
 from everwrite.server.tools.transfer.key_set import KeySet
-from everwrite.server.tools.transfer.large_keys import paired_pages
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
 from everwrite.server.tools.transfer.scope import EVERYTHING, Scope
@@ -103,7 +102,7 @@ def _others(target: Scanner, seen: KeySet, scope: Scope) -> Iterator[tuple[Entry
 
 
 def _kind(entry: Entry, large: dict[bytes, bytes]) -> bytes:
-    return large.get(entry.key) or type_of(entry.value or b"").name
+    return large.get(entry.key) or type_of(entry.value).name
 
 
 def _type_difference(source: bytes, target: bytes) -> str:
@@ -115,7 +114,7 @@ def _paged_difference(
 ) -> str:
     readers = [side.reader(entry.database, entry.key) for side in sides]
     try:
-        for one, other in paired_pages(kind, *readers):
+        for one, other in BY_NAME[kind].paired(*readers):
             page = entry._replace(value=one)
             if holds(page) and (reason := _value_difference(one, other, int(time.time() * 1000) + _TOLERANCE_MS)):
                 break
@@ -158,34 +157,20 @@ def difference(source: Entry, target: Entry, now_ms: int) -> str:
 
 
 def _value_difference(source: Value, target: Value, soon_ms: int) -> str:
-    if isinstance(source, Hash) and isinstance(target, Hash):
-        return _hash_difference(source, target, soon_ms)
     value_type = type_of(source)
     if reason := _type_difference(value_type.name, type_of(target).name):
         return reason
-    return "" if value_type.comparable(source) == value_type.comparable(target) else "the values differ"
+    return value_type.difference(source, target, soon_ms, _same_expiry)
 
 
 def lasts_until(entry: Entry) -> float:
     """When the key or its last field expires, in Unix milliseconds."""
     end_ms = entry.expiry_ms or float("inf")
-    if isinstance(entry.value, Hash) and len(entry.value.expiries) == len(entry.value.fields):
-        return min(end_ms, max(entry.value.expiries.values()))
+    form = type_of(entry.value)
+    if (ttls := form.field_ttls(entry.value)) and len(ttls) == form.length(entry.value):
+        return min(end_ms, max(ttls.values()))
     return end_ms
 
 
 def _same_expiry(one_ms: int, other_ms: int) -> bool:
     return bool(one_ms) == bool(other_ms) and abs(one_ms - other_ms) <= _TOLERANCE_MS
-
-
-def _hash_difference(source: Hash, target: Hash, soon_ms: int) -> str:
-    for name in source.fields.keys() | target.fields.keys():
-        times = source.expiries.get(name, 0), target.expiries.get(name, 0)
-        if name not in source.fields or name not in target.fields:
-            if not 0 < max(times) <= soon_ms:
-                return "the fields differ"
-        elif source.fields[name] != target.fields[name]:
-            return "the values differ"
-        elif not _same_expiry(*times):
-            return "the TTLs of a field differ"
-    return ""

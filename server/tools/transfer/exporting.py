@@ -9,7 +9,8 @@ from typing import BinaryIO
 
 from everwrite.errors import ConfigError, EverwriteError, StorageError
 from everwrite.server.commands.rdb.files import FileWriter
-from everwrite.server.commands.rdb.values import Document, Unsupported
+from everwrite.server.commands.rdb.values import Unsupported
+from everwrite.server.commands.types.form_table import type_of
 from everwrite.server.tools.transfer.connection import Connection, Endpoint
 from everwrite.server.tools.transfer.indexes import read_indexes
 from everwrite.server.tools.transfer.key_set import KeySet
@@ -71,8 +72,10 @@ def _write(source: Scanner, file: BinaryIO, version: int | None, report: Report)
                     if entry.value is not None:
                         writer.entry(entry)
                         report.keys += 1
-                    if isinstance(entry.value, Document):
-                        report.warn("the file has JSON documents, so only a server with a JSON module can load it")
+                    if module := type_of(entry.value).module:
+                        report.warn(
+                            f"the file has {module} documents, so only a server with a {module} module can load it"
+                        )
                 except Unsupported as error:
                     report.skip(entry, str(error))
     writer.finish()

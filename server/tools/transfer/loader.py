@@ -14,8 +14,8 @@ from everwrite.errors import ConfigError, ConnectionLostError
 from everwrite.server.commands.rdb import hyperloglog
 from everwrite.server.commands.rdb.commands import Command
 from everwrite.server.commands.rdb.files import FileReader
-from everwrite.server.commands.rdb.types import commands_of
 from everwrite.server.commands.rdb.values import Entry
+from everwrite.server.commands.types.form_table import commands_of
 from everwrite.server.services.backup.sketch_hashes import mixing_warning
 from everwrite.server.tools.transfer.batch import Batch
 from everwrite.server.tools.transfer.comparison import batches

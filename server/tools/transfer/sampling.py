@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import AuthenticationError, ConnectionLostError, ServerError, UnreachableError
 from everwrite.server.commands.rdb.key_reader import as_map
-from everwrite.server.commands.rdb.types import type_of
 from everwrite.server.commands.rdb.values import Entry, Set, Stream
+from everwrite.server.commands.types.form_table import type_of
 from everwrite.server.common.settings.presets.suggestions import NAME_BYTES_MAX, Sample
 from everwrite.server.tools.transfer.connection import Connection, Endpoint, Words
 from everwrite.server.tools.transfer.imports.inputs import open_input, open_reader, reading

@@ -12,8 +12,10 @@ from everwrite.errors import AuthenticationError, ServerError
 from everwrite.server.commands.rdb import hyperloglog, payloads
 from everwrite.server.commands.rdb.key_reader import KeyReader, as_map
 from everwrite.server.commands.rdb.reader import UNLIMITED
-from everwrite.server.commands.rdb.types import BY_NAME
 from everwrite.server.commands.rdb.values import Entry, Group, RdbError, Value
+from everwrite.server.commands.types.form_table import BY_NAME, WITHOUT_FORMAT
+from everwrite.server.commands.types.forms import Form
+from everwrite.server.commands.types.streams.form import read_groups
 from everwrite.server.tools.transfer.checkpoint import CHECKPOINT_PREFIX, OWN_KEYS
 from everwrite.server.tools.transfer.connection import Connection, Words, is_unknown_command
 from everwrite.server.tools.transfer.key_set import KeySet
@@ -25,7 +27,6 @@ _SCAN_KEYS: Final = 500
 # DUMP blocks the server for the whole value, so a collection with more elements is read in pages.
 PAGE_ITEMS = 5000
 _RESTARTS_MAX: Final = 20
-_WITHOUT_FORMAT: Final = (b"flag", b"max", b"min")
 
 
 def decode_dump(reply: Any) -> Value | Exception | None:
@@ -65,7 +66,7 @@ class Scanner:
     def groups(self, database: int, key: bytes) -> list[Group]:
         """The consumer groups of a stream; none if it or one of them is gone."""
         try:
-            return self.reader(database, key).read_groups()
+            return read_groups(self.reader(database, key))
         except ServerError as error:
             if error.code not in ("ERR", "NOGROUP", "WRONGTYPE"):
                 raise
@@ -194,13 +195,15 @@ class Scanner:
 
     def read_without_dump(self, database: int, key: bytes, kind: bytes, reply: Any = None) -> Value | None:
         """The value in a `reply` to `whole_command`, or without one from pages. None if it is gone or was reported."""
-        reader, value_type = self.reader(database, key), BY_NAME[kind]
+        reader, form = self.reader(database, key), BY_NAME[kind]
+        value: Value | None
         try:
-            if reply is None and value_type.read_pages is not None:
+            if reply is None and form.size_command != Form.size_command:
                 for _ in self._until_one_process():
-                    value = value_type.read_pages(reader)
-                return value
-            return value_type.parse(reader, self.connection.checked(reply))
+                    value = form.joined(reader)
+            else:
+                value = form.parse(reader, self.connection.checked(reply))
+            return value
         except (ServerError, RdbError) as error:
             if self.connection.call(b"TYPE", key, database=database) != b"none":
                 self._report.skip(Entry(database, key, None), str(error))
@@ -226,7 +229,7 @@ class Scanner:
         values: dict[bytes, Value | None] = dict.fromkeys(sizes)
         small = []
         for key, size in sizes.items():
-            if (kind := kinds[key]) in _WITHOUT_FORMAT:
+            if (kind := kinds[key]) in WITHOUT_FORMAT:
                 self._report.skip(Entry(database, key, None), f"Redis has no format for a {kind.decode()}")
             elif isinstance(size, int) and size > PAGE_ITEMS:
                 values[key] = self.read_without_dump(database, key, kind)

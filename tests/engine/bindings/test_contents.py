@@ -7,8 +7,8 @@ import pytest
 from everwrite.api.database import Database
 from everwrite.bindings import access
 from everwrite.bindings.contents import add_content, copy_key, read_content, update_content
-from everwrite.crdt.content import NO_CONTENT, KeyContent
 from everwrite.errors import ProtocolError
+from everwrite.types.content import NO_CONTENT, KeyContent
 from everwrite.types.table import TYPE_NAMES
 from tests.support.kinds import SAMPLES
 from tests.support.stores import exchange, open_store, replayed

@@ -6,9 +6,9 @@ import random
 import pytest
 
 from everwrite.bindings.contents import add_content, copy_key, read_content
-from everwrite.crdt.content import KeyContent
 from everwrite.errors import ProtocolError, TooLargeError
 from everwrite.server.commands.handlers.internal import loading
+from everwrite.types.content import KeyContent
 from everwrite.types.json.json_text import VALUES_MAX
 from tests.support.sampling import seeds
 from tests.support.stores import exchange, open_store

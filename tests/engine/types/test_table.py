@@ -1,7 +1,5 @@
 """Every type of the table has the operations that its traits call for. test_contents.py covers its content."""
 
-from contextlib import closing
-
 import pytest
 
 from everwrite.types.table import EVENT_NAMES, KIND_NUMBERS, KINDS, TYPE_NAMES, types_with
@@ -45,8 +43,8 @@ def test_why_explains_it(kind):
 
 def test_the_feed_has_its_value_or_its_elements(kind):
     db = open_store(1)
-    with closing(db.watch()) as feed:
-        SAMPLES[kind].write(db, KEY, 1)
-        last = feed.poll(0)[-1]
+    feed = db.watch()
+    SAMPLES[kind].write(db, KEY, 1)
+    last = feed.poll(0)[-1]
     assert (last.key, last.type) == (KEY, EVENT_NAMES[KIND_NUMBERS[kind]])
     assert last.elements or last.value is not None

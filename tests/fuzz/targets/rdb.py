@@ -9,8 +9,8 @@ from everwrite.server.commands.rdb import hyperloglog, payloads
 from everwrite.server.commands.rdb.append_only import manifest_files, read_commands
 from everwrite.server.commands.rdb.files import FileReader, FileWriter, check_file
 from everwrite.server.commands.rdb.kernels import crc64
-from everwrite.server.commands.rdb.types import commands_of
 from everwrite.server.commands.rdb.values import Hash, RdbError, Stream
+from everwrite.server.commands.types.form_table import commands_of
 from tests.server.tools.transfer.samples import FILES
 
 WORDS = [b"REDIS0009", b"REDIS0015", b"VALKEY081", b"\x13keydb-subexpire-key", b"\x14keydb-subexpire-when", b"HYLL"]

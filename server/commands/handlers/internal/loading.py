@@ -11,17 +11,19 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from everwrite.bindings import access, contents, register_access
-from everwrite.crdt.content import KeyContent
+from everwrite.bindings import access, contents
 from everwrite.replica.document_walks import read_lazily
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, word
+from everwrite.server.commands.types.form_table import BY_KIND
+from everwrite.types.content import KeyContent
 from everwrite.types.json.json_parts import json_parts
+from everwrite.types.table import types_with
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.commands.handlers.store_calls import StoreCall
 
-__all__ = ["Words", "commands_for", "content_pages", "has_redis_hash", "load", "payloads_of"]
+__all__ = ["Words", "commands_for", "content_pages", "load", "payloads_of"]
 
 # One payload is written under the store's lock.
 PAYLOAD_ELEMENTS: Final = 2000
@@ -52,7 +54,7 @@ def commands_for(store: Database, stored: bytes, key: bytes, *, keep: bool = Fal
 
 def content_pages(store: Database, stored: bytes) -> Iterator[KeyContent]:
     """The content of a key that does not change, in parts of about PAYLOAD_BYTES. Only the last one has the TTL."""
-    if store.kind(stored) == "json":
+    if store.kind(stored) in types_with("nested"):
         yield from _document_pages(store, stored)
         return
     held, after = contents.read_page(store, stored, None, PAYLOAD_BYTES)
@@ -83,11 +85,6 @@ def payloads_of(content: KeyContent) -> list[bytes]:
     return [msgspec.msgpack.encode(part) for part in content.split(PAYLOAD_ELEMENTS, PAYLOAD_BYTES)]
 
 
-def has_redis_hash(content: KeyContent) -> bool:
-    """Whether it is a HyperLogLog with Redis's hash function. An element without a name marks that."""
-    return content.kind == "hyperloglog" and not all(name for name, _ in content.elements)
-
-
 def load(call: StoreCall) -> object:
     """EW.LOAD key NX|REPLACE|APPEND payload. With NX, the reply is nil if the key exists."""
     key, mode = call.args[1], word(call.args[2])
@@ -99,19 +96,14 @@ def load(call: StoreCall) -> object:
         raise CommandError(f"ERR EW.LOAD: the payload is malformed: {error}") from None
     if content.kind not in contents.RESTORABLE_KINDS or not content.elements:
         raise CommandError("ERR EW.LOAD: the payload has an unknown kind, or no elements")
-    if has_redis_hash(content) and not register_access.allows_redis_hash(call.store):
-        raise CommandError(
-            "ERR EW.LOAD: this HyperLogLog needs cluster version 0.5: start all nodes, and run `everwrite upgrade "
-            "finalize`"
-        )
     if mode == "nx" and call.run("exists", key):
         return None
     try:
         if mode != "append":
             call.run("del", key)
         contents.add_content(call.store, call.stored(key), content)
-        if content.kind == "stream":
-            call.run("xlen", key)  # fails on a malformed summary
+        if content.kind in BY_KIND:
+            BY_KIND[content.kind].check_loaded(call, content)
     except CommandError:
         call.abort()
         raise

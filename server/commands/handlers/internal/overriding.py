@@ -18,13 +18,13 @@ from everwrite.bindings.late_writes import written_after
 from everwrite.bindings.override_notices import announce_override
 from everwrite.bindings.overrides import key_positions, override, override_page, replay
 from everwrite.crdt.clock import covers, merge
-from everwrite.crdt.content import KeyContent
 from everwrite.crdt.database_keys import LATE_MARK
 from everwrite.crdt.need import LateWrite
 from everwrite.errors import ClockDriftError, ReadOnlyError, TooLargeError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes
+from everwrite.types.content import KeyContent
 
 if TYPE_CHECKING:
     from everwrite.replica.store import Store

@@ -11,12 +11,13 @@ import msgpack
 import msgspec
 
 from everwrite.bindings import contents, explain
-from everwrite.crdt.content import KeyContent
 from everwrite.errors import ProtocolError
 from everwrite.server.commands.handlers.replacing import Replacing
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
 from everwrite.server.commands.resp.decoding import error_text
 from everwrite.server.commands.resp.resp import Raw
+from everwrite.types.content import KeyContent
+from everwrite.types.table import types_with
 
 if TYPE_CHECKING:
     from everwrite.server.commands.handlers.store_calls import StoreCall
@@ -90,7 +91,7 @@ def reinstate(call: StoreCall) -> object:
             return 0
         with Replacing(call, call.args[1]) if call.args[4:] else nullcontext():
             key, kind = call.stored(call.args[1]), call.args[2].decode()
-            if call.args[4:] and kind == "bounded counter":
+            if call.args[4:] and kind in types_with("rights"):
                 return int(contents.add_content(call.store, key, KeyContent(kind, content)))
             return int(contents.reinstate(call.store, key, kind, content))
     except (ProtocolError, ValueError, msgspec.DecodeError) as error:

@@ -10,13 +10,7 @@ from everwrite.keys.atomic cimport atomic_begin, atomic_finish
 from everwrite.keys.collections cimport op_cardinality, op_remove_elements
 from everwrite.keys.generic cimport op_clear
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.types.sorted_sets.sorted_sets cimport (
-    BOUND_EXCLUDED, BOUND_INCLUDED, SCORE_GREATER, SCORE_LESS, SCORE_NEW, SCORE_OLD, MemberRange, NameBound, Selection,
-    all_members, op_sorted_set_add, op_sorted_set_count_range, op_sorted_set_increment, op_sorted_set_rank,
-    op_sorted_set_score, op_sorted_set_select,
-)
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.collection_commands cimport random_elements, scan_elements
 from everwrite.server.commands.handlers.noop_writes cimport NoopProbe, noop_probe, noop_record
 from everwrite.server.commands.handlers.replacing cimport end_replacement
 from everwrite.server.commands.handlers.reply_sizes cimport refuse_result, result_room
@@ -27,6 +21,12 @@ from everwrite.server.commands.resp.replies cimport (
 from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_error, reply_integer, reply_null
 from everwrite.server.commands.resp.values cimport (
     integer_argument, parse_double, reply_double, reply_not_float, reply_null_array,
+)
+from everwrite.server.commands.types.sets.collection_commands cimport random_elements, scan_elements
+from everwrite.types.sorted_sets.sorted_sets cimport (
+    BOUND_EXCLUDED, BOUND_INCLUDED, SCORE_GREATER, SCORE_LESS, SCORE_NEW, SCORE_OLD, MemberRange, NameBound, Selection,
+    all_members, op_sorted_set_add, op_sorted_set_count_range, op_sorted_set_increment, op_sorted_set_rank,
+    op_sorted_set_score, op_sorted_set_select,
 )
 from everwrite.util.coding cimport Slice, buffer_reserve, put_bytes, put_u8, slice_compare, slice_equal, slice_of
 from everwrite.util.decimals cimport parse_integer

@@ -15,6 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from everwrite.server.commands.types.form_table import BY_NAME
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.fair_shares import ByteBudget
 from everwrite.server.services.inspection.key_rules import key_rules
@@ -61,7 +62,7 @@ def _last_key(cursor: str) -> bytes:
 
 _SCAN_QUERY: Final = (
     Parameter("prefix", "Only keys that begin with this.", parse=lambda text: text.encode("latin-1")),
-    choice("type", "Only keys of this type.", ("string", "hash", "set", "zset", "list", "stream", "ReJSON-RL")),
+    choice("type", "Only keys of this type.", tuple(name.decode() for name in BY_NAME)),
     Parameter(
         "cursor", "The cursor of the previous page. It is valid at any node, and never expires.", parse=_last_key
     ),

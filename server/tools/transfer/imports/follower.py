@@ -20,8 +20,9 @@ import hiredis
 
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import ConnectionLostError, ProtocolError, ServerError
-from everwrite.server.commands.rdb.types import BY_NAME, TYPES, ValueType
 from everwrite.server.commands.rdb.values import Document, Entry, Pending, StreamId
+from everwrite.server.commands.types.form_table import BY_NAME, TYPES
+from everwrite.server.commands.types.forms import Form
 from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
 from everwrite.server.tools.transfer.connection import Words, is_unknown_command, pack, parse_info
 from everwrite.server.tools.transfer.imports.overwrite_guard import OverwriteGuard
@@ -93,7 +94,7 @@ class Follower:
         self._may_dump = not isinstance(dump, ErrorReply) or str(dump).startswith("MOVED")
 
     @cached_property
-    def _types(self) -> list[ValueType]:
+    def _types(self) -> list[Form[Any]]:
         # A command that the source refuses to queue would abort the transaction that reads a key as every type.
         [document] = self._source.connection.pipeline([(b"JSON.GET", b"")])
         has_json = not (is_unknown_command(document) or str(document).startswith("NOPERM"))

@@ -11,9 +11,8 @@ import msgpack
 
 from everwrite.errors import ConfigError
 from everwrite.server.commands.rdb.files import describe
-from everwrite.server.commands.rdb.footprint import footprint
-from everwrite.server.commands.rdb.types import commands_of
 from everwrite.server.commands.rdb.values import Entry
+from everwrite.server.commands.types.form_table import commands_of, footprint
 from everwrite.server.services.backup.capacity import Capacity, Incoming, Load
 from everwrite.server.tools.transfer.comparison import batches, difference, lasts_until
 from everwrite.server.tools.transfer.connection import Connection

@@ -21,6 +21,7 @@ from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
 from everwrite.server.tools.transfer.scope import EVERYTHING, Scope
 from everwrite.server.tools.transfer.source_coverage import await_coverage
+from everwrite.types.table import types_with
 
 __all__ = ["Mirror"]
 
@@ -272,10 +273,12 @@ class Mirror:
         event = self._feed.events.get(key)
         if event is None or words[0] == b"RENAME":
             return True
-        return (event.op == "update" and not event.part) or (event.type == "json" and bool(event.elements))
+        return (event.op == "update" and not event.part) or (
+            event.type in types_with("nested") and bool(event.elements)
+        )
 
 
 def _may_be_expiry(event: Change) -> bool:
-    if event.op == "update" and event.type == "hash":
+    if event.op == "update" and event.type in types_with("expiring"):
         return all(value is None for value in (event.elements or {}).values())
     return event.op == "delete"

@@ -17,6 +17,7 @@ from everwrite.server.commands.rdb.values import Entry
 from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.tools.transfer.checkpoint import OWN_KEYS
 from everwrite.server.tools.transfer.connection import Connection
+from everwrite.types.table import types_with
 
 __all__ = ["MirrorFeed", "entry_of", "feed_key", "unfinished_keys"]
 
@@ -148,5 +149,5 @@ def _combine(event: Change, update: Change) -> None:
         elements[name] = value
     ttls.update(update.fields_expire_at_ms or {})
     event.elements, event.fields_expire_at_ms, event.expires_at_ms = elements, ttls, update.expires_at_ms
-    if event.type == "stream":
+    if event.type in types_with("summary"):
         event.value = update.value

@@ -6,7 +6,9 @@ import sqlite3
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-__all__ = ["Known", "ListIndex", "MirrorIndex"]
+from everwrite.server.commands.types.lists.export import ListIndex
+
+__all__ = ["Known", "MirrorIndex"]
 
 _SCHEMA: Final = """
     PRAGMA cache_size = -32768;
@@ -52,36 +54,3 @@ class MirrorIndex:
     def items(self, key: bytes) -> ListIndex:
         """Those of one list."""
         return ListIndex(self._table, key)
-
-
-class ListIndex:
-    """The feed's positions of a list's items, which Redis addresses by index, and the hashes of their values."""
-
-    def __init__(self, table: sqlite3.Connection, key: bytes) -> None:
-        self._table, self._key = table, key
-
-    def hash_at(self, position: bytes) -> int | None:
-        """None if there is no such item."""
-        query = "SELECT hash FROM items WHERE key = ? AND position = ?"
-        row = self._table.execute(query, (self._key, position)).fetchone()
-        return row[0] if row else None
-
-    def end(self, count: int, *, tail: bool) -> list[bytes]:
-        """The outermost positions, from the outside inwards."""
-        query = f"SELECT position FROM items WHERE key = ? ORDER BY position {'DESC' * tail} LIMIT ?"
-        return [position for (position,) in self._table.execute(query, (self._key, count))]
-
-    def count(self, start: bytes, stop: bytes) -> int:
-        """The number of items from `start` up to, but without, `stop`."""
-        query = "SELECT count(*) FROM items WHERE key = ? AND position >= ? AND position < ?"
-        return int(self._table.execute(query, (self._key, start, stop)).fetchone()[0])
-
-    def write(self, items: dict[bytes, bytes]) -> None:
-        """Add or replace values by position."""
-        rows = ((self._key, position, hash(value)) for position, value in items.items())
-        self._table.executemany("REPLACE INTO items VALUES (?, ?, ?)", rows)
-
-    def remove(self, positions: Iterable[bytes]) -> None:
-        """Remove items."""
-        rows = ((self._key, position) for position in positions)
-        self._table.executemany("DELETE FROM items WHERE key = ? AND position = ?", rows)

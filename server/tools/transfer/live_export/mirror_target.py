@@ -14,6 +14,7 @@ import msgspec
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError
 from everwrite.server.commands.rdb.commands import Command
+from everwrite.server.commands.types.form_table import BY_EVENT, TYPES
 from everwrite.server.common.util.versioned_json import decode_versioned
 from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
 from everwrite.server.tools.transfer.connection import Connection, Words, is_transient, is_unknown_command, pack
@@ -22,9 +23,8 @@ from everwrite.server.tools.transfer.redis_cluster import is_redirection
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
 
-__all__ = ["NO_FIELD_TTLS", "MirrorPosition", "MirrorTarget", "decode_position"]
+__all__ = ["MirrorPosition", "MirrorTarget", "decode_position"]
 
-NO_FIELD_TTLS: Final = "its fields are copied without their TTLs, which need Redis 7.4 or Valkey 9"
 # Version 2 has `staged` keys, which release 0.5 would finish under the wrong name.
 _VERSION: Final = 2
 # A primary that has been demoted, or has lost its replicas.
@@ -92,16 +92,18 @@ class MirrorTarget:
         return [self.connection]
 
     @cached_property
-    def _has_json(self) -> bool:
-        return not is_unknown_command(self.ask(0, [(b"JSON.TYPE", self._run.encode())])[0])
+    def _modules(self) -> set[str]:
+        forms = [form for form in TYPES if form.module]
+        replies = self.ask(0, [(form.probe, self._run.encode()) for form in forms])
+        return {form.module for form, reply in zip(forms, replies, strict=True) if not is_unknown_command(reply)}
 
     def refusal(self, database: int, kind: str) -> str:
         """Why the target cannot hold a key of a type, as the feed names it; empty if it can."""
         if database not in self.databases:
             return f"the target has no database {database}"
-        if kind in ("flag", "max", "min"):
+        if (form := BY_EVENT[kind]) is None:
             return f"Redis has no format for a {kind}"
-        return "the target has no JSON module" if kind == "json" and not self._has_json else ""
+        return f"the target has no {form.module} module" if form.module and form.module not in self._modules else ""
 
     def ask(self, database: int, commands: Sequence[Words]) -> list[Any]:
         """The replies to reads."""

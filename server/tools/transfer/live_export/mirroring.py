@@ -13,7 +13,9 @@ from weakref import WeakKeyDictionary
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import ConnectionLostError, StorageError
 from everwrite.server.commands.rdb import hyperloglog
-from everwrite.server.commands.rdb.values import Document, Entry, Hash
+from everwrite.server.commands.rdb.values import Entry
+from everwrite.server.commands.types.form_table import event_name_of, type_of
+from everwrite.server.commands.types.hashes.form import NO_FIELD_TTLS
 from everwrite.server.control.operations.transfer_records import Activity
 from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
 from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, server_differences, verify_libraries
@@ -25,7 +27,7 @@ from everwrite.server.tools.transfer.live_export.mirror import Mirror
 from everwrite.server.tools.transfer.live_export.mirror_cluster import ClusterTarget
 from everwrite.server.tools.transfer.live_export.mirror_feed import feed_key
 from everwrite.server.tools.transfer.live_export.mirror_index import MirrorIndex
-from everwrite.server.tools.transfer.live_export.mirror_target import NO_FIELD_TTLS, MirrorPosition, MirrorTarget
+from everwrite.server.tools.transfer.live_export.mirror_target import MirrorPosition, MirrorTarget
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.preflight import (
     check_distinct,
@@ -246,11 +248,11 @@ class _ServerExport:
     def _holds(self, entry: Entry) -> bool:
         """Whether the target can hold a key of the source. Removes the field TTLs that it cannot."""
         value = entry.value
-        if refusal := self._target.refusal(entry.database, "json" * isinstance(value, Document)):
+        if refusal := self._target.refusal(entry.database, event_name_of(type_of(value))):
             self._report.skip(entry, refusal)
-        elif isinstance(value, Hash) and value.expiries and not self._target.connection.has_field_ttls:
+        elif (ttls := type_of(value).field_ttls(value)) and not self._target.connection.has_field_ttls:
             self._report.skip(entry, NO_FIELD_TTLS)
-            value.expiries.clear()
+            ttls.clear()
         elif isinstance(value, bytes) and not hyperloglog.has_redis_hash(value):
             self._report.warn("some HyperLogLogs have the hash function of release 0.4: Redis counts their items again")
         return not refusal

@@ -8,9 +8,11 @@ from typing import get_args
 
 import pytest
 
-from everwrite.server.commands.rdb import payloads, types
+from everwrite.server.commands.rdb import payloads
 from everwrite.server.commands.rdb.kernels import crc64
 from everwrite.server.commands.rdb.values import Hash, List, RdbError, SortedSet, TooLarge, Value
+from everwrite.server.commands.types import form_table
+from everwrite.server.commands.types.forms import Form
 from everwrite.types.table import TYPE_NAMES
 from tests.support.differential import Both, decode
 
@@ -136,5 +138,14 @@ def test_a_small_payload_cannot_claim_much_memory() -> None:
 
 def test_every_type_has_a_redis_type_or_is_known_to_have_none() -> None:
     without = {"flag", "max", "min", "bounded counter"}
-    assert {*types.BY_KIND, "hyperloglog"} == set(TYPE_NAMES) - without
-    assert {each.holder for each in types.TYPES} == set(get_args(Value))
+    assert set(form_table.BY_KIND) == set(TYPE_NAMES) - without
+    assert {each.holder for each in form_table.TYPES} == set(get_args(Value))
+
+
+@pytest.mark.parametrize("form", form_table.TYPES, ids=lambda form: form.name.decode())
+def test_every_form_has_the_operations_that_it_needs(form: Form) -> None:
+    own = {name for name, value in vars(Form).items() if getattr(type(form), name) is not value}
+    assert {"parse", "write", "footprint", "edits"} <= own
+    if "size_command" in own:
+        assert {"length", "head", "pages", "joined"} <= own
+        assert own & {"look_up", "paired"}

@@ -8,8 +8,8 @@ import pytest
 
 from everwrite.bindings import contents, discarded
 from everwrite.bindings.idle_bitmaps import fold_idle_bitmaps
-from everwrite.server.commands.rdb.types import commands_of
 from everwrite.server.commands.rdb.values import Set
+from everwrite.server.commands.types.form_table import commands_of
 from tests.support.differential import random_commands
 from tests.support.regions import regions
 from tests.support.sampling import seeds, sized

@@ -15,6 +15,7 @@ from everwrite import Client
 from everwrite.bindings import access, contents, ordered_access
 from everwrite.errors import BackupError
 from everwrite.server.commands.handlers.internal import loading
+from everwrite.server.commands.types.hyperloglog import form as sketch_form
 from everwrite.server.replication.protocol.version_file import ALL_FEATURES
 from everwrite.server.services.backup import key_writer, schedule
 from everwrite.server.services.backup.destinations import Directory
@@ -547,7 +548,7 @@ def test_a_sketch_with_redis_hash_is_not_restored_before_the_upgrade_is_finalize
     ew.backup(server)
     server.redis.delete("visitors")
     with monkeypatch.context() as patch:
-        patch.setattr(loading, "register_access", SimpleNamespace(allows_redis_hash=lambda _: False))
+        patch.setattr(sketch_form, "register_access", SimpleNamespace(allows_redis_hash=lambda _: False))
         assert "upgrade finalize" in ew.refusal(1, "restore", "repo", "--node", server.address)
     ew.restore(server)
     assert server.redis.pfadd("visitors", "ada") == 0

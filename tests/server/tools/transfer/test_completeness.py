@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from everwrite.errors import ConfigError, ServerError
-from everwrite.server.commands.rdb.footprint import footprint
+from everwrite.server.commands.types.form_table import footprint
 from everwrite.server.services.backup import capacity
 from everwrite.server.tools.transfer import scanner
 from everwrite.server.tools.transfer.connection import Connection

@@ -28,6 +28,7 @@ from everwrite.server.tools.transfer.live_export.mirror_target import MirrorTarg
 from everwrite.server.tools.transfer.live_export.mirroring import export_server
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner
+from everwrite.types.table import TYPE_NAMES
 from tests.server.commands.auth.conftest import running
 from tests.server.tools.transfer.conftest import Transfer, local
 from tests.server.tools.transfer.samples import LATER, fill, run
@@ -36,7 +37,6 @@ from tests.server.tools.transfer.workload import POOLS, write
 from tests.support import eventually
 from tests.support.compiled import patch_compiled
 from tests.support.differential import commands_of, decode, random_commands, redis_server
-from everwrite.types.table import TYPE_NAMES
 from tests.support.kinds import SAMPLES
 from tests.support.sampling import seeds, sized
 from tests.support.serving import request

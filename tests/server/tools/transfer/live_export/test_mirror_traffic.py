@@ -5,8 +5,10 @@ import random
 
 import pytest
 
-from everwrite.server.tools.transfer.live_export import mirror, mirror_json, mirror_streams
-from everwrite.server.tools.transfer.live_export.mirror_streams import StreamEdit, read_stream_state
+from everwrite.server.commands.types.json import export as json_export
+from everwrite.server.commands.types.streams import export as stream_export
+from everwrite.server.commands.types.streams.export import StreamEdit, read_stream_state
+from everwrite.server.tools.transfer.live_export import mirror
 from tests.server.commands.auth.conftest import running
 from tests.server.tools.transfer.live_export import test_mirror
 from tests.server.tools.transfer.live_export.test_mirror import Export, damage
@@ -119,7 +121,7 @@ def test_random_edits_of_arrays_arrive(documents, monkeypatch, seed):
         at = draw.randrange(len(new) + 1)
         return [*new[:at], *(value(2) for _ in range(draw.randrange(4))), *new[at:]]
 
-    monkeypatch.setattr(mirror_json, "COMPARED_BYTES_MIN", 0)
+    monkeypatch.setattr(json_export, "COMPARED_BYTES_MIN", 0)
     draw, items = random.Random(seed), []
     run(documents.ours, [["json.set", "doc", "$", "{}"]])
     with documents.stepping() as catch_up:
@@ -184,7 +186,7 @@ def test_late_entries_are_inserted_by_writing_the_end_of_the_stream_again(pair, 
     assert ask([("xrange", "log", each, each) for each in range(1, 300)]) == [[each] for each in wanted]
     assert ask([("xpending", "log", "g")])[0][0] == delivered
     run(pair.theirs, [["xdel", "log", "5-0"]])
-    monkeypatch.setattr(mirror_streams, "REWOUND_ENTRIES_MAX", 100)
+    monkeypatch.setattr(stream_export, "REWOUND_ENTRIES_MAX", 100)
     assert not edit_of(5).prepare(ask, may_rewind=True)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -11,7 +11,7 @@ import msgspec
 from everwrite.server.commands.rdb.commands import Command, with_items
 from everwrite.server.commands.rdb.key_reader import as_map
 from everwrite.server.commands.rdb.values import StreamId, parse_id
-from everwrite.server.tools.transfer.connection import Words
+from everwrite.server.commands.types.forms import Ask
 
 __all__ = ["StreamEdit", "StreamState", "read_stream_state"]
 
@@ -22,8 +22,6 @@ _LOWEST: Final = 0, 1
 # A stream that has more entries behind a late one is copied whole.
 REWOUND_ENTRIES_MAX = 10_000
 _DELIVERY: Final = struct.Struct("<qq")
-
-Ask = Callable[[Sequence[Words]], list[Any]]
 
 
 class StreamState(msgspec.Struct, array_like=True):

@@ -8,12 +8,12 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from everwrite.errors import EverwriteError
 from everwrite.server.commands.rdb.commands import Command
-from everwrite.server.tools.transfer.connection import Words
+from everwrite.server.commands.types.forms import Ask
 from everwrite.types.json.json_text import dump_json, parse_json
 
 __all__ = ["can_address", "changes_to", "edit_document"]
@@ -25,8 +25,6 @@ _COMMAND_BYTES: Final = 40
 _ITEMS_PER_COMMAND: Final = 1000
 # JSON modules differ in how a path escapes these.
 _ESCAPED: Final = re.compile(rb"[\"'\\\x00-\x1f]")
-
-Ask = Callable[[Sequence[Words]], list[Any]]
 
 
 def can_address(pointer: bytes) -> bool:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-__all__ = ["NO_CONTENT", "KeyContent"]
+from everwrite.types.table import types_with
 
-_STREAM_SUMMARY: Final = b"\0"
+__all__ = ["NO_CONTENT", "KeyContent"]
 
 
 class KeyContent(NamedTuple):
@@ -24,8 +24,8 @@ class KeyContent(NamedTuple):
     expiry_ms: int | None = None
 
     def shared_elements(self) -> list[tuple[bytes, bytes]]:
-        """The elements that each part needs: those of a stream are only accepted together with its summary."""
-        return [each for each in self.elements if each[0] == _STREAM_SUMMARY] if self.kind == "stream" else []
+        """The elements that each part needs: the others are only accepted together with a summary."""
+        return [each for each in self.elements if each[0] == b"\0"] if self.kind in types_with("summary") else []
 
     def split(self, elements_max: int, bytes_max: int) -> Iterator[KeyContent]:
         """Parts within these limits, or of one element, which give this content when they are added in order."""
