@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import logging
 import os
 import random
@@ -523,6 +524,7 @@ def test_closing_is_final_and_idempotent(host: Serving) -> None:
 
 def test_descriptors_do_not_leak(host: Serving) -> None:
     process = psutil.Process()
+    gc.collect()  # or the garbage of earlier tests may close its descriptors meanwhile
     before = process.num_fds()
     for _ in range(50):
         with host.connect() as peer:
