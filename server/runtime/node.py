@@ -148,7 +148,10 @@ class Node:
         assemble_admin(redis, routing, failover)  # before discovery, which overrides the role in INFO
         self.locator, scope = failover.locator, assemble_discovery(core, redis, messaging, routing, failover)
         self.scattering = Scattering(core, redis, messaging, routing, multi_node, scope)
-        self.search = assemble_search(core, redis, routing, self.scattering, intake.sessions)
+        self.search = assemble_search(
+            self, core, redis, messaging, routing, regions, failover,
+            scattering=self.scattering, sessions=intake.sessions,
+        )  # fmt: skip
         self.eviction = assemble_eviction(
             core,
             redis,
@@ -187,7 +190,7 @@ class Node:
         if failure is not None:
             return [f"the store has failed: {failure}"]
         reasons = {"starting": ["the node is starting"], "draining": ["the node is draining: it is shutting down"]}
-        return reasons.get(self.state) or self.failover.readiness.reasons()
+        return reasons.get(self.state) or self.failover.readiness.reasons() or self.search.warm_up.ready_reasons()
 
     def notify_write(self) -> None:
         """Tell replication that the store has local changes that are committed."""

@@ -13,6 +13,7 @@ class Context(msgspec.Struct, array_like=True):
     """How to run a command. `partitions` is a bitmap of those to search; empty for all, which gives the final reply.
 
     `positions` are those of a causal session. Without a `user`, the sender has checked the key ACLs.
+    `may_scan` is for FT.DROPINDEX DD: if the index is incomplete, the reply may be a page of keys from the store.
     """
 
     user: bytes | None
@@ -20,6 +21,7 @@ class Context(msgspec.Struct, array_like=True):
     seconds: Annotated[float, msgspec.Meta(ge=0, le=3600)]
     partitions: bytes = b""
     positions: dict[int, int] | None = None
+    may_scan: bool = False
 
 
 class Hit(msgspec.Struct, array_like=True, gc=False):

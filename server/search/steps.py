@@ -9,12 +9,14 @@ from typing import Any, Final, TypeVar
 
 from everwrite.server.commands.resp.arguments import CommandError
 
-__all__ = ["RESULTS_MAX", "WAIT", "Allowance", "Steps", "batches", "sorted_in_steps", "too_many_results"]
+__all__ = ["RESULTS_MAX", "WAIT", "Allowance", "Records", "Steps", "batches", "sorted_in_steps", "too_many_results"]
 
 T = TypeVar("T")
 # Yields None where it may be suspended, and WAIT if it cannot go on yet.
 Steps = Generator[bool | None, None, T]
 WAIT: Final = True
+# The content of a checkpoint: plain data, each item about a step's work. Readers take them in the writer's order.
+Records = Iterator[Any]
 
 RESULTS_MAX: Final = 100_000
 QUERY_MEMORY_BYTES: Final = 128 << 20

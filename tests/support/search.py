@@ -47,10 +47,10 @@ def keys_in(reply):
 class Searcher:
     """Its clock stands still, unless the test sets `now`."""
 
-    def __init__(self, store, bytes_max=1 << 30):
+    def __init__(self, store, bytes_max=1 << 30, checkpoints=None):
         self.store, self.key_map, self.now, self.users = store, KeyMap(), 0.0, {DEFAULT: OPEN_DEFAULT}
         self.gate = SimpleNamespace(barred=None, explain=lambda key, may_forward: "RESIDENCY elsewhere")
-        self.indexes = Indexes(store, lambda: self.key_map, bytes_max, lambda: self.now)
+        self.indexes = Indexes(store, lambda: self.key_map, bytes_max, lambda: self.now, checkpoints)
         self.shard = Shard(self.indexes, self.gate, lambda: self.users, lambda: 3)
 
     def create(self, arguments, name="i", number=0):
@@ -60,14 +60,14 @@ class Searcher:
     def hset(self, key, **fields):
         access.map_set(self.store, *encoded([key]), encoded(item for pair in fields.items() for item in pair))
 
-    def steps(self, *words, database=0, user=b"", protocol=3, sharded=False):
+    def steps(self, *words, database=0, user=b"", protocol=3, sharded=False, **context_fields):
         command, partials = encoded(words), []
 
         def options():
             return parse_options(command) if len(command) > 2 else None
 
         for share in SHARES if sharded else [b""]:
-            context = Context(user, protocol, 1.0, share)
+            context = Context(user, protocol, 1.0, share, **context_fields)
             result, _ = yield from self.shard.answer(database, command, options(), context, Allowance())
             if not sharded:
                 return decoded(result)
@@ -82,7 +82,29 @@ class Searcher:
             self.run("FT.SEARCH", "i", query, "NOCONTENT", "LIMIT", 0, 10_000, "DIALECT", 2, *options, **how)
         )
 
+    def hurried(self, *words, steps=50, **how):
+        """The reply of a command whose time to wait runs out after so many steps."""
+        command = self.steps(*words, **how)
+        try:
+            for _ in range(steps):
+                next(command)
+        except StopIteration as end:
+            return end.value
+        self.now += 1
+        return finish(command)
+
     def settle(self):
         """Do all background work."""
         assert not self.indexes.update(self.now + 1)
         assert not self.indexes.update(self.now + 1, optimize=True)
+
+
+def save_checkpoint(searcher, files, between=lambda: None):
+    """Write the checkpoint of the index `i`, and call `between` after each record."""
+    entry = searcher.indexes.find(0, b"i")
+    writer = files.writer(entry.checkpoint)
+    for record in entry.indexer.index.export(entry.indexer.stale_keys()):
+        writer.append([msgspec.msgpack.encode(record)])
+        between()
+    writer.commit()
+    return files.folder / entry.checkpoint

@@ -1,8 +1,9 @@
-"""The definitions of search indexes, in system registers; docs/internals/search.md has the format."""
+"""The definitions and aliases of search indexes, in system registers; docs/internals/search.md has the format."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -16,11 +17,16 @@ if TYPE_CHECKING:
     from everwrite.replica.store import Store
     from everwrite.server.commands.handlers.store_calls import StoreCall
 
-__all__ = ["arguments_in", "drop_flushed", "flushed_indexes", "index_record", "index_records", "put_index", "record_of"]
+__all__ = [
+    "alias_record", "alias_target", "aliases_in", "arguments_in", "catalog_items", "drop_flushed", "flushed_indexes",
+    "index_record", "index_records", "put_index", "record_of", "resolve_index",
+]  # fmt: skip
 
-INDEXES_MAX: Final = 1000
+INDEXES_MAX: Final = 10_000
 _PREFIX: Final = b"indexes/"
 _VERSION: Final = 1
+# The msgpack of [2, [name]] begins so.
+_ALIAS: Final = b"\x92\x02\x91"
 
 
 def record_of(arguments: Sequence[bytes]) -> bytes:
@@ -39,19 +45,56 @@ def arguments_in(record: bytes) -> list[bytes]:
     return arguments
 
 
+def alias_record(target: bytes) -> bytes:
+    """The stored form of an alias of the index `target`. It needs the cluster version 0.6."""
+    return _ALIAS + msgspec.msgpack.encode(target)
+
+
+def alias_target(record: bytes) -> bytes | None:
+    """The inverse of `alias_record`; None for any other record."""
+    if record.startswith(_ALIAS):
+        with suppress(msgspec.DecodeError):
+            return msgspec.msgpack.decode(record[len(_ALIAS) :], type=bytes)
+    return None
+
+
 def _register(number: int, name: bytes) -> bytes:
     return b"%s%x/%s" % (_PREFIX, number, name)
 
 
 def index_record(store: Store, number: int, name: bytes) -> bytes:
-    """The record of an index of the database with this number; empty if there is no such index."""
+    """The record of an index or an alias in the database with this number; empty if there is none."""
     return system_get(store, _register(number, name)) or b""
+
+
+def resolve_index(store: Store, number: int, name: bytes) -> tuple[bytes, bytes]:
+    """The name and the record of the index that has this name or alias. The record is empty if there is none."""
+    if (target := alias_target(record := index_record(store, number, name))) is None:
+        return name, record
+    record = index_record(store, number, target)
+    return target, b"" if record.startswith(_ALIAS) else record
+
+
+def catalog_items(store: Store) -> list[tuple[bytes, bytes]]:
+    """All registers, undecoded: the cheapest way to see whether any has changed."""
+    return system_items(store, _PREFIX)
+
+
+def _records(store: Store) -> dict[tuple[int, bytes], bytes]:
+    items = ((register.split(b"/", 2), record) for register, record in catalog_items(store) if record)
+    return {(int(number, 16), name): record for (_, number, name), record in items}
 
 
 def index_records(store: Store) -> dict[tuple[int, bytes], bytes]:
     """The records of all indexes, by database number and name."""
-    items = ((register.split(b"/", 2), record) for register, record in system_items(store, _PREFIX) if record)
-    return {(int(number, 16), name): record for (_, number, name), record in items}
+    return {index: record for index, record in _records(store).items() if not record.startswith(_ALIAS)}
+
+
+def aliases_in(store: Store, number: int) -> dict[bytes, bytes]:
+    """The index of each alias in the database with this number."""
+    prefix = _register(number, b"")
+    found = (each for each in system_items(store, prefix) if each[1].startswith(_ALIAS))
+    return {register[len(prefix) :]: target for register, record in found if (target := alias_target(record))}
 
 
 def put_index(call: StoreCall) -> object:
@@ -61,10 +104,14 @@ def put_index(call: StoreCall) -> object:
         raise CommandError("ERR DB index is out of range")
     if (current := index_record(call.store, number, name)) != expected:
         return current
-    if record:
+    if record and alias_target(record) is None:
         arguments_in(record)
-        if len(index_records(call.store)) >= INDEXES_MAX:
-            raise CommandError(f"ERR a cluster may have {INDEXES_MAX} indexes: drop one first")
+    if record and not current and len(items := catalog_items(call.store)) >= INDEXES_MAX:
+        # Aliases have a limit of their own, so that each index can have one.
+        is_alias = record.startswith(_ALIAS)
+        if sum(each.startswith(_ALIAS) == is_alias for _, each in items if each) >= INDEXES_MAX:
+            kind = "aliases" if is_alias else "indexes"
+            raise CommandError(f"ERR a cluster may have {INDEXES_MAX} {kind}: drop one first")
     if record or current:
         system_set(call.store, _register(number, name), record)
     return OK
@@ -73,7 +120,7 @@ def put_index(call: StoreCall) -> object:
 def flushed_indexes(store: Store, key_map: KeyMap, databases: Iterable[int]) -> dict[tuple[int, bytes], bytes]:
     """The records that a flush of these database ids drops: not those that other regions need for their own keys."""
     numbers = {database_number(each) for each in databases if not key_map.has_instances(each)}
-    return {index: record for index, record in index_records(store).items() if index[0] in numbers}
+    return {index: record for index, record in _records(store).items() if index[0] in numbers}
 
 
 def drop_flushed(store: Store, key_map: KeyMap, databases: Iterable[int]) -> None:

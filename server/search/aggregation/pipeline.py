@@ -148,6 +148,8 @@ class Grouping:
 
     def rows(self) -> Steps[list[Row]]:
         """The result."""
+        # The reply repeats the names in each row.
+        self._memory.add(self.total * size_of([*(self.stage.group_by or ()), *self.stage.reducers]))
         rows = []
         for some in batches(self._groups.states.items(), self._batch_size):
             rows += self._groups.rows(some)

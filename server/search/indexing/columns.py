@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 from pyroaring import BitMap
 
-__all__ = ["DOCS_PER_STEP", "Array", "Column", "bitmap_of", "ids_in", "slices_of"]
+from everwrite.server.search.steps import Records, Steps
+
+__all__ = ["DOCS_PER_STEP", "Array", "Column", "bitmap_of", "export_items", "ids_in", "slices_of"]
 
 Array = NDArray[Any]
 DOCS_PER_STEP: Final = 32768
+_ITEMS_PER_RECORD: Final = 2048
+_RECORD_BYTES: Final = 1 << 20
 
 
 def ids_in(docs: BitMap) -> Array:
@@ -32,6 +36,18 @@ def slices_of(docs: BitMap, size: int = DOCS_PER_STEP) -> Iterator[BitMap]:
         yield docs if count <= size else docs[start : start + size]
 
 
+def export_items(items: Sequence[bytes | None], docs: BitMap, absent: bytes | None = None) -> Records:
+    """The items of `docs` at their positions, in lists of bounded size, and then None."""
+    some: list[bytes | None] = []
+    size = 0
+    for doc in range(min(len(items), docs.max() + 1)) if docs else ():
+        some.append(item := items[doc] if doc in docs else absent)
+        if (size := size + len(item or b"")) >= _RECORD_BYTES or len(some) == _ITEMS_PER_RECORD:
+            yield some
+            some, size = [], 0
+    yield from (some, None)
+
+
 class Column:
     """An array that grows when it is written, which replaces `values`."""
 
@@ -44,3 +60,16 @@ class Column:
             more = np.full(doc + doc // 2 - len(self.values), self._default, self.values.dtype)
             self.values = np.concatenate((self.values, more))
         self.values[doc] = value
+
+    def export(self, docs: BitMap) -> Records:
+        """The values of `docs`, for `restore`."""
+        for some in slices_of(docs):
+            yield self.values.take(ids_in(some)).tobytes()
+
+    def restore(self, records: Records, docs: BitMap) -> Steps[None]:
+        """The inverse of `export`."""
+        if docs:
+            self[docs.max()] = self._default
+        for some in slices_of(docs):
+            self.values[ids_in(some)] = np.frombuffer(next(records), self.values.dtype)
+            yield None

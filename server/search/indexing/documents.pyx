@@ -4,37 +4,61 @@ cimport cython
 from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport memcmp
 
-from everwrite.crdt.state cimport KIND_JSON, KIND_MAP, head_deadline
+from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_get, vector_merge
+from everwrite.crdt.digest cimport DigestKey, head_item
+from everwrite.crdt.state cimport KIND_JSON, KIND_MAP, SPACE_USER, Head, head_deadline
+from everwrite.crdt.state cimport Row as OriginRow
 from everwrite.documents.whole_documents cimport op_document_get
 from everwrite.keys.changes.change_cursor cimport ChangeCursor
 from everwrite.keys.collections cimport op_map_get
-from everwrite.types.hashes.field_ttls cimport op_field_deadline
-from everwrite.keys.changes.key_changes cimport KeyChange, changed_key
+from everwrite.keys.changes.key_changes cimport KEY_OWN, KEY_WAS_LIVE, KeyChange, changed_key
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.scans cimport (
     Elements, Keys, elements_close, elements_next, elements_open, key_scan_close, key_scan_next, key_scan_open,
 )
 from everwrite.replica.store cimport Store
+from everwrite.types.hashes.field_ttls cimport op_field_deadline
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, slice_compare
 
 from everwrite.bindings.json_access import read_text
 from everwrite.errors import TooLargeError
 
-__all__ = ["ChangedKeys", "json_expiry", "json_text", "key_page", "load_hashes", "read_hash"]
+__all__ = [
+    "AWAITED", "BACKLOG", "RECENT", "ChangedKeys", "json_text", "key_page", "load_hashes", "read_hash", "stamp_of",
+]
 
 cdef enum:
     BACKLOG_BYTES = 32 << 20
-    CHANGES_PER_STEP = 1024
+    RECENT_MS = 5000
     KEYS_PER_PAGE = 256
     RECHECK_MS = 1000
     LOADED_BYTES_PER_STEP = 128 << 10
     LOADED_FIELD_BYTES = 640    # the cost of a field beside its content
     LOADED_BYTES_MAX = 80 << 20
 
+# The urgency of a change. Only other regions' changes are RECENT or, once they are `RECENT_MS` old, BACKLOG.
+AWAITED, RECENT, BACKLOG = range(3)
+
 
 cdef inline bint _has_prefix(Slice key, bytes prefix) noexcept:
     return key.size >= len(prefix) and memcmp(key.data, <const char*>prefix, len(prefix)) == 0
+
+
+cdef bint _is_under_any(Slice key, list roots) noexcept:
+    cdef Py_ssize_t middle, low = 0, high = len(roots)
+    while low < high:
+        middle = (low + high) // 2
+        if slice_compare(bytes_slice(<bytes>roots[middle]), key) <= 0:
+            low = middle + 1
+        else:
+            high = middle
+    return low > 0 and _has_prefix(key, <bytes>roots[low - 1])
+
+
+cdef inline int64_t _version_of(const Head* head) noexcept nogil:
+    """A hash of the key's live writes and TTLs, never 0. It is the same after a restart."""
+    return <int64_t>(head_item(head, DigestKey(1, 2)).low | 1)
 
 
 @cython.final
@@ -43,39 +67,84 @@ cdef class ChangedKeys:
 
     cdef Keyspace keys
     cdef ChangeCursor cursor
+    cdef Vector taken       # `take` has returned the changes of all updates up to these
     cdef readonly uint64_t position
 
     def __cinit__(self, Store store not None):
         self.keys = store.keyspace
-        self.cursor = ChangeCursor(store, durable=False, backlog_bytes=BACKLOG_BYTES)
+        self.keys.lock()
+        try:
+            self.cursor = ChangeCursor(store, durable=False, backlog_bytes=BACKLOG_BYTES)
+            self._restart()
+        finally:
+            self.keys.unlock()
+
+    def __dealloc__(self):
+        vector_free(&self.taken)
+
+    cdef void _restart(self) noexcept:
+        self.cursor.restart()
         self.position = self.keys.log.wal.end
+        self.taken.size = 0     # a rollback lowers the applied vector
+        vector_merge(&self.taken, &self.keys.applied)
 
     @property
     def lags(self):
         """Whether `take` has more to read."""
         return self.cursor.lags()
 
-    def take(self, tuple prefixes not None):
-        """Of the next changes, the stored keys by each prefix that they have. None: any key may have changed."""
+    def take(self, list roots not None, frozenset foreign_stores not None, int limit):
+        """Read up to `limit` changes, of keys under the sorted prefixes `roots`, none of which begins with another.
+
+        Returns pairs of a stored key and an urgency. With those that are not `AWAITED` comes a version vector that
+        they all exceed. Returns None if any key may have changed. `foreign_stores`: the store ids of other regions.
+        """
         cdef const KeyChange* change
-        cdef dict found = {}
+        cdef list found = []
         cdef int _
+        before = None
         self.keys.lock()
         try:
             if self.cursor.was_reset():
-                self.cursor.restart()
-                self.position = self.keys.log.wal.end
+                self._restart()
                 return None
-            for _ in range(CHANGES_PER_STEP // (1 + len(prefixes) // 64) + 1):
+            for _ in range(limit):
                 if (change := self.cursor.take()) == NULL:
                     break
-                for prefix in prefixes:
-                    if _has_prefix(changed_key(change), prefix):
-                        found.setdefault(prefix, []).append(slice_bytes(changed_key(change)))
-                        self.position = min(change.position + 1, self.keys.log.wal.end)
+                if _is_under_any(changed_key(change), roots):
+                    self.position = min(change.position + 1, self.keys.log.wal.end)
+                    urgency = self._urgency_of(change, foreign_stores)
+                    found.append((slice_bytes(changed_key(change)), urgency))
+                    if urgency != AWAITED and before is None:
+                        before = vector_dict(&self.taken)
+            if not self.cursor.has_unread():
+                vector_merge(&self.taken, &self.keys.applied)   # without memory it stays a lower bound
         finally:
             self.keys.unlock()
-        return found
+        return found, before
+
+    cdef _urgency_of(self, const KeyChange* change, frozenset foreign_stores):
+        """Judged by the key's context, since a full state does not tell whose writes it brings.
+
+        A state that brings nothing beyond the applied vector is a fill or a repair, which queries have to see.
+        """
+        cdef uint64_t newest = 0
+        cdef const OriginRow* row
+        cdef size_t at
+        cdef bint is_copy = not change.timestamp and not change.flags & KEY_WAS_LIVE
+        if change.flags & KEY_OWN or not foreign_stores or self.keys.load(SPACE_USER, changed_key(change)) <= 0:
+            return AWAITED
+        for at in range(self.keys.head.size):
+            row = &self.keys.head.rows[at]
+            if row.context > vector_get(&self.taken, row.origin):
+                if row.origin >> 16 not in foreign_stores:
+                    return AWAITED
+                newest = max(newest, row.context)
+            elif is_copy and row.context and row.origin >> 16 not in foreign_stores:
+                return AWAITED
+        if not newest:
+            return AWAITED
+        return RECENT if <int64_t>(newest >> 16) > self.keys.clock.now_ms() - RECENT_MS else BACKLOG
 
     def is_durable(self, uint64_t position):
         """Whether the log up to a `position` is as durable as the store was opened for."""
@@ -87,7 +156,10 @@ cdef class ChangedKeys:
 
 
 def key_page(Store store not None, bytes prefix not None, bytes start not None, bint json):
-    """Some stored keys of hashes, or of JSON documents, from `start` on; and the next start, or None at the end."""
+    """Some stored keys of hashes or of JSON documents from `start` on, with their versions; and the next start.
+
+    That is None at the end.
+    """
     cdef Slice key
     cdef int kind = 0, status
     cdef list found = []
@@ -99,7 +171,7 @@ def key_page(Store store not None, bytes prefix not None, bytes start not None, 
         scan.looks_max = KEYS_PER_PAGE
         while (status := key_scan_next(store.keyspace, scan, &key, &kind)) > 0 and _has_prefix(key, prefix):
             if status == 1 and kind == (KIND_JSON if json else KIND_MAP):
-                found.append(slice_bytes(key))
+                found.append((slice_bytes(key), _version_of(&scan.head)))
             if scan.looked >= KEYS_PER_PAGE:
                 return found, slice_bytes(key) + b"\0"
     finally:
@@ -120,13 +192,13 @@ cdef inline int _checked(Store store, int status) except -1:
 
 
 def read_hash(Store store not None, bytes key not None, list fields not None):
-    """The values of these fields (None: absent), and the Unix ms at which expiry may change them (0: never).
+    """The values of these fields (None: absent), and the key's stamp; see `stamp_of`.
 
     Returns None unless the key is a hash. Raises `TooLargeError`.
     """
     cdef Keyspace keys = store.keyspace
     cdef Slice value, name = bytes_slice(key)
-    cdef int64_t expiry, field_expiry
+    cdef int64_t version, key_expiry, expiry, field_expiry
     cdef Py_ssize_t size = 0
     cdef bint overdue
     cdef list values = []
@@ -137,14 +209,15 @@ def read_hash(Store store not None, bytes key not None, list fields not None):
         # Until an expired field is removed, the head does not tell when the next one expires.
         overdue = keys.head.field_deadline != 0 and keys.head.field_deadline <= keys.field_time()
         field_expiry = keys.field_time() + RECHECK_MS if overdue else keys.head.field_deadline
-        expiry = _earlier(head_deadline(&keys.head), field_expiry)
+        version, key_expiry = _version_of(&keys.head), head_deadline(&keys.head)
+        expiry = _earlier(key_expiry, field_expiry)
         for field in fields:
             found = _checked(store, op_map_get(keys, name, bytes_slice(field), &value))
             size = _loaded(size, value) if found else size
             values.append(slice_bytes(value) if found else None)
             if overdue and _checked(store, op_field_deadline(keys, name, bytes_slice(field), &field_expiry)):
                 expiry = _earlier(expiry, field_expiry)
-        return values, expiry
+        return values, (version, expiry, expiry != key_expiry)
     finally:
         store.unlock()
 
@@ -203,12 +276,16 @@ def json_text(Store store not None, bytes key not None):
         buffer_free(&text)
 
 
-def json_expiry(Store store not None, bytes key not None):
-    """The Unix ms at which a JSON document expires (0: never); None if the key is no such document."""
+def stamp_of(Store store not None, bytes key not None, bint json):
+    """The stamp of a JSON document or a hash; None if the key is no such document.
+
+    That is its version, the Unix ms at which expiry changes it (0: never), and whether only a field expires then.
+    Field TTLs count only in `read_hash`.
+    """
     store.lock()
     try:
-        if _checked(store, store.keyspace.begin(bytes_slice(key))) != KIND_JSON:
+        if _checked(store, store.keyspace.begin(bytes_slice(key))) != (KIND_JSON if json else KIND_MAP):
             return None
-        return head_deadline(&store.keyspace.head)
+        return _version_of(&store.keyspace.head), head_deadline(&store.keyspace.head), False
     finally:
         store.unlock()

@@ -1,7 +1,8 @@
 """The index of one field, for each type.
 
 `parse` takes a hash's value (bytes) or the matches of a JSON path (a list), and raises ValueError if they do not suit
-the type. `put` takes its result, or None for no value.
+the type. `put` takes its result, or None for no value. `export` gives the records of a snapshot's documents, which
+`restore` reads into an empty field.
 
 A field of the `MIRRORED_TYPES` can stand in for the store: `values_of` gives the stored values of all documents but the
 `unmirrored` ones, such as those with an array, or with a tag that was split or case-folded.
@@ -18,14 +19,22 @@ import numpy as np
 import Stemmer
 from pyroaring import BitMap
 
-from everwrite.server.search.indexing.columns import DOCS_PER_STEP, Array, Column, bitmap_of, ids_in, slices_of
+from everwrite.server.search.indexing.columns import (
+    DOCS_PER_STEP,
+    Array,
+    Column,
+    bitmap_of,
+    export_items,
+    ids_in,
+    slices_of,
+)
 from everwrite.server.search.indexing.containers import untracked_list
 from everwrite.server.search.indexing.terms import Terms
 from everwrite.server.search.indexing.vectors import Vectors, parse_vector
 from everwrite.server.search.schema.definitions import Definition, Field
 from everwrite.server.search.schema.tokens import fold_case, words_of
 from everwrite.server.search.schema.words import number_in
-from everwrite.server.search.steps import Steps
+from everwrite.server.search.steps import Records, Steps
 
 __all__ = [
     "MIRRORED_TYPES", "FieldIndex", "NumberField", "Raw", "TermField", "VectorField", "field_index", "meters_between",
@@ -36,6 +45,7 @@ EARTH_RADIUS_METERS: Final = 6372797.560856  # as in GEODIST
 STEMMED_BYTES_MAX: Final = 64
 MIRRORED_TYPES: Final = ("TAG", "NUMERIC")
 _ENTRY_BYTES: Final = 56
+_SLOT_BYTES: Final = 9
 
 
 def _scalars(matches: list[Any]) -> list[Any]:
@@ -75,7 +85,8 @@ class TermField:
     @property
     def size_bytes(self) -> int:
         """An estimate of the memory in use."""
-        return self.terms.size_bytes + self._sort_bytes
+        slots = self.terms.slot_bytes + _SLOT_BYTES * len(self.sort_keys or ())
+        return self.terms.size_bytes + self._sort_bytes + slots
 
     def containers(self) -> list[Any]:
         """See `Index.dismantle`."""
@@ -122,6 +133,30 @@ class TermField:
         """The tag of each document, or None."""
         return self.terms.first_terms(docs)
 
+    def export(self, docs: BitMap) -> Records:
+        """See the module."""
+        yield (self.present & docs).serialize(), (self.unmirrored & docs).serialize()
+        start = 1
+        while some := self.terms.export_terms(start, docs):
+            start += len(some)
+            yield some
+        yield None
+        yield from export_items(self.terms.sequences, docs)
+        yield from export_items(self.sort_keys or (), docs)
+
+    def restore(self, records: Records, _docs: BitMap) -> Steps[None]:
+        """See the module."""
+        self.present, self.unmirrored = map(BitMap.deserialize, next(records))
+        for take in (self.terms.restore_terms, self.terms.restore_sequences, self._restore_sort_keys):
+            while (some := next(records)) is not None:
+                take(some)
+                yield None
+
+    def _restore_sort_keys(self, keys: list[bytes | None]) -> None:
+        if self.sort_keys is not None:
+            self.sort_keys += keys
+            self._sort_bytes += sum(_ENTRY_BYTES + len(each) for each in keys if each is not None)
+
 
 def _point(text: bytes) -> complex:
     match [number_in(part) for part in text.replace(b",", b" ").split(None, 2)]:
@@ -151,7 +186,7 @@ class NumberField:
     @property
     def size_bytes(self) -> int:
         """An estimate of the memory in use."""
-        return self.first.values.nbytes + self._further_bytes
+        return self.first.values.nbytes + self._further_bytes + _SLOT_BYTES * len(self._further)
 
     def containers(self) -> list[Any]:
         """See `Index.dismantle`."""
@@ -190,6 +225,21 @@ class NumberField:
         """The first number of each document, or NaN."""
         values: list[float] = self.first.values.take(docs).tolist()
         return values
+
+    def export(self, docs: BitMap) -> Records:
+        """See the module."""
+        yield [(each & docs).serialize() for each in (self.present, self.unmirrored, self._has_further)]
+        yield from self.first.export(docs)
+        yield from export_items(self._further, docs, b"")
+
+    def restore(self, records: Records, docs: BitMap) -> Steps[None]:
+        """See the module."""
+        self.present, self.unmirrored, self._has_further = map(BitMap.deserialize, next(records))
+        yield from self.first.restore(records, docs)
+        while (some := next(records)) is not None:
+            self._further += some
+            self._further_bytes += sum(_ENTRY_BYTES + len(each) for each in some if each)
+            yield None
 
     def select(self, docs: BitMap, test: Callable[[Array], Array]) -> Steps[BitMap]:
         """Those of `docs` with a value that passes a vectorized test."""
@@ -240,6 +290,16 @@ class VectorField:
         """Replace a document's value."""
         (self.present.discard if value is None else self.present.add)(doc)
         self.vectors.put(doc, value)
+
+    def export(self, docs: BitMap) -> Records:
+        """See the module."""
+        yield (present := self.present & docs).serialize()
+        yield from self.vectors.export(present)
+
+    def restore(self, records: Records, _docs: BitMap) -> Steps[None]:
+        """See the module."""
+        self.present = BitMap.deserialize(next(records))
+        yield from self.vectors.restore(records)
 
 
 FieldIndex = TermField | NumberField | VectorField

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -16,10 +16,11 @@ import numpy as np
 from pyroaring import BitMap
 
 from everwrite.server.commands.resp.arguments import shown
-from everwrite.server.search.indexing.columns import Column, slices_of
+from everwrite.server.search.indexing.columns import Column, export_items, slices_of
 from everwrite.server.search.indexing.containers import SplitDict, untracked_list
 from everwrite.server.search.indexing.fields import (
     MIRRORED_TYPES,
+    FieldIndex,
     NumberField,
     Raw,
     TermField,
@@ -27,13 +28,19 @@ from everwrite.server.search.indexing.fields import (
     field_index,
 )
 from everwrite.server.search.schema.definitions import Definition
-from everwrite.server.search.steps import WAIT, Steps
+from everwrite.server.search.steps import WAIT, Records, Steps
 
-__all__ = ["Index", "Values"]
+__all__ = ["NO_STAMP", "Index", "Stamp", "Values"]
 
 # The raw value of each field of the schema, or None; or why the document could not be read.
 Values = Sequence[Raw | None] | str
+# See `stamp_of` in documents.pyx. No key has the version 0.
+Stamp = tuple[int, int, bool]
+NO_STAMP: Final[Stamp] = 0, 0, False
 INDEXED_BYTES_MAX: Final = 4 << 20
+# Estimates, beside the content: of an empty index, of each of its fields, and of a document.
+_INDEX_BYTES: Final = 8 << 10
+_FIELD_BYTES: Final = 3 << 10
 _DOCUMENT_BYTES: Final = 150
 _EXPIRY_BLOCK: Final = 1024
 _SUBSETS_MAX: Final = 8
@@ -55,43 +62,77 @@ class Index:
         failed: Those with a value that does not suit its field. They match no query.
         last_failure: The key of the latest of those, and the reason.
         lengths: The words of each document, weighted by field. `total_length` is their sum over `live`.
+        indexed_bytes: The size of all values that it has ever indexed.
+        versions: The version of the key from which each document was read; 0: unknown.
     """
 
     def __init__(self, definition: Definition) -> None:
-        self.definition = definition
-        self.fields = {name: field_index(field, definition) for name, field in definition.fields.items()}
-        self.terms = {name: each for name, each in self.fields.items() if isinstance(each, TermField)}
-        self.numbers = {name: each for name, each in self.fields.items() if isinstance(each, NumberField)}
-        self.vectors = {name: each for name, each in self.fields.items() if isinstance(each, VectorField)}
-        self.mirrors = {name: x for name, x in (self.terms | self.numbers).items() if x.field.type in MIRRORED_TYPES}
+        self.fields: dict[bytes, FieldIndex] = {}
         self.keys: list[bytes] = untracked_list()
         self.ids = SplitDict()
         self.live, self.failed, self._free = BitMap(), BitMap(), BitMap()
         self.last_failure: tuple[bytes, str] | None = None
         self.lengths, self.total_length = Column(np.float64), 0.0
-        self._digests, self._key_bytes = Column(np.int64), 0
+        self.versions, self._digests, self._key_bytes = Column(np.int64), Column(np.int64), 0
         # The other two are lower bounds: for each block of documents, and for all.
         self._expiries, self._block_expiries = Column(np.float64, math.inf), Column(np.float64, math.inf)
         self.next_expiry_ms = math.inf
+        self._with_field_ttls = BitMap()
+        self._is_exporting, self.indexed_bytes = False, 0
         self._snapshots: dict[int, None] = {}
         self._last_snapshot = 0
         self._retired: deque[tuple[int, int]] = deque()
         self._subsets: dict[Hashable, tuple[BitMap, BitMap]] = {}
+        self.extend(definition)
 
     @property
     def size_bytes(self) -> int:
         """An estimate of the memory in use."""
-        fields = sum(each.size_bytes for each in self.fields.values())
-        return fields + self._key_bytes + 32 * len(self.keys)
+        fields = sum(_FIELD_BYTES + each.size_bytes for each in self.fields.values())
+        columns = sum(each.values.nbytes for each in (self.lengths, self.versions, self._digests, self._expiries))
+        # A slot in `keys`, and at worst a bit in each bitmap.
+        per_id = 10 + (len(self.fields) + len(self._subsets)) // 4
+        return _INDEX_BYTES + fields + columns + self._key_bytes + per_id * len(self.keys) + 100 * len(self._retired)
+
+    @property
+    def has_chores(self) -> bool:
+        """Whether `optimize` has work, now or once the snapshots are closed."""
+        return bool(self._retired or (self.vectors and any(each.vectors.backlog for each in self.vectors.values())))
 
     # -- updates
+
+    def extend(self, definition: Definition) -> None:
+        """Adopt a definition that has further fields. The documents lack them until they are `put` again."""
+        self.definition, self.fields = definition, self.fields.copy()
+        for name, field in definition.fields.items():
+            if name not in self.fields:
+                self.fields[name] = added = field_index(field, definition)
+                if self.keys:
+                    added.put(len(self.keys) - 1, None)  # so that its columns cover all documents
+        self.terms = {name: each for name, each in self.fields.items() if isinstance(each, TermField)}
+        self.numbers = {name: each for name, each in self.fields.items() if isinstance(each, NumberField)}
+        self.vectors = {name: each for name, each in self.fields.items() if isinstance(each, VectorField)}
+        self.mirrors = {name: x for name, x in (self.terms | self.numbers).items() if x.field.type in MIRRORED_TYPES}
+        self.versions.values[:] = 0
 
     def holds(self, doc: int, values: Values) -> bool:
         """Whether a document was indexed with these values."""
         return bool(self._digests.values[doc] == _digest(values)[0])
 
-    def put(self, key: bytes, values: Values, expiry_ms: int = 0) -> None:
-        """Add or update a document. At `expiry_ms` (0: never), `take_expired` returns its key."""
+    def accepts(self, values: Values) -> bool:
+        """Whether a document with these values would be live."""
+        if isinstance(values, str) or _digest(values)[1] > INDEXED_BYTES_MAX:
+            return False
+        try:
+            for each, raw in zip(self.fields.values(), values, strict=True):
+                if raw is not None:
+                    each.parse(raw)
+        except (ValueError, OverflowError):
+            return False
+        return True
+
+    def put(self, key: bytes, values: Values, stamp: Stamp = NO_STAMP) -> None:
+        """Add or update a document. At its expiry time, `take_expired` returns it."""
         doc, (digest, size) = self.ids.get(key), _digest(values)
         if doc is None or self._digests.values[doc] != digest:
             if doc is not None and not self._snapshots:
@@ -100,8 +141,11 @@ class Index:
                 self.remove(key)
                 doc = self._allocate(key)
             self._digests[doc] = digest
+            self.indexed_bytes += size
             too_large = size > INDEXED_BYTES_MAX
             self._fill(doc, f"the indexed values exceed {INDEXED_BYTES_MAX >> 20} MiB" if too_large else values)
+        self.versions[doc], expiry_ms, is_of_field = stamp
+        (self._with_field_ttls.add if is_of_field else self._with_field_ttls.discard)(doc)
         self._expiries[doc] = expiry_ms or math.inf
         if expiry_ms:
             block, bounds = doc // _EXPIRY_BLOCK, self._block_expiries
@@ -110,17 +154,27 @@ class Index:
 
     def remove(self, key: bytes) -> None:
         """Remove a document, if it is there."""
+        # Two releases, so that updates free ids faster than they retire them.
+        if self.retire(key) and self._release():
+            self._release()
+
+    def retire(self, key: bytes) -> bool:
+        """As `remove`, but leaves the work on its fields to `optimize`. Returns whether it was there."""
         if (doc := self.ids.pop(key)) is not None:
             self._hide(doc)
-            self._expiries[doc] = math.inf
+            self.versions[doc], self._expiries[doc] = 0, math.inf
             self._retired.append((self._last_snapshot, doc))
-            # Two, so that updates free ids faster than they retire them.
-            if self._release():
-                self._release()
+        return doc is not None
 
     def optimize(self) -> bool:
         """Do one step of work that no query waits for. Returns False if there is none."""
-        return self._release() or any(each.vectors.optimize() for each in self.vectors.values())
+        if self._release():
+            return True
+        return not self._is_exporting and any(each.vectors.optimize() for each in self.vectors.values())
+
+    def shed(self) -> bool:
+        """Free some memory that no document needs. Returns False if there is none."""
+        return sum(self._release() for _ in range(64)) > 0 or any(x.vectors.shed() for x in self.vectors.values())
 
     def dismantle(self) -> Steps[None]:
         """Free its memory in steps, once its snapshots are closed. It cannot be used afterwards."""
@@ -133,16 +187,19 @@ class Index:
                     (items.popitem if isinstance(items, dict) else items.pop)()
                 yield None
 
-    def take_expired(self, now_ms: int) -> list[bytes]:
-        """Some of the keys whose expiry time has come. More may follow while `next_expiry_ms` has passed."""
+    def take_expired(self, now_ms: int) -> list[tuple[int, bool]]:
+        """Some of the documents whose expiry time has come, and whether only a field has expired.
+
+        More may follow while `next_expiry_ms` has passed.
+        """
         bounds = self._block_expiries.values
         start = (block := int(bounds.argmin())) * _EXPIRY_BLOCK
         expiries = self._expiries.values[start : start + _EXPIRY_BLOCK]
         due = np.flatnonzero(expiries <= now_ms)
-        expiries[due] = math.inf
+        expiries[due], self.versions.values[due + start] = math.inf, 0
         bounds[block] = expiries.min()
         self.next_expiry_ms = float(bounds.min())
-        return [self.keys[start + at] for at in due.tolist()]
+        return [(doc, doc in self._with_field_ttls) for doc in (due + start).tolist()]
 
     def _allocate(self, key: bytes) -> int:
         if self._free:
@@ -221,3 +278,50 @@ class Index:
             tested |= some
             yield None
         return docs & passed
+
+    # -- checkpoints
+
+    def export(self, omitted: Iterable[bytes]) -> Generator[Any]:
+        """The live documents as of the first record, except those with the `omitted` keys. Close it when done."""
+        snapshot, docs = self.open_snapshot()
+        self._is_exporting = True
+        try:
+            docs -= BitMap([doc for doc in map(self.ids.get, omitted) if doc is not None])
+            fields = [*self.fields.values()]
+            yield docs.serialize()
+            yield from export_items(self.keys, docs, b"")
+            yield from self.lengths.export(docs)
+            for some in slices_of(docs):
+                # Stamps change in place, so each is read in one step.
+                columns = [*self.versions.export(some), *self._expiries.export(some)]
+                yield *columns, (self._with_field_ttls & some).serialize()
+            for each in fields:
+                yield from each.export(docs)
+        finally:
+            self._is_exporting = False
+            self.close_snapshot(snapshot)
+
+    def restore(self, records: Records) -> Steps[None]:
+        """The inverse of `export`, for an empty index. Its documents appear in the last step."""
+        docs = BitMap.deserialize(next(records))
+        while (keys := next(records)) is not None:
+            for doc, key in enumerate(keys, len(self.keys)):
+                if doc in docs:
+                    self.ids[key] = doc
+                    self._key_bytes += _DOCUMENT_BYTES + len(key)
+            self.keys += keys
+            yield None
+        yield from self.lengths.restore(records, docs)
+        for some in slices_of(docs):
+            *columns, with_field_ttls = next(records)
+            self._with_field_ttls |= BitMap.deserialize(with_field_ttls)
+            for column in (self.versions, self._expiries):
+                yield from column.restore(iter([columns.pop(0)]), some)
+        for each in self.fields.values():
+            yield from each.restore(records, docs)
+        for start in range(0, len(self.keys), _EXPIRY_BLOCK):
+            self._block_expiries[start // _EXPIRY_BLOCK] = self._expiries.values[start : start + _EXPIRY_BLOCK].min()
+        self._digests[len(self.keys)] = 0  # they are keyed by the process
+        self.next_expiry_ms = float(self._block_expiries.values.min())
+        self.total_length = float(self.lengths.values.sum())
+        self.live, self._free = docs, BitMap(range(len(self.keys))) - docs

@@ -1,107 +1,266 @@
 """Keeps one index in step with the store.
 
-A change only queues its key, whose current state is read later. So the order and the origin of changes do not matter,
-and after any gap a scan makes the index right again. The scan leaves unchanged documents as they are.
+A change only queues its key, whose current state is read later. So the order of changes does not matter, and after any
+gap a scan makes the index right again. The scan reads only the keys whose version differs from the indexed one.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterator, Mapping, Set
+from itertools import chain
 from typing import Final
 
 from pyroaring import BitMap
 
+from everwrite.server.search.indexing.documents import AWAITED, BACKLOG, RECENT
 from everwrite.server.search.indexing.index import Index
 from everwrite.server.search.indexing.source import Source
+from everwrite.server.search.steps import Records, Steps
 
-__all__ = ["Indexer"]
+__all__ = ["Indexer", "Queue"]
 
-# Beyond that, a scan replaces the queue.
+logger = logging.getLogger("everwrite.search")
+
+# Beyond that, a scan replaces a queue.
 QUEUE_BYTES_MAX: Final = 64 << 20
 _QUEUED_KEY_BYTES: Final = 100
+_KEYS_PER_MARK: Final = 256
+_UNMEASURED_BYTES_MAX: Final = 256 << 10
+
+
+class Queue:
+    """A FIFO of distinct keys. `added` counts those that have entered it, and `handled` those that are indexed."""
+
+    __slots__ = ("added", "handled", "keys", "order", "size_bytes")
+
+    def __init__(self) -> None:
+        self.keys: set[bytes] = set()
+        self.order: deque[bytes] = deque()
+        self.added = self.handled = self.size_bytes = 0
+
+    def clear(self) -> None:
+        """Leave the keys to a scan."""
+        self.handled += len(self.order)
+        self.keys, self.order, self.size_bytes = set(), deque(), 0
 
 
 class Indexer:
-    """Builds and updates `index`.
+    """Builds and updates `index`, beginning with the records of a `checkpoint` if there is one.
 
     Attributes:
-        queued: The keys that have changed since they were indexed.
-        handled: How many keys have left that queue, which is FIFO.
-        scanned: How many documents the current scan has read.
-        is_scanning: Whether the index is incomplete, whatever the queue has.
+        queues: By urgency, the keys that have changed since they were indexed.
+        is_scanning: Whether any key may differ from its document, whatever the queues have.
+        has_gap: Whether the scan may find changes that are `AWAITED`.
+        missing_fields: Those that FT.ALTER has added, until the scan has brought them to all documents.
+        scanned: How many documents the current scan has passed.
+        updates: How many documents it has read.
     """
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source, checkpoint: Records | None = None) -> None:
         self.source, self.index = source, Index(source.definition)
-        self.queued: set[bytes] = set()
-        self._queue: deque[bytes] = deque()
-        self.handled = 0
+        self.queues = Queue(), Queue(), Queue()
+        self.missing_fields: frozenset[bytes] = frozenset()
+        self.updates = self._measured_at = 0
+        # Each is a version vector, and the `added` of the other regions' queues once they had its changes.
+        self._marks: deque[tuple[Mapping[int, int], int, int]] = deque()
+        self._has_lost_backlog = self._scans_next = False
+        self._reading: bytes | None = None
+        self._task: Steps[None] | None = None
+        self._restored: Index | None = None
         self.rescan()
+        if checkpoint is not None:
+            self._restored = Index(source.definition)
+            self._task = self._restore(self._restored, checkpoint)
 
     @property
     def size_bytes(self) -> int:
         """An estimate of the memory in use."""
-        return self.index.size_bytes + self._queue_bytes
+        return (self._restored or self.index).size_bytes + sum(each.size_bytes for each in self.queues)
+
+    @property
+    def has_grown(self) -> bool:
+        """Whether `size_bytes` may be far above the last result of `measure`."""
+        return self._restored is not None or self.index.indexed_bytes > self._measured_at + _UNMEASURED_BYTES_MAX
+
+    def measure(self) -> int:
+        """Return `size_bytes`."""
+        self._measured_at = self.index.indexed_bytes
+        return self.size_bytes
+
+    @property
+    def queued(self) -> int:
+        """How many changes wait."""
+        return sum(each.added - each.handled for each in self.queues)
+
+    def stale_keys(self) -> Iterator[bytes]:
+        """Unless it `is_scanning`, the only keys that may differ from their documents."""
+        return chain(*[each.order for each in self.queues], () if self._reading is None else (self._reading,))
+
+    def may_differ(self, key: bytes) -> bool:
+        """Whether a key may have changed since it was indexed."""
+        awaited, recent, backlog = self.queues
+        return self.is_scanning or key in awaited.keys or key in recent.keys or key in backlog.keys or (
+            key == self._reading
+        )  # fmt: skip
+
+    # -- finding changes
 
     def rescan(self) -> None:
         """Assume that any key has changed."""
-        self.handled += len(self._queue)
-        self._queue.clear()
-        self.queued.clear()
-        self.is_scanning, self.scanned, self._queue_bytes = True, 0, 0
+        for each in self.queues:
+            each.clear()
+        self._marks.clear()
+        self.has_gap = True
+        self._begin_scan()
+
+    def extend(self, source: Source) -> None:
+        """Adopt a definition that has further fields. Queries on the others go on."""
+        self.missing_fields |= source.definition.fields.keys() - self.source.definition.fields.keys()
+        self.source = source
+        self.index.extend(source.definition)
+        self._begin_scan()
+
+    def _begin_scan(self) -> None:
+        self.is_scanning, self.scanned = True, 0
         self._ranges = deque((prefix, prefix) for prefix in self.source.prefixes)
         self._page: deque[bytes] = deque()
         self._unseen: BitMap = self.index.live | self.index.failed
 
-    def enqueue(self, keys: Iterable[bytes]) -> None:
-        """Note that these keys have changed."""
-        for key in keys:
-            if key not in self.queued:
-                self.queued.add(key)
-                self._queue.append(key)
-                self._queue_bytes += _QUEUED_KEY_BYTES + len(key)
-        if self._queue_bytes > QUEUE_BYTES_MAX:
+    def enqueue(self, key: bytes, urgency: int, before: Mapping[int, int] | None = None) -> None:
+        """Note a change. `before` is the version vector from `ChangedKeys.take`."""
+        if key in (queue := self.queues[urgency]).keys:
+            return
+        if urgency != AWAITED and before is not None and not self._has_lost_backlog:
+            self._mark(before)
+        queue.keys.add(key)
+        queue.order.append(key)
+        queue.added += 1
+        queue.size_bytes += _QUEUED_KEY_BYTES + len(key)
+        if queue.size_bytes <= QUEUE_BYTES_MAX:
+            return
+        if urgency == AWAITED:
             self.rescan()
+        else:
+            queue.clear()
+            self._has_lost_backlog = True
+            self._begin_scan()
+
+    def _mark(self, before: Mapping[int, int]) -> None:
+        _, recent, backlog = self.queues
+        marks = self._marks
+        if recent.handled == recent.added and backlog.handled == backlog.added:
+            marks.clear()
+        while len(marks) > 1 and marks[1][1] <= recent.handled and marks[1][2] <= backlog.handled:
+            marks.popleft()
+        if not marks or recent.added + backlog.added >= marks[-1][1] + marks[-1][2] + _KEYS_PER_MARK:
+            marks.append((before, recent.added, backlog.added))
+
+    def needs_of(self, token: Mapping[int, int], foreign_stores: Set[int]) -> tuple[int, int, bool]:
+        """What an applied token needs: the `handled` of the other regions' queues, and whether the scan's end."""
+        _, recent, backlog = self.queues
+        wanted = [(origin, timestamp) for origin, timestamp in token.items() if origin >> 16 in foreign_stores]
+        if not wanted:
+            return 0, 0, False
+        for vector, recent_count, backlog_count in self._marks:
+            if all(vector.get(origin, 0) >= timestamp for origin, timestamp in wanted):
+                return recent_count, backlog_count, self._has_lost_backlog
+        return recent.added, backlog.added, self._has_lost_backlog
 
     def expire(self, now_ms: int) -> bool:
-        """Queue some keys whose TTL has run out. Returns False if there are none left."""
-        if due := self.index.next_expiry_ms <= now_ms:
-            self.enqueue(self.index.take_expired(now_ms))
+        """Remove or queue some documents whose TTL has run out. Returns False if there are none left."""
+        index = self.index
+        if due := index.next_expiry_ms <= now_ms:
+            for doc, is_of_field in index.take_expired(now_ms):
+                if is_of_field or self.may_differ(index.keys[doc]):
+                    self.enqueue(index.keys[doc], RECENT)
+                else:
+                    index.retire(index.keys[doc])
         return due
 
-    def step(self) -> bool:
-        """Index a queued key and a scanned one. Returns False if there is none. It can be repeated after an error."""
-        busy = self.is_scanning or bool(self._queue)
-        if self._queue:
-            self._refresh(key := self._queue[0])
-            self.queued.remove(self._queue.popleft())
-            self._queue_bytes -= _QUEUED_KEY_BYTES + len(key)
-            self.handled += 1
-        if self.is_scanning:
-            self._scan()
-        return busy
+    # -- indexing
 
-    def _scan(self) -> None:
-        if self._page:
-            self._refresh(self._page[0])
-            self._page.popleft()
+    def step(self, urgency: int = BACKLOG) -> bool:
+        """Index a queued key of at least this urgency, or a scanned one. Returns False if there is none.
+
+        It can be repeated after an error.
+        """
+        if (task := self._task) is None:
+            queue = next((each for each in self.queues[: urgency + 1] if each.order), None)
+            self._scans_next = not self._scans_next
+            if self.is_scanning and (self.has_gap or urgency == BACKLOG) and (queue is None or self._scans_next):
+                task = self._scan()
+            elif queue is None:
+                return False
+            else:
+                task = self._dequeue(queue)
+        self._task = None
+        for _ in task:
+            self._task = task
+            break
+        return True
+
+    def _restore(self, restored: Index, checkpoint: Records) -> Steps[None]:
+        try:
+            yield from restored.restore(checkpoint)
+        except Exception as error:  # a checkpoint is a cache
+            logger.warning("an index is rebuilt, since its checkpoint is unusable: %r [event=index_rebuilt]", error)
+        else:
+            if self.source.definition is not restored.definition:
+                restored.extend(self.source.definition)
+            self.index = restored
+            self.rescan()
+        self._restored = None
+
+    def _dequeue(self, queue: Queue) -> Steps[None]:
+        # It leaves the queue first, so that a change between two steps queues it again.
+        queue.keys.discard(key := queue.order.popleft())
+        try:
+            yield from self._refresh(key)
+        except Exception:
+            queue.keys.add(key)
+            queue.order.appendleft(key)
+            raise
+        queue.size_bytes = max(queue.size_bytes - _QUEUED_KEY_BYTES - len(key), 0)
+        queue.handled += 1
+        if not queue.order and queue.added > _KEYS_PER_MARK:
+            queue.keys.clear()  # a set does not shrink by itself
+
+    def _scan(self) -> Steps[None]:
+        index = self.index
+        if page := self._page:
+            yield from self._refresh(page[0])
+            page.popleft()
             self.scanned += 1
         elif self._ranges:
-            keys, following = self.source.page(*self._ranges[0])
-            self._page += keys
+            found, following = self.source.page(*self._ranges[0])
+            for key, version in found:
+                if (doc := index.ids.get(key)) is None or index.versions.values.item(doc) != version:
+                    page.append(key)
+                else:
+                    self._unseen.discard(doc)
+            self.scanned += len(found) - len(page)
             prefix = self._ranges.popleft()[0]
             if following is not None:
                 self._ranges.appendleft((prefix, following))
         elif self._unseen:
-            self.index.remove(self.index.keys[self._unseen.pop()])
+            index.remove(index.keys[self._unseen.pop()])
+            self.updates += 1
         else:
-            self.is_scanning = False
+            self.is_scanning = self.has_gap = self._has_lost_backlog = False
+            self.missing_fields = frozenset()
 
-    def _refresh(self, key: bytes) -> None:
-        found = self.source.read(key)
+    def _refresh(self, key: bytes) -> Steps[None]:
+        self._reading, source = key, None
+        try:
+            while source is not self.source:
+                found = yield from (source := self.source).read(key)
+        finally:
+            self._reading = None
         if self.is_scanning and (doc := self.index.ids.get(key)) is not None:
             self._unseen.discard(doc)
+        self.updates += 1
         if found is None:
             self.index.remove(key)
         else:

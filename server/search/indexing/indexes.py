@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.errors import EverwriteError
-from everwrite.server.commands.handlers.index_catalog import arguments_in, index_record, index_records
+from everwrite.server.commands.handlers.index_catalog import arguments_in, index_records, resolve_index
 from everwrite.server.commands.resp.arguments import CommandError, shown
-from everwrite.server.search.indexing.documents import ChangedKeys
+from everwrite.server.search.indexing.checkpoints import Checkpoints, checkpoint_name
+from everwrite.server.search.indexing.documents import AWAITED, BACKLOG, RECENT, ChangedKeys
 from everwrite.server.search.indexing.indexer import Indexer
 from everwrite.server.search.indexing.source import Source
-from everwrite.server.search.querying.query import Query
+from everwrite.server.search.indexing.subscriptions import Subscriptions
 from everwrite.server.search.schema.definitions import Definition, parse_definition
 from everwrite.server.search.steps import Steps
 
@@ -31,157 +34,320 @@ READ_RETRY_SECONDS: Final = 1.0
 # After an index was unloaded, doubling from the first to the second.
 REBUILD_SECONDS: Final = (15.0, 600.0)
 STEPS_PER_MEASUREMENT: Final = 64
+CHANGES_PER_STEP: Final = 512
+# A dropped index of this many documents is kept up to date for so long, in case it is created again.
+REUSED_DOCUMENTS_MIN: Final = 1000
+REUSE_SECONDS: Final = 30.0
+# A query works off other regions' older changes if there are at most this many.
+SMALL_BACKLOG: Final = 256
+# All indexes are checked for expired documents once in so many seconds for each hundred of them.
+SWEEP_SECONDS: Final = 0.01
+DROPPED: Final = "ERR the index was dropped or moved during the query"
 
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """An index of the database with the id `database`. Without an `indexer`, `error` is the reply to its queries."""
+    """An index of the database with the id `database`. Without an `indexer`, `error` is the reply to its queries.
+
+    Attributes:
+        is_new: It was created while the node was serving, and has not caught up yet. Queries may get partial answers.
+        checkpoint: The name of its checkpoint file.
+        moves: The steps of `Index.optimize` so far.
+        saved_work: The `work` that its checkpoint includes; None if it has none.
+    """
 
     database: int
     name: bytes
     record: bytes
     definition: Definition
+    is_new: bool = False
     indexer: Indexer | None = None
     error: str = ""
-    queries: dict[object, Query] = field(default_factory=dict)
     size_bytes: int = 0
     unmeasured_steps: int = 0
     retry_at: float = 0.0
     backoff_seconds: float = REBUILD_SECONDS[0]
+    kept_until: float = math.inf
+    checkpoint: str = ""
+    moves: int = 0
+    saved_work: int | None = None
+
+    @property
+    def work(self) -> int:
+        """Counts what a restart would have to repeat."""
+        return self.moves + (0 if self.indexer is None else self.indexer.updates)
 
 
 class Indexes:
-    """The indexes of the databases that this region's clients can select. `size_bytes` is their estimated memory."""
+    """The indexes of the databases that this region's clients can select.
+
+    Attributes:
+        entries: By database id and name.
+        dropped: Those that are kept for reuse, by database id and record.
+        size_bytes: The estimated memory of both.
+        foreign_stores: The store ids of other regions' nodes. Queries do not depend on their backlog.
+        is_warm: Whether the node has finished starting. The indexes that it learns of before are not `is_new`.
+        definitions_made: Counts the changes of `entries`.
+        plans: A cache for the queries of all indexes.
+    """
 
     def __init__(
-        self, store: Store, key_map: Callable[[], KeyMap], bytes_max: int, clock: Callable[[], float] = time.monotonic
+        self,
+        store: Store,
+        key_map: Callable[[], KeyMap],
+        bytes_max: int,
+        clock: Callable[[], float] = time.monotonic,
+        checkpoints: Checkpoints | None = None,
     ) -> None:
         self.store, self._current_key_map, self._bytes_max, self.clock = store, key_map, bytes_max, clock
-        self.key_map = key_map()
+        self._checkpoints, self.key_map = checkpoints, key_map()
         self.entries: dict[tuple[int, bytes], Entry] = {}
+        self.dropped: dict[tuple[int, bytes], Entry] = {}
         self.changes: ChangedKeys | None = None
-        self.size_bytes = 0
-        self._by_prefix: dict[bytes, list[Indexer]] = {}
+        self.size_bytes = self.definitions_made = 0
+        self.foreign_stores: frozenset[int] = frozenset()
+        self.is_warm = False
+        self.plans: dict[Any, Any] = {}
+        self._subscriptions = Subscriptions[Entry]()
+        # Ordered sets of the entries that may have keys to index, or something to optimize.
+        self._busy: dict[Entry, None] = {}
+        self._unoptimized: dict[Entry, None] = {}
+        self._suspended: set[Entry] = set()
         self._unloading: list[Steps[None]] = []
-        self._prefixes: tuple[bytes, ...] = ()
+        self._sweep_at = 0.0
 
     # -- definitions
 
     def find(self, database: int, name: bytes) -> Entry | None:
-        """An index as the store defines it now. Raises `CommandError` if it cannot be used."""
-        record, entry = index_record(self.store, database_number(database), name), self.entries.get((database, name))
-        if record != (entry.record if entry else b"") or self._current_key_map() is not self.key_map:
+        """An index as the store defines it now, by its name or an alias. Raises `CommandError` if it is unusable."""
+        if self._current_key_map() is not self.key_map:
             self.follow(index_records(self.store))
-            entry = self.entries.get((database, name))
-        if record and entry is None:
-            parse_definition(arguments_in(record))
+        name, record = resolve_index(self.store, database_number(database), name)
+        if (entry := self.entries.get((database, name))) is not None and entry.record == record:
+            return entry
+        if record and database not in self.key_map.ids:
             raise CommandError("ERR the database has moved; nothing was done: select it again")
-        return entry
+        self._define(database, name, record, is_new=self.is_warm)
+        return self.entries.get((database, name))
 
     def follow(self, records: Mapping[tuple[int, bytes], bytes]) -> None:
-        """Create and drop indexes to match `index_records`, and retry those that were unloaded."""
+        """Create, alter and drop indexes to match `index_records`."""
         before, self.key_map = self.key_map, self._current_key_map()
-        wanted = {
-            (database, name): record
-            for database in self.key_map.ids
-            for (number, name), record in records.items()
-            if number == database_number(database)
-        }
-        dropped = [index for index, entry in self.entries.items() if wanted.get(index) != entry.record]
-        for index in dropped:
-            self._unload(self.entries.pop(index), "ERR the index was dropped or moved during the query")
-        for index in wanted.keys() - self.entries.keys():
-            try:
-                self.entries[index] = Entry(*index, wanted[index], parse_definition(arguments_in(wanted[index])))
-            except CommandError:
-                continue  # `find` reports it
-        for entry in self.entries.values():
-            entry.queries.clear()  # the node calls this regularly, so searched terms do not outlive an erasure
-            if entry.indexer is not None and before != self.key_map:
-                self._remap(entry.indexer)
-            elif entry.indexer is None and (dropped or self.clock() >= entry.retry_at):
-                entry.indexer = Indexer(Source(self.store, self.key_map, entry.database, entry.definition))
-                entry.retry_at = 0.0
-        self._subscribe()
+        ids = {database_number(each): each for each in self.key_map.ids}
+        wanted = {(ids[number], name): record for (number, name), record in records.items() if number in ids}
+        if before != self.key_map:
+            for entry in [*self.entries.values(), *self.dropped.values()]:
+                if entry.database not in self.key_map.ids:
+                    self._discard(entry)
+                elif entry.indexer is not None:
+                    self._remap(entry, entry.indexer)
+        for index in self.entries.keys() - wanted.keys():
+            self._define(*index, b"", is_new=False)
+        for index, record in wanted.items():
+            if (known := self.entries.get(index)) is None or known.record != record:
+                try:
+                    # A database that has moved here is not new, so its queries get no partial answers.
+                    self._define(*index, record, is_new=self.is_warm and index[0] in before.ids)
+                except CommandError:
+                    continue  # `find` reports it
 
-    def _remap(self, indexer: Indexer) -> None:
+    def review(self) -> None:
+        """Free the dropped indexes that were not reused, and retry the unloaded ones. The node calls it regularly."""
+        now = self.clock()
+        self.plans.clear()  # so that searched terms do not outlive an erasure
+        for entry in [each for each in self.dropped.values() if now >= each.kept_until]:
+            self._discard(entry)
+        for entry in [each for each in self._suspended if now >= each.retry_at]:
+            self._load(entry, from_checkpoint=False)
+
+    def _define(self, database: int, name: bytes, record: bytes, *, is_new: bool) -> None:
+        """Raises `CommandError` for a malformed record, after dropping the earlier index of that name."""
+        self.definitions_made += bool(record) or (database, name) in self.entries
+        if (entry := self.entries.get((database, name))) is not None:
+            if record and self._alter(entry, record):
+                return
+            self._drop(entry)
+        if not record:
+            return
+        if (entry := self.dropped.get((database, record))) is not None and not _is_reusable(entry):
+            self._discard(entry)
+        if (entry := self.dropped.pop((database, record), None)) is not None:
+            entry.name, entry.kept_until, entry.is_new = name, math.inf, is_new
+            self._busy[entry] = None
+        else:
+            entry = Entry(database, name, record, parse_definition(arguments_in(record)), is_new)
+            self._load(entry, from_checkpoint=True)
+        self.entries[database, name] = entry
+
+    def _alter(self, entry: Entry, record: bytes) -> bool:
+        """Adopt a definition if it only adds fields."""
+        try:
+            old, new = arguments_in(entry.record), arguments_in(record)
+            if new[: len(old)] != old or not (definition := parse_definition(new)).extends(entry.definition):
+                return False
+        except CommandError:
+            return False
+        entry.record, entry.definition = record, definition
+        entry.checkpoint, entry.saved_work = checkpoint_name(entry.database, record), None
+        if entry.indexer is not None:
+            entry.indexer.extend(Source(self.store, self.key_map, entry.database, definition))
+            self._busy[entry] = None
+        return True
+
+    def _drop(self, entry: Entry) -> None:
+        if _is_reusable(entry) and (entry.database, entry.record) not in self.dropped:
+            self.dropped[entry.database, entry.record] = self.entries.pop((entry.database, entry.name))
+            entry.kept_until = self.clock() + REUSE_SECONDS
+        else:
+            self._discard(entry)
+        for each in self._suspended:
+            each.retry_at = 0.0  # it may fit now
+
+    def _discard(self, entry: Entry) -> None:
+        if entry.kept_until == math.inf:
+            del self.entries[entry.database, entry.name]
+        else:
+            del self.dropped[entry.database, entry.record]
+        self._suspended.discard(entry)
+        self._unload(entry, DROPPED)
+
+    def _load(self, entry: Entry, *, from_checkpoint: bool) -> None:
+        entry.checkpoint = checkpoint_name(entry.database, entry.record)
+        records = self._checkpoints.reader(entry.checkpoint) if self._checkpoints and from_checkpoint else None
+        entry.indexer = Indexer(Source(self.store, self.key_map, entry.database, entry.definition), records)
+        entry.retry_at, entry.moves, entry.saved_work = 0.0, 0, None if records is None else 0
+        self._suspended.discard(entry)
+        self._subscriptions.add(entry, entry.indexer.source.prefixes)
+        self.changes = self.changes or ChangedKeys(self.store)
+        self._busy[entry] = None
+
+    def _remap(self, entry: Entry, indexer: Indexer) -> None:
         old = indexer.source
         indexer.source = new = Source(self.store, self.key_map, old.database, old.definition)
+        self._subscriptions.remove(entry, old.prefixes)
+        self._subscriptions.add(entry, new.prefixes)
         own = old.definition.prefixes
         edges = [each for each in (*own, *old.key_map.prefixes, *new.key_map.prefixes) if each.startswith(own)]
         if old.prefixes != new.prefixes or any(
             old.key_map.stored(old.database, each) != new.key_map.stored(old.database, each) for each in edges
         ):
             indexer.rescan()
-
-    def _subscribe(self) -> None:
-        self._by_prefix = {}
-        for indexer in filter(None, (each.indexer for each in self.entries.values())):
-            for prefix in indexer.source.prefixes:
-                self._by_prefix.setdefault(prefix, []).append(indexer)
-        self._prefixes = tuple(self._by_prefix)
-        if self._prefixes and self.changes is None:
-            self.changes = ChangedKeys(self.store)
-        elif not self._prefixes and self.changes is not None:
-            self.changes.close()
-            self.changes = None
+            self._busy[entry] = None
 
     # -- documents
 
     def read_changes(self) -> bool:
         """Queue some changed keys. Returns whether more are left."""
-        if self.changes is None or not self.changes.lags:
+        if (changes := self.changes) is None or not changes.lags:
             return False
-        stored = self.changes.take(self._prefixes)
-        for entry in self.entries.values() if stored is None else ():
-            if entry.indexer is not None:
-                entry.indexer.rescan()
-        for prefix, keys in (stored or {}).items():
-            for indexer in self._by_prefix[prefix]:
-                indexer.enqueue(indexer.source.keys_among(keys))
-        return self.changes.lags
+        roots = self._subscriptions.roots()
+        taken = changes.take(roots, self.foreign_stores, CHANGES_PER_STEP // self._subscriptions.fanout + 1)
+        if taken is None:
+            for entry in (*self.entries.values(), *self.dropped.values()):
+                if entry.indexer is not None:
+                    entry.indexer.rescan()
+                    self._busy[entry] = None
+            return changes.lags
+        for stored, urgency in taken[0]:
+            for entry in self._subscriptions.of(stored):
+                if entry.indexer is not None and (key := entry.indexer.source.key_of(stored)) is not None:
+                    entry.indexer.enqueue(key, urgency, taken[1])
+                    self._busy[entry] = None
+        return changes.lags
 
-    def catch_up(self, entry: Entry, deadline: float) -> Steps[bool]:
-        """Index all that has changed or expired until now. Returns False at the deadline, or if it is unloaded."""
+    def queued(self, urgency: int) -> int:
+        """How many keys of this urgency wait, in all indexes."""
+        return sum(len(each.indexer.queues[urgency].order) for each in self._busy if each.indexer is not None)
+
+    def catch_up(
+        self,
+        entry: Entry,
+        deadline: float,
+        soft_deadline: float,
+        token: Mapping[int, int] | None = None,
+        *,
+        whole_schema: bool = False,
+    ) -> Steps[bool]:
+        """Index what a query must see by the `deadline`, and then other regions' changes until the `soft_deadline`.
+
+        A query must see this region's writes, expired keys, the updates of its `token`, and with `whole_schema` the
+        added fields. Returns False if it would not, or if the index is unloaded.
+        """
         while self.read_changes():
             yield None
         if (indexer := entry.indexer) is None:
             return False
         now_ms = self.store.wall_ms()
-        while True:
-            expires = indexer.expire(now_ms)
-            target = indexer.handled + len(indexer.queued)
-            while entry.indexer is indexer and (indexer.is_scanning or indexer.handled < target):
-                if self.clock() >= deadline:
-                    return False
-                self._step(entry, indexer.step)
+        if not (indexer.queued or indexer.is_scanning or indexer.index.next_expiry_ms <= now_ms):
+            return True
+        awaited, recent, backlog = indexer.queues
+        recent_count, backlog_count, needs_scan = indexer.needs_of(token or {}, self.foreign_stores)
+        needs_scan |= whole_schema and bool(indexer.missing_fields)
+        own_count, all_recent = awaited.added, recent.added
+        all_backlog = backlog.added if len(backlog.order) <= SMALL_BACKLOG else 0
+        while entry.indexer is indexer:
+            if indexer.expire(now_ms):  # in the loop, since a checkpoint may bring expired documents
+                self._busy[entry], all_recent = None, recent.added
                 yield None
-            if not expires or entry.indexer is not indexer:
-                return entry.indexer is indexer
+                continue
+            is_due = True
+            if indexer.has_gap or awaited.handled < own_count:
+                urgency = AWAITED
+            elif recent.handled < recent_count:
+                urgency = RECENT
+            elif backlog.handled < backlog_count or (needs_scan and indexer.is_scanning):
+                urgency = BACKLOG
+            elif recent.handled < all_recent or backlog.handled < all_backlog:
+                urgency, is_due = RECENT if recent.handled < all_recent else BACKLOG, False
+            else:
+                return True
+            if self.clock() >= (deadline if is_due else soft_deadline):
+                return not is_due
+            self._step(entry, partial(indexer.step, urgency))
+            yield None
+        return False
 
     def update(self, until: float, *, optimize: bool = False) -> bool:
         """Index changes, or `optimize`, until a time of the clock. Returns whether work may be left."""
         while self.read_changes() or self._free_some():
             if self.clock() >= until:
                 return True
-        now_ms = self.store.wall_ms()
-        for index, entry in list(self.entries.items()):
+        now_ms, pending = self.store.wall_ms(), self._unoptimized if optimize else self._busy
+        if not optimize and self.clock() >= self._sweep_at:
+            self._sweep(now_ms)
+        while pending:
+            # One that has work left goes to the end, so that the others come first next time.
+            del pending[entry := next(iter(pending))]
             if (indexer := entry.indexer) is None or self.clock() < entry.retry_at:
                 continue
             work = indexer.index.optimize if optimize else indexer.step
             try:
                 while entry.indexer and (self._step(entry, work) or (not optimize and indexer.expire(now_ms))):
+                    entry.moves += optimize
                     if self.clock() >= until:
-                        self.entries[index] = self.entries.pop(index)  # the others come first next time
+                        pending[entry] = None
                         return True
                 if entry.indexer and not optimize:
-                    entry.error, entry.backoff_seconds = "", REBUILD_SECONDS[0]
+                    entry.error, entry.backoff_seconds, entry.is_new = "", REBUILD_SECONDS[0], False
+                    self._unoptimized[entry] = None
             except EverwriteError as error:
                 entry.error, entry.retry_at = f"ERR {error}", self.clock() + READ_RETRY_SECONDS
             finally:
-                if entry.unmeasured_steps:
+                if entry.unmeasured_steps or not optimize:
                     self.measure(entry)
+            if pending and self.clock() >= until:
+                return True
         return False
+
+    def _sweep(self, now_ms: int) -> None:
+        """Find the work that no change announces: expiry, retries, and what had to wait for a snapshot."""
+        self._sweep_at = self.clock() + len(self.entries) // 100 * SWEEP_SECONDS
+        for entry in (*self.entries.values(), *self.dropped.values()):
+            if (indexer := entry.indexer) is not None:
+                if entry.error or indexer.index.next_expiry_ms <= now_ms:
+                    self._busy[entry] = None
+                elif indexer.index.has_chores:
+                    self._unoptimized[entry] = None
 
     def _step(self, entry: Entry, work: Callable[[], bool]) -> bool:
         try:
@@ -195,25 +361,38 @@ class Indexes:
             self._suspend(entry, f"{code} the index {shown(entry.name)!r} has failed: see the node's log")
             return False
         entry.unmeasured_steps += worked
-        if entry.unmeasured_steps >= STEPS_PER_MEASUREMENT:
+        # Large documents and checkpoints add much in few steps.
+        if entry.unmeasured_steps >= STEPS_PER_MEASUREMENT or (entry.indexer and entry.indexer.has_grown):
             self.measure(entry)
         return worked
 
     # -- memory
 
     def measure(self, entry: Entry) -> None:
-        """Update `size_bytes` after changes of an index. Beyond the budget, the largest index is unloaded."""
-        size = 0 if entry.indexer is None else entry.indexer.size_bytes
-        self.size_bytes += size - entry.size_bytes
-        entry.size_bytes, entry.unmeasured_steps = size, 0
+        """Update `size_bytes` after changes of an index.
+
+        Beyond the budget, it frees dropped indexes, then what deleted documents hold, and then the largest index.
+        """
+        self._count(entry)
         while self.size_bytes > self._bytes_max:
-            largest = max(self.entries.values(), key=lambda each: each.size_bytes)
+            if self.dropped:
+                self._discard(next(iter(self.dropped.values())))
+                continue
+            by_size = sorted(self.entries.values(), key=lambda each: -each.size_bytes)
+            if shed := next((each for each in by_size if each.indexer and each.indexer.index.shed()), None):
+                self._count(shed)
+                continue
             problem = (
-                f"the index {shown(largest.name)!r} is unloaded, since the indexes exceed the node's index_bytes "
+                f"the index {shown(by_size[0].name)!r} is unloaded, since the indexes exceed the node's index_bytes "
                 f"({self._bytes_max >> 20} MiB): raise that, or drop indexes or documents"
             )
             logger.error("%s [event=index_unloaded]", problem)
-            self._suspend(largest, f"OOM {problem}")
+            self._suspend(by_size[0], f"OOM {problem}")
+
+    def _count(self, entry: Entry) -> None:
+        size = 0 if entry.indexer is None else entry.indexer.measure()
+        self.size_bytes += size - entry.size_bytes
+        entry.size_bytes, entry.unmeasured_steps = size, 0
 
     def _free_some(self) -> bool:
         """Take a step in freeing an unloaded index. Returns False if none can be taken."""
@@ -225,13 +404,27 @@ class Indexes:
         return False
 
     def _suspend(self, entry: Entry, error: str) -> None:
+        if entry.kept_until != math.inf:
+            self._discard(entry)
+            return
         self._unload(entry, error)
-        entry.retry_at = self.clock() + entry.backoff_seconds
+        self._suspended.add(entry)
+        entry.retry_at, entry.is_new = self.clock() + entry.backoff_seconds, False
         entry.backoff_seconds = min(2 * entry.backoff_seconds, REBUILD_SECONDS[1])
-        self._subscribe()
 
     def _unload(self, entry: Entry, error: str) -> None:
         if entry.indexer is not None:
             self._unloading.append(entry.indexer.index.dismantle())
+            self._subscriptions.remove(entry, entry.indexer.source.prefixes)
+        if not self._subscriptions and self.changes is not None:
+            self.changes.close()
+            self.changes = None
         self.size_bytes -= entry.size_bytes
         entry.indexer, entry.error, entry.size_bytes = None, error, 0
+
+
+def _is_reusable(entry: Entry) -> bool:
+    """Whether the index is cheaper to keep than to build. After a flush it is not."""
+    if (indexer := entry.indexer) is None:
+        return False
+    return len(indexer.index.live) >= max(REUSED_DOCUMENTS_MIN, 2 * indexer.queued)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,8 +12,10 @@ from everwrite.crdt.database_keys import client_key, database_of, database_prefi
 from everwrite.errors import JsonError, TooLargeError
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import format_float
-from everwrite.server.search.indexing.documents import json_expiry, json_text, key_page, load_hashes, read_hash
+from everwrite.server.search.indexing.documents import json_text, key_page, load_hashes, read_hash, stamp_of
+from everwrite.server.search.indexing.index import NO_STAMP, Stamp, Values
 from everwrite.server.search.schema.definitions import DEFINITION_BYTES_MAX, Definition, json_path
+from everwrite.server.search.steps import Steps
 from everwrite.server.search.values import size_of
 from everwrite.types.json.json_text import dump_json
 
@@ -19,7 +23,6 @@ if TYPE_CHECKING:
     from everwrite.crdt.key_map import KeyMap
     from everwrite.documents.paths import Path
     from everwrite.replica.store import Store
-    from everwrite.server.search.indexing.index import Values
 
 __all__ = ["Projection", "Source"]
 
@@ -27,6 +30,7 @@ _JSON_BYTES_PER_STEP: Final = 32 << 10
 _JSON_BYTES_MAX: Final = 64 << 20
 # The cost of evaluating a path.
 _PATH_BYTES: Final = 256
+_PATHS_SECONDS_PER_STEP: Final = 0.005
 
 
 class Projection:
@@ -85,29 +89,42 @@ class Source:
         )
         self._schema = Projection(definition, [(name, name) for name in definition.fields], whole=False)
 
-    def keys_among(self, stored: Iterable[bytes]) -> list[bytes]:
-        """The client's keys for those stored keys under `prefixes` that the database shows."""
-        lists, database = self.key_map.lists, self.database
-        return [client_key(each) for each in stored if lists(database, each)]
+    def key_of(self, stored: bytes) -> bytes | None:
+        """The client's key for a stored key under `prefixes`; None if the database does not show it."""
+        return client_key(stored) if self.key_map.lists(self.database, stored) else None
 
-    def page(self, prefix: bytes, start: bytes) -> tuple[list[bytes], bytes | None]:
-        """Some keys under one of `prefixes`, and the next `start`; None at the end."""
+    def page(self, prefix: bytes, start: bytes) -> tuple[list[tuple[bytes, int]], bytes | None]:
+        """Some keys under one of `prefixes` with their versions, and the next `start`; None at the end."""
         if not database_of(prefix):
             start = reserved_range_end(start) or start
         stored, following = key_page(self.store, prefix, start, self.definition.json)
-        return self.keys_among(stored), following
+        lists, database = self.key_map.lists, self.database
+        return [(client_key(each), version) for each, version in stored if lists(database, each)], following
 
-    def read(self, key: bytes) -> tuple[Values, int] | None:
-        """The arguments of `Index.put`; None if the key is absent, or has another type."""
-        stored = self.key_map.stored(self.database, key)
+    def version_of(self, key: bytes) -> int:
+        """The version of a document; 0 if there is none."""
+        return (stamp_of(self.store, self.key_map.stored(self.database, key), self.definition.json) or NO_STAMP)[0]
+
+    def read(self, key: bytes) -> Steps[tuple[Values, Stamp] | None]:
+        """The arguments of `Index.put`; None if the key is absent, or has another type.
+
+        Only a large JSON document takes several steps. If it changes meanwhile, its stamp has the version 0.
+        """
+        stored, paths = self.key_map.stored(self.database, key), self._schema.paths
         try:
             if not self.definition.json:
                 return read_hash(self.store, stored, self._schema.identifiers)
-            if (expiry_ms := json_expiry(self.store, stored)) is None:
-                return None
-            return [each or None for each in self._matches(stored, self._schema.paths)], expiry_ms
+            found: list[list[Any]] = []
+            first = stamp = stamp_of(self.store, stored, True)
+            while stamp is not None:
+                self._match(stored, paths, found, _PATHS_SECONDS_PER_STEP)
+                if len(found) == len(paths):
+                    return [each or None for each in found], stamp if stamp == first else (0, *stamp[1:])
+                yield None
+                stamp = stamp_of(self.store, stored, True)
+            return None
         except (JsonError, TooLargeError) as error:
-            return str(error), 0
+            return str(error), stamp_of(self.store, stored, self.definition.json) or NO_STAMP
 
     def load(self, keys: list[bytes], projection: Projection) -> list[dict[bytes, Any] | None]:
         """The fields of the first results, as many as suit one step. None stands for a document that is gone."""
@@ -120,7 +137,7 @@ class Source:
         rows, size = [], 0
         # Other paths may visit a whole document, however little they select.
         for key in keys if all(each.is_static for each in projection.paths) else keys[:1]:
-            exists = json_expiry(self.store, name := stored_key(database, key)) is not None
+            exists = stamp_of(self.store, name := stored_key(database, key), True) is not None
             rows.append(self._load_json(name, projection) if exists else None)
             if (size := size + size_of(rows[-1]) + _PATH_BYTES * len(projection.paths)) >= _JSON_BYTES_PER_STEP:
                 break
@@ -129,7 +146,8 @@ class Source:
     def _load_json(self, stored: bytes, projection: Projection) -> dict[bytes, Any] | None:
         fields: dict[bytes, Any] = {}
         if projection.names:
-            for name, matches in zip(projection.names, self._matches(stored, projection.paths), strict=True):
+            self._match(stored, projection.paths, found := list[list[Any]](), math.inf)
+            for name, matches in zip(projection.names, found, strict=True):
                 if not matches:
                     continue
                 if name in projection.operands:
@@ -142,12 +160,13 @@ class Source:
             fields[b"$"] = b"[%s]" % text if projection.as_arrays else text
         return fields
 
-    def _matches(self, stored: bytes, paths: Sequence[Path]) -> list[list[Any]]:
+    def _match(self, stored: bytes, paths: Sequence[Path], found: list[list[Any]], seconds: float) -> None:
+        """Append to `found` the matches of the next paths: at least one, and more for so many `seconds`."""
         with Documents(self.store) as documents:
-            document = documents.open(stored)
-            found, size = [], 0
-            for path in paths:
+            document, size, until = documents.open(stored), size_of(found), time.monotonic() + seconds
+            for path in paths[len(found) :]:
                 found.append([document.value(node) for node in path.query.find(document)])
                 if (size := size + size_of(found[-1])) > _JSON_BYTES_MAX:
                     raise TooLargeError("the values at the paths of a document are too large to load")
-            return found
+                if time.monotonic() > until:
+                    break

@@ -33,6 +33,9 @@ cdef enum:
     BITMAP_BYTES = 220
     SEQUENCE_BYTES = 48
     OCCURRENCE_BYTES = 7
+    SLOT_BYTES = 9              # of an item of a list
+    EXPORTED_TERMS = 512
+    EXPORTED_BYTES = 1 << 20
 
 FUZZY_LENGTH_MAX = FUZZY_CHARACTERS
 
@@ -141,7 +144,7 @@ cdef class Terms:
     cdef list names         # by id; None: the id is free
     cdef list postings      # by id: a document, or a bitmap of them
     cdef list free_ids
-    cdef list sequences     # by document: packed ids, or None
+    cdef readonly list sequences    # by document: packed ids, or None
     cdef SplitDict forms    # by stem: the packed ids of the terms that differ from it
     cdef object stem, bitmap
     cdef readonly Py_ssize_t size_bytes, occurrences
@@ -154,6 +157,11 @@ cdef class Terms:
 
     def __len__(self):
         return len(self.ids)
+
+    @property
+    def slot_bytes(self):
+        """The memory of its lists, which removals do not free."""
+        return SLOT_BYTES * (len(self.sequences) + 2 * len(self.names)) + 40 * len(self.free_ids)
 
     def containers(self):
         """The lists and dicts that grow with it. Once they are changed, it must not be used."""
@@ -208,12 +216,15 @@ cdef class Terms:
         if term == len(self.names):
             self.names.append(None)
             self.postings.append(None)
-        self.ids[name], self.names[term], self.postings[term] = term, name, doc
+        self._name(term, name, doc)
+        return term
+
+    cdef _name(self, term, bytes name, posting):
+        self.ids[name], self.names[term], self.postings[term] = term, name, posting
         self.size_bytes += TERM_BYTES + len(name)
         if self.stem is not None and (stem := self.stem(name)) != name:
             self.forms[stem] = (self.forms.get(stem) or b"") + array("I", [term]).tobytes()
             self.size_bytes += TERM_BYTES
-        return term
 
     cdef _forget(self, uint32_t term):
         name = self.names[term]
@@ -224,6 +235,47 @@ cdef class Terms:
             self.size_bytes -= TERM_BYTES
             if others := [each for each in array("I", self.forms.pop(stem)) if each != term]:
                 self.forms[stem] = array("I", others).tobytes()
+
+    def export_terms(self, Py_ssize_t start, docs):
+        """For some ids from `start` on: the name and the posting among `docs`, or None. Empty at the end."""
+        cdef list found = []
+        cdef Py_ssize_t term, size = 0
+        for term in range(start, min(start + EXPORTED_TERMS, len(self.names))):
+            posting = self.postings[term]
+            if posting is None or type(posting) is int:
+                posting = posting if posting is not None and posting in docs else None
+            else:
+                posting = posting & docs
+                size += 2 * len(posting)
+                posting = posting.serialize() if posting else None
+            found.append(None if posting is None else (self.names[term], posting))
+            if (size := size + len(self.names[term] or b"")) > EXPORTED_BYTES:
+                break
+        return found
+
+    def restore_terms(self, list exported not None):
+        """Append the results of `export_terms`, in order from the id 1."""
+        for item in exported:
+            term = len(self.names)
+            self.names.append(None)
+            self.postings.append(None)
+            if item is None:
+                self.free_ids.append(term)
+                continue
+            name, posting = item
+            if type(posting) is not int:
+                posting = self.bitmap.deserialize(posting)
+                self.size_bytes += BITMAP_BYTES
+            self._name(term, name, posting)
+
+    def restore_sequences(self, list exported not None):
+        """Append items of another instance's `sequences`, whose terms it has restored."""
+        cdef bytes packed
+        for packed in exported:
+            if packed is not None:
+                self.occurrences += len(packed) // 4
+                self.size_bytes += SEQUENCE_BYTES + OCCURRENCE_BYTES * (len(packed) // 4)
+        self.sequences += exported
 
     def find(self, bytes word not None, bint stemmed):
         """The ids of a word and, if `stemmed`, of the words with the same stem."""

@@ -14,9 +14,9 @@ from typing import Any, Final
 import numpy as np
 from pyroaring import BitMap
 
-from everwrite.server.search.indexing.columns import DOCS_PER_STEP, Array, Column, ids_in, slices_of
+from everwrite.server.search.indexing.columns import DOCS_PER_STEP, Array, Column, bitmap_of, ids_in, slices_of
 from everwrite.server.search.schema.definitions import EF_MAX, Field
-from everwrite.server.search.steps import Steps
+from everwrite.server.search.steps import Records, Steps
 
 __all__ = ["Vectors", "parse_vector"]
 
@@ -28,6 +28,9 @@ GRAPH_BYTES: Final = 96 << 20
 # Fewer vectors are scanned faster than a graph is searched.
 GRAPH_VECTORS_MIN: Final = 1024
 DELETED_PART_MAX: Final = 1 / 3
+# With fewer deleted vectors, giving up a graph does not free enough to be worth building it again.
+SHED_PART_MIN: Final = 1 / 50
+_RECORD_BYTES: Final = 1 << 20
 # About how many distances a graph search computes for each unit of `ef`.
 VISITS_PER_EF: Final = 16
 _DTYPES: Final = {"FLOAT32": "<f4", "FLOAT64": "<f8", "FLOAT16": "<f2", "BFLOAT16": "<u2", "INT8": "i1", "UINT8": "u1"}
@@ -74,8 +77,16 @@ class _Flat:
 
     def append(self, vector: Array) -> None:
         if self.count == len(self._matrix):
-            self._resize()
+            self._resize(self.count + 1)
         self._matrix[self.count] = vector
+
+    def extend(self, ids: Array, vectors: Array) -> None:
+        if (end := self.count + len(ids)) > len(self._matrix):
+            self._resize(end)
+        self.owners[end - 1] = 0
+        self._matrix[self.count : end], self.owners.values[self.count : end] = vectors, ids
+        self.docs |= bitmap_of(ids)
+        self.count = end
 
     def vacate(self, row: int, rows_of_docs: Column) -> None:
         self.count -= 1
@@ -83,12 +94,12 @@ class _Flat:
         self._matrix[self.count] = 0
         self.owners[row] = moved = int(self.owners.values[self.count])
         rows_of_docs[moved] = row
-        if 0 < 4 * self.count < len(self._matrix):
-            self._resize()
+        if 0 < 3 * self.count < 2 * len(self._matrix):
+            self._resize(self.count)
 
-    def _resize(self) -> None:
+    def _resize(self, wanted: int) -> None:
         rows = self.rows
-        self._matrix = np.empty((min(2 * self.count, self.capacity), rows.shape[1]), np.float32)
+        self._matrix = np.empty((min(wanted + wanted // 5, self.capacity), rows.shape[1]), np.float32)
         self._matrix[: self.count] = rows
 
 
@@ -97,7 +108,7 @@ class _Graph:
 
     def __init__(self, field: Field) -> None:
         self.docs, self.owners, self.count = BitMap(), Column(np.int64), 0
-        self._field, self._row_bytes = field, 4 * field.dimensions + 9 * field.links + 24
+        self._field, self._row_bytes = field, 4 * field.dimensions + 9 * field.links + 16
         self.capacity = GRAPH_BYTES // max(4 * field.dimensions, 8 * field.links, 256)
         metric = faiss.METRIC_L2 if field.metric == "L2" else faiss.METRIC_INNER_PRODUCT
         self._index = faiss.IndexHNSWFlat(field.dimensions, field.links, metric)
@@ -112,15 +123,57 @@ class _Graph:
 
     @property
     def size_bytes(self) -> int:
-        return self.count * self._row_bytes
+        return self.count * self._row_bytes + self.owners.values.nbytes
 
     def append(self, vector: Array) -> None:
         self._index.add(vector[None])
 
     def vacate(self, row: int, _rows_of_docs: Column) -> None:
         self.owners[row] = -1
+        self._review()
+
+    def _review(self) -> None:
         if len(self.docs) < (1 - DELETED_PART_MAX) * self.count:
             self.capacity = 0
+
+    def export(self, docs: BitMap, step: int) -> Records:
+        """Only the vectors of `docs`, since the others may have been erased. Each gives way to a neighbour's."""
+        owners, hnsw = self.owners.values[: self.count].copy(), self._hnsw
+        owners[~np.isin(owners, ids_in(docs), kind="table")] = -1
+        levels, offsets, links = map(faiss.vector_to_array, (hnsw.levels, hnsw.offsets, hnsw.neighbors))
+        yield [hnsw.entry_point, hnsw.max_level, *[each.tobytes() for each in (owners, levels, offsets)]]
+        for start in range(0, len(links), _RECORD_BYTES // 4):
+            yield links[start : start + _RECORD_BYTES // 4].tobytes()
+        for start in range(0, self.count, step):
+            rows = self.rows[start : start + step].copy()
+            for at in np.flatnonzero(owners[start : start + step] < 0).tolist():
+                near = links[(first := int(offsets[start + at])) : first + 2 * self._field.links]
+                near = near[(near >= 0) & (owners[near] >= 0)]
+                rows[at] = self.rows[near[0]] if len(near) else 0
+            yield rows.tobytes()
+
+    def restore(self, head: list[Any], records: Records) -> Steps[None]:
+        """The inverse of `export`, whose first record is `head`."""
+        hnsw = self._hnsw
+        owners, levels, offsets = map(np.frombuffer, head[2:], (np.int64, np.int32, np.uint64))
+        links, filled = np.empty(int(offsets[-1]), np.int32), 0
+        while filled < len(links):
+            some = np.frombuffer(next(records), np.int32)
+            links[filled : (filled := filled + len(some))] = some
+            yield None
+        for array, vector in ((levels, hnsw.levels), (offsets, hnsw.offsets), (links, hnsw.neighbors)):
+            faiss.copy_array_to_vector(array, vector)
+        hnsw.entry_point, hnsw.max_level = head[:2]
+        self._storage.codes.resize(len(owners) * 4 * self._field.dimensions)
+        self._index.ntotal = self._storage.ntotal = self.count = len(owners)
+        filled = 0
+        while filled < self.count:
+            rows = np.frombuffer(next(records), np.float32).reshape(-1, self._field.dimensions)
+            self.rows[filled : (filled := filled + len(rows))] = rows
+            yield None
+        self.owners.values = np.concatenate((owners, self.owners.values))
+        self.docs = bitmap_of(owners[owners >= 0].astype(np.uint32))
+        self._review()
 
     def search(self, vector: Array, wanted: BitMap, k: int, ef: int) -> tuple[Array, Array] | None:
         """About the `k` nearest of `wanted`, with distances. None if a scan is cheaper, or too few were found."""
@@ -148,6 +201,7 @@ class Vectors:
         faiss.omp_set_num_threads(1)  # for the calling thread
         self._field = field
         self._step = min(FLAT_BYTES // (4 * field.dimensions), DOCS_PER_STEP)
+        self._record_rows = max(_RECORD_BYTES // (4 * field.dimensions), 1)
         self.segments: list[_Flat | _Graph] = []
         self._rows = Column(np.int64)
 
@@ -183,18 +237,70 @@ class Vectors:
         self._add(_Graph, doc, vector)
         return True
 
+    def shed(self) -> bool:
+        """Free deleted vectors at once, by giving up a graph. Returns False if no graph has enough of them."""
+        graph = max(self.segments, key=lambda each: each.count - len(each.docs), default=None)
+        if graph is None or graph.count - len(graph.docs) <= SHED_PART_MIN * graph.count:
+            return False
+        self.segments.remove(graph)
+        for some in slices_of(graph.docs, self._record_rows):
+            self._extend(ids := ids_in(some), graph.rows[self._rows.values[ids]])
+        return True
+
+    def export(self, docs: BitMap) -> Records:
+        """The records of `docs`, which have vectors and do not change. `optimize` must not run meanwhile."""
+        graphs = [(each, docs & each.docs) for each in self.segments if isinstance(each, _Graph)]
+        for graph, own in graphs:
+            if own:
+                docs = docs - own
+                yield from graph.export(own, self._record_rows)
+        yield None
+        for some in slices_of(docs, self._record_rows):
+            parts = [(each, ids_in(some & each.docs)) for each in self.segments if each.docs.intersect(some)]
+            yield [(ids.tobytes(), each.rows[self._rows.values[ids]].tobytes()) for each, ids in parts]
+        yield None
+
+    def restore(self, records: Records) -> Steps[None]:
+        """The inverse of `export`."""
+        while (head := next(records)) is not None:
+            self.segments.append(graph := _Graph(self._field))
+            yield from graph.restore(head, records)
+            owners = graph.owners.values[: graph.count]
+            self._place(owners[rows := np.flatnonzero(owners >= 0)], rows)
+        while (parts := next(records)) is not None:
+            for ids, vectors in parts:
+                matrix = np.frombuffer(vectors, np.float32).reshape(-1, self._field.dimensions)
+                self._extend(np.frombuffer(ids, np.uint32), matrix)
+            yield None
+
+    def _extend(self, ids: Array, vectors: Array) -> None:
+        while len(ids):
+            segment = self._with_room(_Flat)
+            assert isinstance(segment, _Flat)
+            room = min(segment.capacity - segment.count, len(ids))
+            self._place(ids[:room], np.arange(segment.count, segment.count + room))
+            segment.extend(ids[:room], vectors[:room])
+            ids, vectors = ids[room:], vectors[room:]
+
+    def _place(self, ids: Array, rows: Array) -> None:
+        self._rows[int(ids.max())] = 0
+        self._rows.values[ids] = rows
+
     def _sources(self) -> list[_Flat | _Graph]:
         if self._field.algorithm != "HNSW":
             return []
         large = sum(each.count for each in self.segments) >= GRAPH_VECTORS_MIN
         return [each for each in self.segments if (large and isinstance(each, _Flat)) or not each.capacity]
 
-    def _add(self, kind: type[_Flat | _Graph], doc: int, vector: Array) -> None:
+    def _with_room(self, kind: type[_Flat | _Graph]) -> _Flat | _Graph:
         for segment in reversed(self.segments):
             if type(segment) is kind and segment.count < segment.capacity:
-                break
-        else:
-            self.segments.append(segment := _Flat(self._field, self._step) if kind is _Flat else _Graph(self._field))
+                return segment
+        self.segments.append(_Flat(self._field, self._step) if kind is _Flat else _Graph(self._field))
+        return self.segments[-1]
+
+    def _add(self, kind: type[_Flat | _Graph], doc: int, vector: Array) -> None:
+        segment = self._with_room(kind)
         segment.append(vector)
         self._rows[doc], segment.owners[segment.count] = segment.count, doc
         segment.docs.add(doc)

@@ -198,14 +198,9 @@ class Execution:
         keys = list(map(index.keys.__getitem__, docs))
         loaded = indexer.source.load(keys, plan.projection)
         rows = {doc: row for doc, row in zip(docs, loaded, strict=False) if row is not None}
-        # They are all read in the step that has loaded them.
-        changed = {
-            doc: indexer.source.read(index.keys[doc])
-            for doc in rows
-            if indexer.is_scanning or index.keys[doc] in indexer.queued or doc not in index.live
-        }
-        for doc, found in changed.items():
-            if found is None or not (yield from self._still_matches(doc, found[0])):
+        if indexer.queued or indexer.is_scanning or not index.live.issuperset(BitMap(rows)):
+            suspects = [doc for doc in rows if indexer.may_differ(index.keys[doc]) or doc not in index.live]
+            for doc in (yield from self._mismatches(suspects)):
                 del rows[doc]
         self.is_stale |= len(rows) < len(loaded)
         for name in plan.numeric:
@@ -213,6 +208,21 @@ class Execution:
                 if (number := as_number(row.get(name))) is not None:
                     row[name] = number
         return self._with_computed(rows, scores), len(loaded)
+
+    def _mismatches(self, docs: list[int]) -> Steps[list[int]]:
+        """Those of the documents that were just loaded which do not match any more."""
+        index, source = self._index, self._indexer.source
+        versions = {doc: source.version_of(index.keys[doc]) for doc in docs}
+        # Only large JSON documents take further steps, in which they and the others may change again.
+        read = {}
+        for doc in docs:
+            read[doc] = yield from source.read(index.keys[doc])
+        found = []
+        for doc, current in read.items():
+            is_as_loaded = current is not None and current[1][0] == versions[doc] and source is self._indexer.source
+            if current is None or not is_as_loaded or not (yield from self._still_matches(doc, current[0])):
+                found.append(doc)
+        return found
 
     def _with_computed(self, rows: dict[int, Row], scores: dict[int, float]) -> dict[int, Row]:
         for source, name in reversed(self._plan.computed):

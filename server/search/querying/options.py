@@ -30,7 +30,7 @@ EXPRESSION_BYTES_MAX: Final = 64 << 10
 TIMEOUT_MS_MAX: Final = 60_000
 _COUNT_MAX: Final = (1 << 63) - 1
 _CACHED_BYTES_MAX: Final = 256
-_CACHED_QUERIES_MAX: Final = 128
+_CACHED_QUERIES_MAX: Final = 1024
 _SCORERS: Final = ("BM25STD", "BM25", "TFIDF", "TFIDF.DOCNORM", "DOCSCORE")
 
 
@@ -208,7 +208,9 @@ class Plan:
 
 
 def _query_of(options: Options, definition: Definition, cache: dict[object, q.Query]) -> q.Query:
-    if (query := cache.get(key := (options.text, options.dialect, options.verbatim))) is None or options.in_fields:
+    if (
+        query := cache.get(key := (definition, options.text, options.dialect, options.verbatim))
+    ) is None or options.in_fields:
         parser = QueryParser(definition, options.text, options.parameters, options.dialect, verbatim=options.verbatim)
         query = parser.parse(options.in_fields)
         if len(options.text) <= _CACHED_BYTES_MAX and not (parser.used_parameters or options.in_fields):
@@ -219,7 +221,7 @@ def _query_of(options: Options, definition: Definition, cache: dict[object, q.Qu
 
 
 def plan_of(options: Options, definition: Definition, cache: dict[object, q.Query]) -> Plan:
-    """`cache` is for the parsed queries of this definition. Raises `CommandError` if the command does not suit it."""
+    """`cache` is for parsed queries. Raises `CommandError` if the command does not suit it."""
     if options.language not in ("", definition.language):
         raise CommandError(f"ERR the LANGUAGE of a query must be that of its index, {definition.language}")
     query = _query_of(options, definition, cache)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 __all__ = [
     "EVERYTHING", "NOTHING", "And", "Circle", "Knn", "Missing", "Node", "Not", "Optional", "Or", "Phrase", "Query",
-    "Range", "Tags", "Term", "Text", "VectorRange", "Weighted",
+    "Range", "Tags", "Term", "Text", "VectorRange", "Weighted", "fields_in",
 ]  # fmt: skip
 
 
@@ -125,3 +126,14 @@ class Query(NamedTuple):
     filter: Node
     knn: Knn | None
     aliases: tuple[bytes, ...]
+
+
+def fields_in(node: Node | Knn | None) -> Iterator[tuple[bytes, ...]]:
+    """For each term of a tree, the fields in any of which it may match."""
+    if isinstance(node, And | Or):
+        for child in node.children:
+            yield from fields_in(child)
+    elif isinstance(node, Not | Optional | Weighted):
+        yield from fields_in(node.child)
+    elif node is not None:
+        yield node.fields if isinstance(node, Text | Phrase) else (node.field,)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from typing import Final
 
 import Stemmer
@@ -76,6 +76,10 @@ class Definition:
     def has_own_stop_words(self) -> bool:
         """Whether STOPWORDS was given."""
         return self.stop_words is not _STOP_WORDS
+
+    def extends(self, other: Definition) -> bool:
+        """Whether its schema begins with the other's fields, unchanged."""
+        return [*map(astuple, self.fields.values())][: len(other.fields)] == [*map(astuple, other.fields.values())]
 
 
 def json_path(text: bytes) -> Path:

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
     from everwrite.api.database import Database
     from everwrite.server.commands.auth.directory import Directory
+    from everwrite.server.common.settings.version import Release
     from everwrite.server.replication.replicator.background_pace import BackgroundPace
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.requests.homes.residency_gate import ResidencyGate
@@ -25,7 +26,17 @@ __all__ = ["SearchHost"]
 
 @dataclass(frozen=True, slots=True)
 class SearchHost:
-    """`is_upgraded()` tells whether every node can search. `index_bytes` is the memory budget of all indexes."""
+    """What search needs of its node.
+
+    Attributes:
+        release: Gives the cluster version.
+        foreign_stores: Gives the store ids of other regions' nodes.
+        is_running: Tells whether the node has started, and is not stopping.
+        has_caught_up: Tells whether the node is ready, apart from its indexes.
+        review_leases: Announces a change of its willingness to lead.
+        note_denial: Records that a client, as a user, was denied a key.
+        index_bytes: The memory budget of all indexes.
+    """
 
     store: Database
     frontend: Frontend
@@ -37,7 +48,12 @@ class SearchHost:
     sessions: Sessions
     residency: ResidencyGate
     pace: BackgroundPace
-    is_upgraded: Callable[[], bool]
+    release: Callable[[], Release]
+    foreign_stores: Callable[[], frozenset[int]]
+    is_running: Callable[[], bool]
+    has_caught_up: Callable[[], bool]
+    review_leases: Callable[[], None]
+    note_denial: Callable[[Client, bytes, bytes], None]
     index_bytes: int
     timeout_seconds: float
 

@@ -28,7 +28,7 @@ def statistics_of(entry: Entry, subset: Subset | None, *, is_current: bool) -> S
             live, failed, failure = live & shown, failed & shown, failure if failure and subset[1](failure[0]) else None
     finally:
         index.close_snapshot(snapshot)
-    done, left = len(index.ids), len(indexer.queued)
+    done, left = len(index.ids), indexer.queued
     if indexer.is_scanning:
         done, left = indexer.scanned, key_count(indexer.source.store) - indexer.scanned
     statistics = {
@@ -78,7 +78,7 @@ def info_reply(name: bytes, definition: Definition, partials: Sequence[Partial],
     key, reason = first("failure") or ("N/A", "N/A")
     progress = total("progress") / len(partials)
     reply = {
-        "index_name": name,
+        "index_name": first("name") or name,
         "index_options": definition.hints,
         "index_definition": {
             "key_type": "JSON" if definition.json else "HASH",
@@ -99,6 +99,7 @@ def info_reply(name: bytes, definition: Definition, partials: Sequence[Partial],
         "percent_indexed": progress,
         "hnsw_backlog": total("backlog"),
         **({"stopwords_list": sorted(definition.stop_words)} if definition.has_own_stop_words else {}),
+        **({"aliases": aliases} if (aliases := first("aliases")) else {}),
         "Index Errors": {
             "indexing failures": total("failures"),
             "last indexing error": reason,

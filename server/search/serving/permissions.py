@@ -12,10 +12,20 @@ from everwrite.server.commands.resp import glob
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.search.schema.definitions import Definition
 
-__all__ = ["check_keys"]
+__all__ = ["KeysDenied", "check_keys"]
 
 # It ends with a `*` that is neither escaped nor in a class, and so matches every extension of what it matches.
 _OPEN_ENDED: Final = re.compile(rb"(?:\\.|\[(?:\\.|[^\\\]]-.|[^\\\]])*+\]|[^\\\[])*\*", re.DOTALL)
+
+
+class KeysDenied(CommandError):
+    """A `user` lacks access to some keys of an index. `pattern` stands for them in the logs."""
+
+    def __init__(self, user: bytes, index: bytes, pattern: bytes) -> None:
+        super().__init__(
+            f"NOPERM User {shown(user)} has no permissions to access all keys of the index '{shown(index)}'"
+        )
+        self.user, self.pattern = user, pattern
 
 
 def _covers(selector: Selector, prefix: bytes, access: int) -> bool:
@@ -28,7 +38,7 @@ def _covers(selector: Selector, prefix: bytes, access: int) -> bool:
 def check_keys(
     users: Mapping[bytes, User], name: bytes, command: list[bytes], database: int, definition: Definition, access: int
 ) -> None:
-    """Raise `CommandError` unless one selector allows the command, its database, and `access` to all prefixes."""
+    """Raise `KeysDenied` unless one selector allows the command, its database, and `access` to all prefixes."""
     user, verb = users.get(name or DEFAULT), command[0].lower()
     for selector in user.selectors if user is not None else ():
         if selector.unrestricted or (
@@ -37,6 +47,6 @@ def check_keys(
             and all(_covers(selector, prefix, access) for prefix in definition.prefixes)
         ):
             return
-    raise CommandError(
-        f"NOPERM User {shown(name or DEFAULT)} has no permissions to access all keys of the index '{shown(command[1])}'"
-    )
+    selectors = user.selectors if user is not None else ()
+    uncovered = (each for each in definition.prefixes if not any(_covers(x, each, access) for x in selectors))
+    raise KeysDenied(name or DEFAULT, command[1], next(uncovered, definition.prefixes[0]) + b"*")

@@ -39,7 +39,7 @@ def reply_of(
     if protocol == 2:
         return b"".join([b"*%d\r\n:%d\r\n" % (1 + width * len(results), total), *chunks])
     head = b"%%5\r\n+attributes\r\n*0\r\n+total_results\r\n:%d\r\n+format\r\n+STRING\r\n+results\r\n*%d\r\n"
-    warnings = encode([Simple(each) for each in partials[0].warnings])
+    warnings = encode([Simple(each) for each in dict.fromkeys(text for part in partials for text in part.warnings)])
     return b"".join([head % (total, len(results)), *chunks, b"+warning\r\n", warnings])
 
 

@@ -5,8 +5,9 @@ its reply waits until the writes that it may show are committed.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 import trio
@@ -15,10 +16,11 @@ from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.search.messages import Answer, Context
+from everwrite.server.search.messages import Answer, Context, Hit, Partial
 from everwrite.server.search.querying.options import Options, parse_options
+from everwrite.server.search.serving.permissions import KeysDenied
 from everwrite.server.search.serving.scheduler import UNCOMMITTED, Scheduler, Work
-from everwrite.server.search.serving.shard import Shard, merged_reply
+from everwrite.server.search.serving.shard import Shard, ShardsDisagree, merged_reply
 from everwrite.server.search.steps import WAIT, Allowance, Steps
 
 if TYPE_CHECKING:
@@ -27,12 +29,17 @@ if TYPE_CHECKING:
 
 __all__ = ["Outcome", "Router"]
 
+_T = TypeVar("_T")
 # An encoded reply; None if it will be sent later; or a task that returns it.
 Outcome = bytes | Callable[[], Awaitable[bytes]] | None
 # A call lasts longer than its query, so that the client gets the query's own error.
 CALL_FACTOR: Final = 1.25
+# While the nodes differ in a definition or an alias.
+GATHER_ATTEMPTS: Final = 20
+GATHER_RETRY_SECONDS: Final = 0.02
 _READS: Final = ("ft.search", "ft.aggregate", "ft.info")
 _UNSERVED: Final = b"-UNSERVED this node does not have all keys of these partitions\r\n"
+_DISAGREED: Final = b"-LOADING the index is being replaced; try again\r\n"
 _CONTEXT: Final = msgspec.msgpack.Decoder(Context)
 _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
@@ -58,11 +65,11 @@ class Router:
         context = Context(client.user, client.protocol, seconds, b"", client.positions)
         at_leaders = host.frontend.level_of_client(client) > Level.ONE
         is_here = host.coordination.holds_all_keys and (not at_leaders or host.listings.leads_all)
-        if not is_here or context.positions is not None:
+        # A leader that is rebuilding may hand over, and `gather` then asks its successor.
+        if not is_here or context.positions is not None or (at_leaders and self._shard.is_warming_up):
             return partial(self.gather, client, command, context, at_leaders=at_leaders)
-        return self._submit(
-            client, partial(self._reply, client.database, command, options, context, at_leaders), seconds
-        )
+        work = partial(self._reply, client, client.database, command, options, context, at_leaders)
+        return self._submit(client, work, seconds)
 
     def _submit(self, client: Client, work: Work, seconds: float) -> bytes | None:
         done = partial(self._host.frontend.reply, client.id)
@@ -70,6 +77,7 @@ class Router:
 
     def _reply(
         self,
+        client: Client,
         database: int,
         command: list[bytes],
         options: Options | None,
@@ -79,7 +87,7 @@ class Router:
     ) -> Steps[bytes]:
         commits = self._host.remote.commits
         before = commits.upto({}, 0) if at_leader else None
-        reply, _ = yield from self._shard.answer(database, command, options, context, memory)
+        reply, _ = yield from self._logged(client, self._shard.answer(database, command, options, context, memory))
         assert isinstance(reply, bytes)
         if not self._host.coordination.holds_all_keys:
             raise CommandError("UNAVAILABLE the ring has changed during the query; try again (required 1, alive 0)")
@@ -88,9 +96,18 @@ class Router:
             yield WAIT
         return reply if committed else UNCOMMITTED
 
+    def _logged(
+        self, client: Client, steps: Steps[tuple[bytes | Partial, list[Hit]]]
+    ) -> Steps[tuple[bytes | Partial, list[Hit]]]:
+        try:
+            return (yield from steps)
+        except KeysDenied as denial:
+            self._host.note_denial(client, denial.user, denial.pattern)
+            raise
+
     async def gather(self, client: Client, command: list[bytes], context: Context, *, at_leaders: bool) -> bytes:
         """Run a command at one node for each partition, and merge their answers."""
-        host = self._host
+        host, database = self._host, client.database
 
         def request(partitions: bytes) -> list[bytes]:
             return [
@@ -100,8 +117,14 @@ class Router:
             ]
 
         seconds = max(context.seconds * CALL_FACTOR, host.timeout_seconds)
-        replies = await host.listings.gather(request, seconds, at_leaders=at_leaders, database=client.database)
-        return await self._scheduler.result(partial(self._merge, client, command, context, replies), seconds)
+        for attempt in range(GATHER_ATTEMPTS):
+            if attempt:
+                await trio.sleep(GATHER_RETRY_SECONDS)
+            replies = await host.listings.gather(request, seconds, at_leaders=at_leaders, database=database)
+            merge = partial(self._merge, client, command, context, replies)
+            if (reply := await self._scheduler.result(merge, seconds)) is not _DISAGREED:
+                break
+        return reply
 
     def _merge(
         self, client: Client, command: list[bytes], context: Context, replies: list[bytes], memory: Allowance
@@ -118,7 +141,10 @@ class Router:
                 return answer.result
             partials.append(answer.result)
             yield None
-        return (yield from merged_reply(command, _options_of(command), partials, context.protocol, memory))
+        try:
+            return (yield from merged_reply(command, _options_of(command), partials, context.protocol, memory))
+        except ShardsDisagree:
+            return _DISAGREED
 
     def serve(self, client: Client, words: list[bytes]) -> Outcome:
         """Begin EW.QUERY context command [argument ...]. `FreshListings` has checked the lease, and awaits commits."""
@@ -129,7 +155,7 @@ class Router:
             raise CommandError(f"ERR EW.QUERY: malformed context: {error}") from None
         if row is None or row.name not in _READS or not row.accepts(len(command)):
             raise CommandError("ERR EW.QUERY runs only the search commands that read")
-        work = partial(self._answer, client.database, command, context)
+        work = partial(self._answer, client, client.database, command, context)
         if context.positions:
             return partial(self._in_session, work, context.positions, context.seconds)
         return self._submit(client, work, context.seconds)
@@ -139,11 +165,17 @@ class Router:
         await self._host.sessions.reach(positions, (), deadline)
         return await self._scheduler.result(work, deadline - trio.current_time())
 
-    def _answer(self, database: int, command: list[bytes], context: Context, memory: Allowance) -> Steps[bytes]:
+    def _answer(
+        self, client: Client, database: int, command: list[bytes], context: Context, memory: Allowance
+    ) -> Steps[bytes]:
         serves = partial(self._host.coordination.serves_partitions, context.partitions)
         if not serves():
             return _UNSERVED
-        result, hits = yield from self._shard.answer(database, command, _options_of(command), context, memory)
+        steps = self._logged(client, self._shard.answer(database, command, _options_of(command), context, memory))
+        led = self._host.coordination.leadership.shown.tenure if self._shard.is_warming_up else 0
+        if (outcome := (yield from self._while_leading(led, steps) if led else steps)) is None:
+            return _UNSERVED
+        result, hits = outcome
         # A rebalance may have purged keys meanwhile.
         if not serves():
             return _UNSERVED
@@ -153,3 +185,14 @@ class Router:
                 positions = self._host.sessions.seen(positions, keys)
                 yield None
         return encode(msgspec.msgpack.encode(Answer(result, positions)))
+
+    def _while_leading(self, partitions: int, steps: Steps[_T]) -> Steps[_T | None]:
+        """Give up, with None, once this node has handed over any of the partitions."""
+        with closing(steps):
+            try:
+                while not partitions & ~self._host.coordination.leadership.shown.tenure:
+                    yield next(steps)
+            except StopIteration as end:
+                result: _T = end.value
+                return result
+        return None

@@ -8,10 +8,14 @@ from __future__ import annotations
 import importlib
 import logging
 import math
+import mmap
+import os
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -19,12 +23,17 @@ import trio
 from everwrite.crdt.database_keys import database_number
 from everwrite.errors import EverwriteError
 from everwrite.server.commands.handlers.command_table import GROUP_OF
-from everwrite.server.commands.handlers.index_catalog import flushed_indexes, index_records
+from everwrite.server.commands.handlers.index_catalog import catalog_items, flushed_indexes, index_records
 from everwrite.server.commands.resp.arguments import LATER, CommandError, shown
 from everwrite.server.commands.resp.resp import Raw
+from everwrite.server.common.settings.version import Release
 from everwrite.server.common.util.cadence import IDLE_SECONDS, next_beat, next_poll, poll_interval
 from everwrite.server.common.util.callers import CALLER, call_for
+from everwrite.server.search.indexing.checkpoints import Checkpoints
+from everwrite.server.search.indexing.documents import AWAITED, BACKLOG, RECENT
+from everwrite.server.search.serving.checkpointer import Checkpointer
 from everwrite.server.search.serving.scheduler import SLICE_SECONDS, Scheduler, reply_for
+from everwrite.server.search.serving.warm_up import WarmUp
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
@@ -39,6 +48,12 @@ BUSY_SECONDS: Final = 0.01
 # Above this many queued keys the slices grow and have no pauses, which slows writers down to the rate of indexing.
 BACKLOG_KEYS: Final = 2000
 SLICE_SECONDS_MAX: Final = 0.02
+# No query waits for other regions' older changes, so they slow this region's clients down less.
+BACKLOG_SLICE_SECONDS_MAX: Final = 0.005
+# The share of its time that a node may spend on polling the definitions.
+POLLING_PART_MAX: Final = 1 / 200
+# The libraries map about 360 MiB, most of it never used, and end the process if they cannot.
+LIBRARIES_ADDRESS_BYTES: Final = 448 << 20
 QUERY_BYTES_MIN: Final = 64 << 20
 NOT_UPGRADED: Final = (
     "ERR search needs release 0.5 on all nodes: run `everwrite upgrade finalize`, "
@@ -49,16 +64,22 @@ _Task = Callable[[], Awaitable[bytes | None]]
 
 
 class Search:
-    """`handlers` are those for `Control`."""
+    """`handlers` are those for `Control`. The node attaches `warm_up` and `checkpointer` to its other parts."""
 
     def __init__(self, host: SearchHost) -> None:
         self._host = host
         self._scheduler = Scheduler(max(host.index_bytes // 4, QUERY_BYTES_MIN))
         self._commands: Commands | None = None
-        self._loaded, self._load_error = trio.Event(), ""
+        self._module: ModuleType | None = None
+        self._loading, self._loaded, self._load_error = trio.Lock(), trio.Event(), ""
         self._send, self._receive = trio.open_memory_channel[tuple[int, _Task, bytes]](math.inf)
         self.handlers = {row.name: self._handle for row, group in GROUP_OF.items() if group == "search" and not row.run}
         self.handlers["ft._list"] = self._list
+        self._checkpoints = Checkpoints(Path(host.store.path))
+        self.checkpointer = Checkpointer(self._checkpoints, host.store.disk)
+        self._followed: object = None  # the registers and the key map that the indexes match
+        self._is_warm = False  # the indexes from before the start have their entries
+        self.warm_up = WarmUp(host, self._is_building)
 
     # -- status
 
@@ -73,6 +94,17 @@ class Search:
         with suppress(EverwriteError):  # the status must still answer
             return [each for each in index_records(self._host.store) if each[0] in selectable and each not in started]
         return []
+
+    def _is_building(self) -> bool:
+        """Whether queries here would wait or miss much. An index that has failed does not count."""
+        with suppress(EverwriteError):
+            if self._commands is None:
+                return not self._load_error and bool(self._unstarted())
+            self._follow(indexes := self._commands.indexes)
+            indexers = [each.indexer for each in self._entries if each.indexer is not None and not each.error]
+            indexes.read_changes()
+            return any(each.is_scanning or each.queued > BACKLOG_KEYS for each in indexers)
+        return False
 
     def memory_bytes(self) -> int:
         """The estimated memory of indexes and running queries."""
@@ -95,15 +127,23 @@ class Search:
             "search_indexes_failed": len(self.failures()),
             "search_documents": sum(len(each.index.live) for each in indexers),
             "search_documents_rejected": sum(len(each.index.failed) for each in indexers),
-            "search_documents_queued": sum(len(each.queued) for each in indexers),
+            "search_documents_queued": sum(each.queued for each in indexers),
             "search_index_bytes": sum(each.size_bytes for each in indexers),
             "search_index_bytes_max": self._host.index_bytes,
         }
 
+    def info_fields(self) -> dict[str, int]:
+        """For INFO. Nodes that have restarted read `search_serving`."""
+        return self.statistics() | {"search_serving": int(self._is_serving())}
+
+    def _is_serving(self) -> bool:
+        is_rebuilding = any(each.indexer and each.indexer.has_gap and not each.is_new for each in self._entries)
+        return self.warm_up.is_over and self._host.is_running() and bool(self._entries) and not is_rebuilding
+
     # -- commands
 
     def _handle(self, client: Client, command: list[bytes]) -> object:
-        if not self._host.is_upgraded():
+        if self._host.release() < Release(0, 5):
             raise CommandError(NOT_UPGRADED)
         if self._commands is None:
             return self._later(client, partial(self._begin_first, client, command))
@@ -145,32 +185,67 @@ class Search:
     async def run(self) -> None:
         """Serve until cancelled."""
         async with trio.open_nursery() as nursery:
-            for task in (self._scheduler.run, self._follow_definitions, self._keep_indexing):
+            for task in (self._scheduler.run, self._follow_definitions, self._keep_indexing, self._keep_checkpoints):
                 nursery.start_soon(task)
+            nursery.start_soon(self._warm_up)
             async for client_id, work, caller in self._receive:
                 call_for(caller, nursery.start_soon, self._finish, client_id, work)
 
     async def _load(self) -> Commands:
-        logging.getLogger("faiss").setLevel(logging.WARNING)  # it logs each CPU variant that it tries
         try:
-            module = await trio.to_thread.run_sync(importlib.import_module, "everwrite.server.search.serving.commands")
+            async with self._loading:
+                module = self._module = self._module or await trio.to_thread.run_sync(_import_libraries)
         except Exception as error:
             # Definitions replicate, so a broken library must not end the node at each start.
-            self._load_error = f"ERR the libraries of search cannot be loaded: {error}; reinstall them, and restart"
+            advice = "raise `ulimit -v`" if isinstance(error, MemoryError) else "reinstall them"
+            self._load_error = f"ERR the libraries of search cannot be loaded: {error}; {advice}, and restart"
             raise CommandError(self._load_error) from None
         self._load_error = ""
-        self._commands = commands = self._commands or module.Commands(self._host, self._scheduler)
+        self._commands = commands = self._commands or module.Commands(self._host, self._scheduler, self._checkpoints)
+        commands.indexes.is_warm = commands.indexes.is_warm or self._is_warm
         self._loaded.set()
         return commands
 
+    async def _warm_up(self) -> None:
+        await self.warm_up.run()
+        with suppress(EverwriteError, CommandError):
+            await self._poll()
+        self._is_warm = True
+        if self._commands is not None:
+            self._commands.indexes.is_warm = True
+
     async def _follow_definitions(self) -> None:
         while True:
+            seconds = 0.0
             with suppress(EverwriteError, CommandError):  # the status reports both
-                if self._commands is None and not self._load_error and index_records(self._host.store):
-                    await self._load()
-                if self._commands is not None:
-                    self._commands.indexes.follow(index_records(self._host.store))
+                seconds = await self._poll()
+            await trio.sleep(min(seconds / POLLING_PART_MAX, 5.0) if seconds > SLICE_SECONDS else 0)
             await next_poll(IDLE_SECONDS)
+
+    async def _poll(self) -> float:
+        """Returns the seconds that it has taken, without loading the libraries."""
+        if self._commands is None and not self._load_error and index_records(self._host.store):
+            await self._load()
+        began = time.monotonic()
+        if self._commands is not None:
+            self._follow(indexes := self._commands.indexes)
+            indexes.review()
+            indexes.foreign_stores = self._host.foreign_stores()
+        return time.monotonic() - began
+
+    def _follow(self, indexes: Indexes) -> None:
+        # A query may have made an entry for a definition that has changed back since.
+        now = catalog_items(self._host.store), self._host.frontend.key_map, indexes.definitions_made
+        if now != self._followed:
+            indexes.follow(index_records(self._host.store))
+            self._followed = (*now[:2], indexes.definitions_made)
+
+    async def _keep_checkpoints(self) -> None:
+        while True:
+            await (next_beat(1.0) if self._commands and self._commands.indexes.entries else next_poll(1.0))
+            # Release 0.5 would not delete them in an erasure.
+            if self._is_warm and self._host.release() >= Release(0, 6):
+                await self.checkpointer.review(self._commands and self._commands.indexes)
 
     async def _keep_indexing(self) -> None:
         await self._loaded.wait()
@@ -179,8 +254,11 @@ class Search:
         while True:
             seconds = _slice_seconds(indexes)
             pause = SLICE_SECONDS / 2 * max(self._host.pace.slowdown(trio.current_time()), 1)
-            if indexes.update(time.monotonic() + seconds):
-                await trio.sleep(pause if seconds == SLICE_SECONDS else 0)
+            if indexes.update(until := time.monotonic() + seconds):
+                # One step of a large document overruns the slice, and other work then gets as much time.
+                await trio.sleep(
+                    max(pause if seconds == SLICE_SECONDS else 0, time.monotonic() - until - SLICE_SECONDS)
+                )
             elif indexes.update(time.monotonic() + SLICE_SECONDS, optimize=True):
                 await trio.sleep(pause)
             elif indexes.entries and changes != (changes := self._host.store.user_changes):
@@ -189,6 +267,21 @@ class Search:
                 await next_beat(poll_interval(busy=bool(indexes.entries)))
 
 
+def _import_libraries() -> ModuleType:
+    logging.getLogger("faiss").setLevel(logging.WARNING)  # it logs each CPU variant that it tries
+    # They map a buffer for each thread, and search uses only one.
+    os.environ["OMP_NUM_THREADS"] = os.environ["OPENBLAS_NUM_THREADS"] = "1"
+    try:
+        mmap.mmap(-1, LIBRARIES_ADDRESS_BYTES, mmap.MAP_PRIVATE, mmap.PROT_READ).close()
+    except OSError:
+        raise MemoryError(f"they need {LIBRARIES_ADDRESS_BYTES >> 20} MiB of address space") from None
+    module = importlib.import_module("everwrite.server.search.serving.commands")
+    numpy = importlib.import_module("numpy")
+    numpy.ones((1024, 256), "f") @ numpy.ones(256, "f")  # BLAS maps its buffer at the first product
+    return module
+
+
 def _slice_seconds(indexes: Indexes) -> float:
-    queued = sum(len(each.indexer.queued) for each in indexes.entries.values() if each.indexer is not None)
-    return min(SLICE_SECONDS * max(queued / BACKLOG_KEYS, 1), SLICE_SECONDS_MAX)
+    urgent = min(SLICE_SECONDS * (indexes.queued(AWAITED) + indexes.queued(RECENT)) / BACKLOG_KEYS, SLICE_SECONDS_MAX)
+    old = min(SLICE_SECONDS * indexes.queued(BACKLOG) / BACKLOG_KEYS, BACKLOG_SLICE_SECONDS_MAX)
+    return max(SLICE_SECONDS, urgent, old)

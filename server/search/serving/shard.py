@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
+from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import READ, User
-from everwrite.server.commands.handlers.index_catalog import arguments_in
+from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in
 from everwrite.server.commands.resp.arguments import CommandError, shown
+from everwrite.server.search.indexing.index import Index
 from everwrite.server.search.indexing.indexes import Entry, Indexes
+from everwrite.server.search.indexing.source import Source
 from everwrite.server.search.messages import Context, Hit, Partial
 from everwrite.server.search.querying.execution import Execution, Subset
 from everwrite.server.search.querying.options import Options, Plan, plan_of
+from everwrite.server.search.querying.query import fields_in
 from everwrite.server.search.schema.definitions import parse_definition
 from everwrite.server.search.serving.info import info_reply, statistics_of
 from everwrite.server.search.serving.permissions import check_keys
@@ -21,15 +25,22 @@ from everwrite.server.search.steps import WAIT, Allowance, Steps
 if TYPE_CHECKING:
     from everwrite.crdt.key_filter import KeyFilter
 
-__all__ = ["Gate", "Shard", "merged_reply"]
+__all__ = ["Gate", "Shard", "ShardsDisagree", "merged_reply"]
 
 # Of a query's time, the part that it waits for its index. FT.INFO reports the progress instead.
 CATCH_UP_PART: Final = 0.8
 INFO_CATCH_UP_PART: Final = 0.25
+# The part that it waits for what it need not see.
+SOFT_CATCH_UP_PART: Final = 0.1
 # A query with few results is repeated if one of them has changed meanwhile, so that its page is in order.
 ATTEMPTS: Final = 3
 REPEATED_HITS_MAX: Final = 100
 PARTLY_ELSEWHERE: Final = "residency rules keep some of the index's keys out of this region"
+INCOMPLETE: Final = "the index is being built, so results may be missing: see percent_indexed in FT.INFO"
+
+
+class ShardsDisagree(CommandError):
+    """The shards have answered by different definitions, because one has just changed."""
 
 
 class Gate(Protocol):
@@ -48,23 +59,30 @@ class Shard:
     ) -> None:
         self._indexes, self._gate, self._users, self._partition_bits = indexes, gate, users, partition_bits
 
+    @property
+    def is_warming_up(self) -> bool:
+        """Whether the node has started, and may still be building its indexes."""
+        return not self._indexes.is_warm
+
     def answer(
         self, database: int, command: list[bytes], options: Options | None, context: Context, memory: Allowance
     ) -> Steps[tuple[bytes | Partial, list[Hit]]]:
         """The reply, or for some partitions a part of it; and the hits. `options`: None unless it is a query."""
-        indexes, whole, began = self._indexes, not context.partitions, self._indexes.clock()
+        indexes, whole = self._indexes, not context.partitions
         if (entry := indexes.find(database, command[1])) is None:
             raise CommandError(f"No such index {shown(command[1])}" if options else "Unknown index name")
         if context.user is not None:
             check_keys(self._users(), context.user, command, database, entry.definition, READ)
         subset, barred = self._subset(database, context.partitions), self._gate.barred
         if options is None:
-            is_current = yield from indexes.catch_up(entry, began + context.seconds * INFO_CATCH_UP_PART)
-            found = yield from statistics_of(entry, subset, is_current=is_current)
-            return info_reply(entry.name, entry.definition, [found], context.protocol) if whole else found, []
-        plan, warnings = plan_of(options, entry.definition, entry.queries), self._check_residency(entry)
-        found = yield from self._search(entry, options, plan, context, subset, memory)
-        found.warnings = warnings
+            return (yield from self._describe(entry, context, subset)), []
+        warnings, definition, record = self._check_residency(entry), entry.definition, entry.record
+        plan = plan_of(options, definition, indexes.plans)
+        if context.may_scan and (entry.indexer is None or entry.indexer.is_scanning or entry.indexer.queued):
+            found = yield from self._scan(entry, options.count, subset)
+        else:
+            found = yield from self._search(entry, options, plan, context, subset, memory)
+        found.record, found.warnings = record, warnings + found.warnings
         now = self._gate.barred
         if (now and now.encode()) != (barred and barred.encode()) and (warnings or self._check_residency(entry)):
             raise CommandError("LOADING the residency rules have changed during the query; try again")
@@ -76,16 +94,36 @@ class Shard:
             return found, found.hits
         return (yield from reply_of(options, plan, [found], context.protocol, memory, whole=True)), found.hits
 
+    def _describe(self, entry: Entry, context: Context, subset: Subset | None) -> Steps[bytes | Partial]:
+        indexes, began = self._indexes, self._indexes.clock()
+        deadline = began + context.seconds * INFO_CATCH_UP_PART
+        is_current = yield from indexes.catch_up(entry, deadline, deadline, whole_schema=True)
+        found = yield from statistics_of(entry, subset, is_current=is_current)
+        aliases = aliases_in(indexes.store, database_number(entry.database))
+        found.statistics |= {"name": entry.name, "aliases": [each for each in aliases if aliases[each] == entry.name]}
+        return found if context.partitions else info_reply(entry.name, entry.definition, [found], context.protocol)
+
     def _search(
         self, entry: Entry, options: Options, plan: Plan, context: Context, subset: Subset | None, memory: Allowance
     ) -> Steps[Partial]:
         indexes, began, found = self._indexes, self._indexes.clock(), None
+        deadline, soft_deadline = began + context.seconds * CATCH_UP_PART, began + context.seconds * SOFT_CATCH_UP_PART
+        needs_added, uses_added = _use_of_added_fields(entry, options, plan)
+        if uses_added and not needs_added:
+            yield from indexes.catch_up(entry, soft_deadline, soft_deadline, whole_schema=True)
         for _ in range(ATTEMPTS):
-            if not (yield from indexes.catch_up(entry, began + context.seconds * CATCH_UP_PART)):
+            is_complete = yield from indexes.catch_up(
+                entry, deadline, soft_deadline, context.positions, whole_schema=needs_added
+            )
+            if (indexer := entry.indexer) is None:
+                break
+            lacks_added = uses_added and bool(indexer.missing_fields)
+            if not (is_complete or entry.is_new or (lacks_added and not indexer.has_gap)):
                 break
             memory.add(-memory.used)
             execution = Execution(indexes, entry, options, plan, memory)
             found = yield from execution.run(subset, 0 if context.partitions else options.offset)
+            found.warnings = [] if is_complete and not lacks_added else [INCOMPLETE]
             small = len(found.hits) < REPEATED_HITS_MAX and (plan.query.knn or not options.aggregates)
             if not (execution.is_stale and small and indexes.clock() < began + context.seconds / 4):
                 break
@@ -94,6 +132,22 @@ class Shard:
                 entry.error or f"LOADING the index '{shown(entry.name)}' is being built; try again, or see FT.INFO"
             )
         return found
+
+    def _scan(self, entry: Entry, count: int, subset: Subset | None) -> Steps[Partial]:
+        """The first keys that `*` would find, without the index."""
+        source = Source(self._indexes.store, self._indexes.key_map, entry.database, entry.definition)
+        trial, hits = Index(entry.definition), list[Hit]()
+        for prefix in source.prefixes:
+            start: bytes | None = prefix
+            while start is not None and len(hits) < count:
+                keys, start = source.page(prefix, start)
+                for key, _ in keys:
+                    found = (yield from source.read(key)) if subset is None or subset[1](key) else None
+                    if found is not None and trial.accepts(found[0]):
+                        hits.append(Hit(key, 0.0, 0.0, None, {}))
+                    yield None
+                yield None
+        return Partial(entry.record, len(hits[:count]), hits[:count])
 
     def _check_residency(self, entry: Entry) -> list[str]:
         """Warnings. Raises `CommandError` if this region serves none of the keys, or is still copying some."""
@@ -121,12 +175,21 @@ class Shard:
         return (mask, bits, placement, edges, barred and barred.encode()), includes
 
 
+def _use_of_added_fields(entry: Entry, options: Options, plan: Plan) -> tuple[bool, bool]:
+    """Of the fields that are still being indexed: whether a term can match only in them, and whether it uses any."""
+    if entry.indexer is None or not (missing := entry.indexer.missing_fields):
+        return False, False
+    sources = [options.sort_by, *(plan.mirrored or {}).values()]
+    terms = [*fields_in(plan.query.filter), *fields_in(plan.query.knn), *[(each,) for each in sources]]
+    return any(each and missing.issuperset(each) for each in terms), any(map(missing.intersection, terms))
+
+
 def merged_reply(
     command: list[bytes], options: Options | None, partials: Sequence[Partial], protocol: int, memory: Allowance
 ) -> Steps[bytes]:
     """The reply from the parts of all shards. Raises `CommandError`."""
     if len({each.record for each in partials}) > 1:
-        raise CommandError(f"LOADING the index '{shown(command[1])}' is being replaced; try again")
+        raise ShardsDisagree(f"LOADING the index '{shown(command[1])}' is being replaced; try again")
     definition = parse_definition(arguments_in(partials[0].record))
     if options is None:
         return info_reply(command[1], definition, partials, protocol)

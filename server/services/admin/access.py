@@ -69,7 +69,7 @@ class Access:
         self._signature = signature_of([self._file] if self._file else [])
         self._load_passwords()
         self.directory.watchers.append(self._end_revoked)
-        self.policy.watch(self._record)
+        self.policy.watch(self.record)
 
     async def run(self) -> None:
         """Run the commands that reply later, until cancelled."""
@@ -171,7 +171,8 @@ class Access:
             reply = Error(f"ERR {error}")
         self._frontend.reply(client.id, encode(reply, client.protocol))
 
-    def _record(self, user: bytes, client_id: int, context: str, reason: str, subject: bytes) -> None:
+    def record(self, user: bytes, client_id: int, context: str, reason: str, subject: bytes) -> None:
+        """Add a client's denial to ACL LOG and the audit log; or, with the `reason` "admin", its action."""
         caller = Caller.parse(self._frontend.command_stats.callers.of_id(client_id))
         if reason == "admin":
             self.audit.acted(user, caller.address, subject)

@@ -1,5 +1,6 @@
 """A query sees what a read would see: through any node, after failovers, across shards and in every region."""
 
+import os
 import signal
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -13,7 +14,7 @@ from tests.cluster.consistency.test_listings import linked_region
 from tests.cluster.consistency.test_regional_databases import make_regional
 from tests.cluster.consistency.test_takeover import done
 from tests.cluster.leader_faults import leader_of
-from tests.cluster.processes import client, running_node, running_region
+from tests.cluster.processes import client, http_get, running_node, running_region
 from tests.support import eventually
 
 CREATE = "FT.CREATE i PREFIX 1 d: SCHEMA g TAG n NUMERIC"
@@ -46,10 +47,10 @@ def put(connection, *numbers):
     pipeline.execute()
 
 
-def assert_next_answer(connection, numbers):
+def assert_next_answer(connection, numbers, query="*"):
     """The node may refuse for a while, but its first answer is complete."""
     answers = []
-    eventually(lambda: answers.append(found(connection)) or answers[-1] is not None)
+    eventually(lambda: answers.append(found(connection, query)) or answers[-1] is not None)
     assert answers[-1] == numbers
 
 
@@ -85,6 +86,8 @@ def test_one_node(tmp_path):
             ):
                 with pytest.raises(redis.exceptions.NoPermissionError):
                     send(reader, refused)
+            denied = {(each["username"], each["object"]) for each in admin.acl_log() if each["reason"] == "key"}
+            assert denied == {("reader", "d:*"), ("reader", "*")}
         send(admin, "ACL SETUSER default resetkeys ~d:* ~outside")
         put(admin, *range(2100))
         send(admin, "FT.DROPINDEX i DD")
@@ -204,3 +207,67 @@ def test_a_regional_database_and_its_takeover(lab):
         east.flushdb()
         done(lab, "us-east", "take-over", database=1, alias=7, force=True)
         assert (found(rescued), found(east)) == ([1], [])
+
+
+@pytest.mark.slow
+def test_a_checkpoint_serves_a_restart_and_yields_to_an_erasure(tmp_path):
+    def checkpoints():
+        with suppress(FileNotFoundError):
+            return [each.read_bytes() for each in (tmp_path / "data" / "indexes").iterdir() if not each.suffix]
+        return []
+
+    with running_node(tmp_path) as node, node.client() as admin:
+        put(admin, *range(1100))
+        admin.hset("d:erased", "g", "secret")
+        send(admin, CREATE)
+        eventually(lambda: any(b"secret" in each for each in checkpoints()))
+        admin.delete("d:1")
+        admin.hset("d:2", "n", -2)
+    with running_node(tmp_path) as node, node.client() as admin:
+        assert_next_answer(admin, [-2, 0], "@n<=2")
+        assert "index_rebuilt" not in node.background.output()
+        assert attempt(tmp_path, node.http_port, "erase", "d:erased", "--wait=60")[0] == 0
+        assert not any(b"secret" in each or b"d:erased" in each for each in checkpoints())
+        eventually(checkpoints)
+        assert not any(b"secret" in each or b"d:erased" in each for each in checkpoints())
+        send(admin, "FT.DROPINDEX i DD")
+        send(admin, "FT.CREATE i PREFIX 1 none: SCHEMA g TAG")
+        assert admin.dbsize() == 0
+
+
+@pytest.mark.slow
+def test_a_restarted_node_is_ready_once_it_has_its_indexes(tmp_path):
+    """A library that does not load until the test lets it stands for a long build."""
+    (slow := tmp_path / "slow").mkdir()
+    (slow / "sitecustomize.py").write_text(
+        "import os, sys, time\n"
+        "def wait(event, arguments):\n"
+        f"    while event == 'import' and arguments[0] == 'pyroaring' and not os.path.exists({str(slow / 'go')!r}):\n"
+        "        time.sleep(0.01)\n"
+        "sys.addaudithook(wait)\n"
+    )
+    with running_region(tmp_path, 3) as region:
+        region.wait_leaders()
+        leader = leader_of(region, "d:0")
+        restarted, complete = (node for node in region.nodes if node is not leader)
+        with complete.client() as admin:
+            put(admin, 1, 2)
+            send(admin, CREATE)
+            eventually(lambda: admin.info("modules")["search_serving"])
+            restarted.variables = {"PYTHONPATH": os.pathsep.join([str(slow), os.environ.get("PYTHONPATH", "")])}
+            restarted.start()
+            eventually(lambda: b"search indexes" in http_get(restarted.http_port, "/readyz")[1])
+            with restarted.client() as keys:
+                assert keys.hget("d:1", "n") == b"1"
+            leader.background.stop(signal.SIGTERM)
+            assert_next_answer(admin, [1, 2])
+            assert http_get(restarted.http_port, "/readyz")[0] == 503
+        # Without a node that has the indexes, keys come first.
+        leader.variables = complete.variables = restarted.variables
+        complete.start()
+        leader.start()
+        for node in region.nodes:
+            node.wait_ready()
+        (slow / "go").touch()
+        with restarted.client() as admin:
+            assert_next_answer(admin, [1, 2])

@@ -9,9 +9,8 @@ from everwrite.bindings.json_access import write_text
 from everwrite.crdt.database_keys import database_prefix, instance_id
 from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import CorruptionError
-from everwrite.server.commands.handlers.index_catalog import index_records
 from everwrite.server.commands.resp.arguments import CommandError
-from everwrite.server.search.indexing import index, indexer, source
+from everwrite.server.search.indexing import index, indexer, indexes, source
 from tests.support.search import Searcher, finish
 
 
@@ -20,7 +19,7 @@ def fill(searcher, count, prefix="k"):
         searcher.hset(f"{prefix}{number:04}", g=f"tag{number}", n=number)
 
 
-def test_an_index_that_is_being_built_gives_no_partial_answer(searcher):
+def test_an_index_that_is_rebuilt_after_a_restart_gives_no_partial_answer(searcher):
     fill(searcher, 600)
     searcher.create("SCHEMA g TAG")
     query, info = searcher.steps("FT.SEARCH", "i", "*"), searcher.steps("FT.INFO", "i")
@@ -138,7 +137,7 @@ def test_the_largest_index_is_unloaded_beyond_the_budget_and_returns(searcher):
     for number in range(100, 600):
         access.delete(searcher.store, b"k%04d" % number)
     searcher.now += 15
-    searcher.indexes.follow(index_records(searcher.store))
+    searcher.indexes.review()
     searcher.settle()
     assert (len(searcher.keys()), searcher.indexes.find(0, b"i").error) == (100, "")
     searcher.indexes.follow({})
@@ -160,6 +159,8 @@ def test_a_dropped_index_is_freed_in_steps_after_its_last_query(searcher):
     dropped = searcher.indexes.find(0, b"i").indexer.index
     snapshot, _ = dropped.open_snapshot()
     searcher.indexes.follow({})
+    searcher.now += indexes.REUSE_SECONDS
+    searcher.indexes.review()
     searcher.settle()
     assert len(dropped.keys) == len(dropped.ids) == 5000
     dropped.close_snapshot(snapshot)

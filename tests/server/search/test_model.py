@@ -11,8 +11,9 @@ import pytest
 
 from everwrite.bindings import access
 from everwrite.bindings.json_access import write_text
+from everwrite.server.search.indexing.checkpoints import Checkpoints
 from tests.support.sampling import seeds, sized
-from tests.support.search import keys_in
+from tests.support.search import Searcher, keys_in, save_checkpoint
 from tests.support.stores import exchange, open_store
 
 STEMS = {
@@ -148,7 +149,7 @@ def compare(searcher, model, random):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(40, 4))
-def test_queries_agree_with_the_model(searcher, seed):
+def test_queries_agree_with_the_model(searcher, seed, tmp_path):
     random, on_json, store = Random(seed), seed % 2, searcher.store
     schema = " ".join(f"{'$.' * on_json}{name} AS {name} {kind}" for name, kind in SCHEMA.items())
     searcher.create(f"ON {'JSON' if on_json else 'HASH'} PREFIX 2 d: d:1 SCHEMA {schema}")
@@ -178,9 +179,15 @@ def test_queries_agree_with_the_model(searcher, seed):
             model = {key: d for key, d in model.items() if expiries.get(key, math.inf) > now}
             if turn and random.random() < 0.1:
                 searcher.indexes.find(0, b"i").indexer.rescan()
+            elif turn and random.random() < 0.1:
+                # A restart, from a checkpoint of some turns ago.
+                searcher, suspended = Searcher(store, checkpoints=Checkpoints(tmp_path)), []
             elif random.random() < 0.3:
                 searcher.settle()
+            searcher.indexes.foreign_stores = frozenset({2})
             compare(searcher, model, random)
+            if random.random() < 0.2:
+                save_checkpoint(searcher, Checkpoints(tmp_path))
             # An open snapshot makes updates take new ids.
             index = searcher.indexes.find(0, b"i").indexer.index
             if random.random() < 0.3:
@@ -193,4 +200,4 @@ def test_queries_agree_with_the_model(searcher, seed):
         access.delete(store, key.encode())
     searcher.settle()
     assert not any(index.keys)
-    assert {(len(each.terms), each.size_bytes) for each in index.terms.values()} == {(0, 0)}
+    assert {(len(each.terms), each.terms.size_bytes) for each in index.terms.values()} == {(0, 0)}

@@ -1,0 +1,73 @@
+"""Keeps a node that has started from readiness and leadership until its indexes are complete.
+
+It does so only while another node of the region can answer queries instead, so keys stay available when all nodes
+build at once. Once over, the warm-up does not return: a new index would otherwise make all nodes unready.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+if TYPE_CHECKING:
+    from everwrite.server.search.serving.host import SearchHost
+
+__all__ = ["WarmUp"]
+
+REASON: Final = "the node is building its search indexes, which other nodes of its region have"
+POLL_SECONDS: Final = 0.1
+ASK_SECONDS: Final = 2.0
+# Release 0.5 has no `search_serving`.
+_NOT_SERVING: Final = re.compile(rb"search_serving:0|search_indexes:0")
+_BUILDING: Final = re.compile(rb"search_indexes_building:[1-9]")
+
+
+class WarmUp:
+    """`is_building()` tells whether some index of this node is far from current."""
+
+    def __init__(self, host: SearchHost, is_building: Callable[[], bool]) -> None:
+        self._host, self._is_building = host, is_building
+        self.is_over = False
+        self._defers = is_building()
+
+    def may_lead(self) -> bool:
+        """A condition of `Leases`."""
+        return not self._defers
+
+    def ready_reasons(self) -> list[str]:
+        """Call it only if the node has no other reason to be unready."""
+        if not (self.is_over or self._is_building()):
+            self._end()
+        return [] if self.is_over else [REASON]
+
+    async def run(self) -> None:
+        """Returns when the warm-up is over."""
+        while not self.is_over:
+            await trio.sleep(POLL_SECONDS)
+            self._defer(not self.is_over and self._is_building())
+            if self._host.has_caught_up() and self.ready_reasons() and not await self._has_substitute():
+                self._end()
+
+    def _end(self) -> None:
+        self.is_over = True
+        self._defer(False)
+
+    def _defer(self, defers: bool) -> None:
+        if defers != self._defers:
+            self._defers = defers
+            self._host.review_leases()
+
+    async def _has_substitute(self) -> bool:
+        send, receive = trio.open_memory_channel["Outcome"](1)
+        for node in self._host.coordination.living_neighbours():
+            self._host.listings.call(node, [b"INFO", b"modules"], ASK_SECONDS, send.send_nowait, fresh=None)
+            # A live node that does not answer is asked again.
+            if not (text := (await receive.receive()).data):
+                return True
+            is_serving = b"search_serving:1" in text or not (_NOT_SERVING.search(text) or _BUILDING.search(text))
+            if is_serving and not text.startswith(b"-"):
+                return True
+        return False

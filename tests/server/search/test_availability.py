@@ -1,0 +1,120 @@
+"""What a query waits for: other regions' backlogs, first builds, and indexes that are created again."""
+
+import pytest
+
+from everwrite.bindings import access
+from everwrite.server.commands.handlers.index_catalog import index_records
+from everwrite.server.commands.resp.arguments import CommandError
+from everwrite.server.search.indexing import indexer, indexes
+from tests.server.search.test_indexing import fill
+from tests.support.search import Searcher, keys_in
+from tests.support.stores import open_store, send_changes
+
+REMOTE, NEIGHBOUR = 2, 3
+
+
+def send_states(sender, receiver):
+    for batch in sender.resync_batches(receiver.applied):
+        receiver.apply_batch(batch)
+
+
+@pytest.fixture
+def remote(searcher):
+    """Another region, whose clock makes its writes a minute old."""
+    searcher.create("SCHEMA g TAG n NUMERIC")
+    searcher.indexes.foreign_stores = frozenset({REMOTE})
+    with open_store(REMOTE, now_ms=searcher.store.wall_ms() - 60_000) as store:
+        Searcher(store).hset("old", g="x", n=0)
+        send_changes(store, searcher.store)
+        assert searcher.keys() == ["old"]
+        yield Searcher(store)
+
+
+@pytest.mark.parametrize("send", [send_changes, send_states])
+@pytest.mark.parametrize("overflows", [False, True])
+def test_a_query_waits_for_its_own_region_but_not_for_a_backlog(searcher, remote, monkeypatch, send, overflows):
+    if overflows:
+        monkeypatch.setattr(indexer, "QUEUE_BYTES_MAX", 10_000)
+    fill(remote, 600)
+    remote.hset("old", g="changed")
+    send(remote.store, searcher.store)
+    with open_store(NEIGHBOUR, now_ms=searcher.store.wall_ms() - 60_000) as neighbour:
+        Searcher(neighbour).hset("neighbour", g="x")
+        send(neighbour, searcher.store)
+    searcher.hset("own", g="x")
+    reply = searcher.hurried("FT.SEARCH", "i", "@g:{x}", "NOCONTENT")
+    assert (keys_in(reply), reply["warning"]) == (["neighbour", "own"], [])
+    assert len(searcher.keys()) < 100
+    searcher.settle()
+    assert len(searcher.keys()) == 603
+
+
+def test_a_query_waits_for_the_part_of_a_backlog_that_its_token_has(searcher, remote):
+    tokens = []
+    for prefix in "abc":
+        fill(remote, 300, prefix)
+        send_changes(remote.store, searcher.store)
+        while searcher.indexes.read_changes():
+            pass
+        tokens.append(remote.store.applied)
+    with pytest.raises(CommandError, match="LOADING"):
+        searcher.hurried("FT.SEARCH", "i", "*", positions=tokens[0])
+    found = searcher.keys(positions=tokens[0])
+    assert "a0299" in found
+    assert "c0000" not in found
+    assert len(searcher.keys(positions=tokens[2])) == 901
+
+
+def test_recent_changes_of_another_region_come_before_its_backlog(searcher, remote):
+    fill(remote, 600)
+    remote.store.set_time(searcher.store.wall_ms())
+    remote.hset("homed", g="x")
+    send_changes(remote.store, searcher.store)
+    assert searcher.keys("@g:{x}") == ["homed", "old"]
+
+
+def test_a_first_build_answers_at_the_timeout_with_a_warning(searcher):
+    fill(searcher, 600)
+    searcher.indexes.is_warm = True
+    searcher.create("SCHEMA g TAG")
+    reply = searcher.hurried("FT.SEARCH", "i", "*")
+    assert 0 < reply["total_results"] < 600
+    assert "being built" in reply["warning"][0]
+    searcher.settle()
+    reply = searcher.hurried("FT.SEARCH", "i", "*")
+    assert (reply["total_results"], reply["warning"]) == (600, [])
+    fill(searcher, 600, "more")
+    with pytest.raises(CommandError, match="LOADING"):
+        searcher.hurried("FT.SEARCH", "i", "*")
+
+
+@pytest.mark.parametrize("change", ["none", "definition", "time", "flush"])
+def test_an_unchanged_definition_reuses_its_index(searcher, monkeypatch, change):
+    monkeypatch.setattr(indexes, "REUSED_DOCUMENTS_MIN", 100)
+    fill(searcher, 200)
+    searcher.create("SCHEMA g TAG")
+    searcher.keys()
+    before = searcher.indexes.find(0, b"i").indexer
+    searcher.create("")
+    with pytest.raises(CommandError, match="No such index"):
+        searcher.keys()
+    for number in range(200 if change == "flush" else 1):
+        access.delete(searcher.store, b"k%04d" % number)
+    searcher.now += indexes.REUSE_SECONDS if change == "time" else 0
+    searcher.indexes.read_changes()
+    searcher.indexes.review()
+    searcher.create("SCHEMA n TAG" if change == "definition" else "SCHEMA g TAG")
+    assert (searcher.indexes.find(0, b"i").indexer is before) == (change == "none")
+    assert len(searcher.keys()) == (0 if change == "flush" else 199)
+
+
+def test_a_dropped_index_gives_way_to_the_others(searcher, monkeypatch):
+    monkeypatch.setattr(indexes, "REUSED_DOCUMENTS_MIN", 100)
+    searcher = Searcher(searcher.store, bytes_max=200_000)
+    fill(searcher, 300)
+    for schema in ("SCHEMA g TAG", "SCHEMA n TAG"):
+        searcher.create(schema)
+        searcher.indexes.follow(index_records(searcher.store))
+        kept = len(searcher.indexes.dropped)
+        assert len(searcher.keys()) == 300
+    assert (kept, searcher.indexes.dropped) == (1, {})
