@@ -15,8 +15,8 @@ from everwrite.server.search.schema.tokens import fold_case
 from everwrite.server.search.schema.words import Words, unsupported
 
 __all__ = [
-    "DEFINITION_BYTES_MAX", "EF_MAX", "EF_RUNTIME", "WEIGHT_MAX", "Definition", "Field", "json_path",
-    "parse_definition",
+    "DEFINITION_BYTES_MAX", "EF_MAX", "EF_RUNTIME", "WEIGHT_MAX", "Definition", "Field", "added_fields",
+    "json_path", "parse_definition",
 ]  # fmt: skip
 
 FIELDS_MAX: Final = 1024
@@ -37,6 +37,7 @@ _FLAGS: Final = {
     "GEO": (b"SORTABLE", b"UNF", b"NOINDEX", b"INDEXMISSING"),
     "VECTOR": (b"INDEXMISSING",),
 }
+_VALUED_OPTIONS: Final = {"TEXT": b"WEIGHT", "TAG": b"SEPARATOR"}
 # They only tune the memory layout of Redis.
 _HINTS: Final = (b"MAXTEXTFIELDS", b"NOOFFSETS", b"NOHL", b"NOFIELDS", b"NOFREQS")
 
@@ -117,6 +118,23 @@ def parse_definition(arguments: Sequence[bytes]) -> Definition:
     if not 0 < len(definition.fields) <= FIELDS_MAX:
         raise CommandError(f"ERR an index needs a SCHEMA with 1 to {FIELDS_MAX} fields")
     return definition
+
+
+def added_fields(arguments: Sequence[bytes], alteration: Sequence[bytes]) -> list[bytes]:
+    """The words that FT.ALTER, given its arguments after the name, appends to a definition. Raises `CommandError`."""
+    words = Words(alteration, b"FT.ALTER")
+    for expected in (b"SCHEMA", b"ADD"):
+        if (option := words.option()) != expected:
+            raise unsupported("option of FT.ALTER", option)
+    if not (added := [*alteration[2:]]):
+        raise words.error("a field is missing")
+    last = [*parse_definition(arguments).fields.values()][-1]
+    if added[0].upper() in (*_FLAGS[last.type], _VALUED_OPTIONS.get(last.type)):
+        raise CommandError(
+            f"ERR the field '{shown(added[0])}' would read as an option of '{shown(last.name)}': add another field first"
+        )
+    parse_definition([*arguments, *added])
+    return added
 
 
 def _field(words: Words, *, json: bool) -> Field:

@@ -36,9 +36,18 @@ def _covers(selector: Selector, prefix: bytes, access: int) -> bool:
 
 
 def check_keys(
-    users: Mapping[bytes, User], name: bytes, command: list[bytes], database: int, definition: Definition, access: int
+    users: Mapping[bytes, User],
+    name: bytes,
+    command: list[bytes],
+    database: int,
+    definition: Definition,
+    access: int,
+    index: bytes = b"",
 ) -> None:
-    """Raise `KeysDenied` unless one selector allows the command, its database, and `access` to all prefixes."""
+    """Raise `KeysDenied` unless one selector allows the command, its database, and `access` to all prefixes.
+
+    `index` is the name for the error, if that is not the command's first argument.
+    """
     user, verb = users.get(name or DEFAULT), command[0].lower()
     for selector in user.selectors if user is not None else ():
         if selector.unrestricted or (
@@ -49,4 +58,4 @@ def check_keys(
             return
     selectors = user.selectors if user is not None else ()
     uncovered = (each for each in definition.prefixes if not any(_covers(x, each, access) for x in selectors))
-    raise KeysDenied(name or DEFAULT, command[1], next(uncovered, definition.prefixes[0]) + b"*")
+    raise KeysDenied(name or DEFAULT, index or command[1], next(uncovered, definition.prefixes[0]) + b"*")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from everwrite.errors import AuthenticationError, BackupError, ServerError
 from everwrite.server.commands.auth.directory import PREFIX as USERS
 from everwrite.server.commands.auth.rules import DEFAULT
-from everwrite.server.commands.handlers.index_catalog import arguments_in, index_records
+from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in, index_records
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.common.settings.global_settings import Settings, Value, is_internal, is_setting
@@ -130,8 +130,9 @@ class AddedIndexes:
 
 
 def add_indexes(image: Image, scope: Scope, cluster: IndexClient, *, dry_run: bool) -> AddedIndexes:
-    """Create the missing search indexes that can cover keys of the scope."""
+    """Create the missing search indexes that can cover keys of the scope, and their missing aliases."""
     added = AddedIndexes()
+    aliases = {number: aliases_in(image.stores[0], number) for number in scope.databases}
     for (number, name), record in sorted(index_records(image.stores[0]).items()):
         if number not in scope.databases:
             continue
@@ -144,6 +145,9 @@ def add_indexes(image: Image, scope: Scope, cluster: IndexClient, *, dry_run: bo
                 (added.created if dry_run or cluster.create(index, arguments, exact=True) else added.kept).append(index)
             elif not is_equivalent(present.arguments, arguments, exact=True):
                 added.kept.append(index)
+            if not dry_run and index not in added.kept:
+                for alias in [alias for alias, target in aliases[number].items() if target == name]:
+                    cluster.put_alias(index, alias, replace=False)
         except (BackupError, CommandError, IndexRefused) as error:
             added.refused[index] = str(error)
     return added

@@ -56,10 +56,14 @@ class IndexName(NamedTuple):
 
 
 class Described(NamedTuple):
-    """The `arguments` of FT.CREATE after the name, and the memory that the index takes at its server."""
+    """The `arguments` of FT.CREATE after the name, the memory that the index takes at its server, and its aliases.
+
+    Redis does not show aliases.
+    """
 
     arguments: list[bytes]
     size_bytes: int
+    aliases: tuple[bytes, ...] = ()
 
 
 class IndexClient:
@@ -93,9 +97,12 @@ class IndexClient:
         """Like `describe`, from the reply to a pipelined FT.INFO."""
         try:
             info = _map(_checked(reply))
+            if _word(info.get(b"index_name", index.name)) != index.name and self.is_everwrite:
+                return None  # the name is an alias
             # Some releases leave the vectors out of the total.
             sizes = sum(float(info.get(each, 0)) for each in _SIZES_MB), float(info.get(b"total_index_memory_sz_mb", 0))
-            return Described(_arguments(info, self.is_everwrite), round(max(sizes) * (1 << 20)))
+            aliases = tuple(map(_word, info.get(b"aliases", ())))
+            return Described(_arguments(info, self.is_everwrite), round(max(sizes) * (1 << 20)), aliases)
         except IndexRefused as error:
             if not self._is_absent(index, error):
                 raise
@@ -112,6 +119,31 @@ class IndexClient:
                 raise
             return is_equivalent(present.arguments, arguments, exact=exact)
         return True
+
+    def add_fields(self, index: IndexName, fields: Sequence[bytes]) -> None:
+        """Extend the schema by these words."""
+        self._call(index.database, b"FT.ALTER", index.name, b"SCHEMA", b"ADD", *fields)
+
+    def resolve(self, alias: IndexName) -> IndexName | None:
+        """The index that has this alias or name, if any."""
+        [info] = self._send([(b"FT.INFO", alias.name)], alias.database)
+        return None if isinstance(info, Exception) else alias._replace(name=_word(_map(info)[b"index_name"]))
+
+    def put_alias(self, index: IndexName, alias: bytes, *, replace: bool) -> None:
+        """Give an index an alias. Only with `replace` may that be another index's."""
+        try:
+            self._call(index.database, b"FT.ALIASUPDATE" if replace else b"FT.ALIASADD", alias, index.name)
+        except IndexRefused as error:
+            if self.resolve(index._replace(name=alias)) != index:
+                raise IndexRefused(f"its alias {shown_key(alias)}: {error}") from None
+
+    def drop_alias(self, alias: IndexName) -> None:
+        """Drop an alias if it exists."""
+        try:
+            self._call(alias.database, b"FT.ALIASDEL", alias.name)
+        except IndexRefused as error:
+            if "does not exist" not in str(error):
+                raise
 
     def drop(self, index: IndexName) -> None:
         """Drop an index if it exists. Its documents stay."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -91,13 +91,20 @@ def read_indexes(
     return found
 
 
+def _added_fields(old: list[bytes], new: list[bytes], *, exact: bool) -> list[bytes]:
+    """The last words of `new`, if it only adds those fields to `old`. Both are `Described.arguments`."""
+    # Each field has the form `identifier AS name type ...`.
+    starts = [at - 1 for at, word in enumerate(new) if word == b"AS"][old.count(b"AS") :]
+    return new[starts[0] :] if starts and is_equivalent(old, new[: starts[0]], exact=exact) else []
+
+
 class IndexTransfer:
     """Each method reads the source's current definitions, so it can be repeated. `targets` all get every index."""
 
     def __init__(self, source: Connection, targets: Sequence[Connection], report: Report) -> None:
         self._source, self.targets, self._report = source, targets, report
         self._target_has_search = False
-        self._copied: dict[IndexName, list[bytes]] = {}
+        self._copied: dict[IndexName, Described] = {}
         # Refused replacements are not repeated, because each attempt rebuilds the old index.
         self._refused: dict[IndexName, tuple[list[bytes], str]] = {}
 
@@ -109,10 +116,12 @@ class IndexTransfer:
         These are the indexes that it has created, and in an `exclusive` target also those that were equal.
         With `only_changes`, the targets are not asked about definitions that the last call has copied.
         """
-        own, copied = {IndexName(*each) for each in followed}, dict[IndexName, list[bytes]]()
+        own, copied = {IndexName(*each) for each in followed}, dict[IndexName, Described]()
         if (wanted := read_indexes(self._source, self._report)) is None:
             return sorted(own)
-        for index in sorted(own | wanted.keys()):
+        aliases = {IndexName(index.database, name) for index, each in wanted.items() if each for name in each.aliases}
+        # Drops come last, so that an alias moves without a gap.
+        for index in (*sorted(wanted), *sorted(own - wanted.keys())):
             try:
                 if index not in wanted:
                     for target in self._holders(index):
@@ -120,13 +129,15 @@ class IndexTransfer:
                     own.remove(index)
                     self._report.notify(f"dropped the search index {index}, which the source no longer has")
                 elif described := wanted[index]:
-                    if only_changes and self._copied.get(index) == described.arguments:
-                        copied[index] = described.arguments
+                    described = described._replace(size_bytes=0)
+                    if only_changes and self._copied.get(index) == described:
+                        copied[index] = described
                     elif holders := self._holders(index):
                         for target in holders:
                             if self._put(target, index, described.arguments, replace=index in own) or exclusive:
                                 own.add(index)
-                        copied[index] = described.arguments
+                            self._put_aliases(target, index, described.aliases, aliases, own)
+                        copied[index] = described
             except IndexRefused as error:
                 self._report.skip(None, f"the search index {index}: {error}")
         self._copied, self._report.indexes = copied, len(copied)
@@ -134,7 +145,7 @@ class IndexTransfer:
 
     def rehearse(self) -> None:
         """Count the indexes that an import would copy, and report the others."""
-        for index, arguments in self._definitions():
+        for index, (arguments, _, _) in self._definitions():
             try:
                 definition_of(arguments)
                 for target in self._holders(index):
@@ -146,11 +157,15 @@ class IndexTransfer:
 
     def verify(self) -> None:
         """Report the indexes that a target lacks or defines in another way, and those that cannot be compared."""
-        for index, arguments in self._definitions(partial(self._report.skip, None)):
+        for index, (arguments, _, aliases) in self._definitions(partial(self._report.skip, None)):
             try:
                 copies = [target.describe(index) for target in self._holders(index)]
                 if not all(each and self._matches(each, arguments) for each in copies):
                     self._report.differ(None, f"the search index {index} is missing or differs")
+                elif any(
+                    x.resolve(index._replace(name=name)) != index for x in self._holders(index) for name in aliases
+                ):
+                    self._report.differ(None, f"the search index {index} lacks an alias")
             except IndexRefused as error:
                 self._report.skip(None, f"the search index {index}: {error}")
 
@@ -161,9 +176,9 @@ class IndexTransfer:
     def _matches(self, present: Described, arguments: list[bytes]) -> bool:
         return is_equivalent(present.arguments, arguments, exact=self._is_exact)
 
-    def _definitions(self, on_unreadable: Callable[[str], None] | None = None) -> list[tuple[IndexName, list[bytes]]]:
+    def _definitions(self, on_unreadable: Callable[[str], None] | None = None) -> list[tuple[IndexName, Described]]:
         found = read_indexes(self._source, self._report, on_unreadable) or {}
-        return [(index, described.arguments) for index, described in found.items() if described]
+        return [(index, described) for index, described in found.items() if described]
 
     def _holders(self, index: IndexName) -> list[IndexClient]:
         """The targets, unless they cannot have this index."""
@@ -191,6 +206,22 @@ class IndexTransfer:
             self._create(target, index, arguments)
         return True
 
+    def _put_aliases(
+        self, target: IndexClient, index: IndexName, names: Sequence[bytes], wanted: Set[IndexName], own: Set[IndexName]
+    ) -> None:
+        """`wanted` are the aliases of all indexes. Only those of its `own` indexes are moved or dropped."""
+        for name in names:
+            try:
+                target.put_alias(index, name, replace=False)
+            except IndexRefused:
+                if target.resolve(IndexName(index.database, name)) not in own:
+                    raise
+                target.put_alias(index, name, replace=True)
+        if index in own and _is_everwrite(self._source):
+            present = target.describe(index) if target.is_everwrite else self._copied.get(index)
+            for alias in {IndexName(index.database, name) for name in (present.aliases if present else ())} - wanted:
+                target.drop_alias(alias)
+
     def _create(self, target: IndexClient, index: IndexName, arguments: list[bytes]) -> None:
         if not target.create(index, arguments, exact=self._is_exact):
             raise IndexRefused(_KEPT)
@@ -201,6 +232,10 @@ class IndexTransfer:
             raise IndexRefused(refused[1])
         if target.is_everwrite:
             definition_of(new)
+        if fields := _added_fields(old, new, exact=self._is_exact):
+            with suppress(IndexRefused):  # then it is replaced
+                target.add_fields(index, fields)
+                return
         target.drop(index)
         try:
             self._create(target, index, new)

@@ -157,6 +157,11 @@ def test_a_sharded_region(tmp_path):
                 assert (send(each, "FT.INFO i")[b"num_docs"], send(each, "FT._LIST")) == (200, [b"i"])
                 groups = send(each, "FT.AGGREGATE i * GROUPBY 1 @g REDUCE COUNT 0 AS c SORTBY 1 @g")[b"results"]
                 assert [row[b"extra_attributes"][b"c"] for row in groups] == [b"67", b"67", b"66"]
+        send(one, "FT.ALIASADD current i")
+        send(one, "FT.ALTER current SCHEMA ADD n AS label TAG")
+        for node in region.nodes:
+            with node.client() as each:
+                assert send(each, "FT.SEARCH current @label:{7|150}")[b"total_results"] == 2
         with pytest.raises(redis.ResponseError, match="UNSERVED"):
             one.execute_command("EW.QUERY", msgpack.packb([b"", 2, 1.0, b"\xff" * 32]), "FT.SEARCH", "i", "*")
         region.nodes[0].background.stop(signal.SIGKILL)

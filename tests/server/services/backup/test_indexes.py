@@ -51,6 +51,19 @@ def test_a_different_index_is_kept_and_reported(server, ew, ask):
     assert ask(0, "FT.SEARCH a @t:{dogs} LIMIT 0 0") == [2]
 
 
+def test_aliases_and_added_fields_come_back(server, ew, ask):
+    for command in ("FT.ALTER a SCHEMA ADD n NUMERIC", "FT.ALIASADD first a", "FT.ALIASADD moved a", "HSET a:1 n 1"):
+        ask(0, command)
+    ew.backup(server)
+    moment()
+    ask(0, "FT.DROPINDEX a")
+    ask(0, "FT.ALIASADD moved b")
+    _, _, said = ew.run("restore", "repo", "--node", server.address, "--existing=keep")
+    assert "its alias 'moved': Alias already exists" in said
+    assert ask(0, "FT.SEARCH first @n==1 NOCONTENT") == [1, b"a:1"]
+    assert ask(0, "FT.SEARCH moved * NOCONTENT") == [1, b"b:1"]
+
+
 def test_another_ef_runtime_is_a_difference(server, ew, ask):
     schema = "SCHEMA v VECTOR HNSW 8 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2 EF_RUNTIME"
     for name in "vw":

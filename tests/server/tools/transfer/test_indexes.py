@@ -103,6 +103,28 @@ def test_definitions_are_copied_followed_and_verified(tool, source, target, caps
     assert "dropped the search index 'json' of database 2" in capsys.readouterr().out
 
 
+def test_aliases_and_added_fields_are_followed(source, target):
+    transfer, followed = IndexTransfer(source, [target], report := Report(print)), []
+
+    def follow(*commands):
+        source.run(*commands)
+        followed[:] = transfer.copy(followed, exclusive=False, only_changes=True)
+        transfer.verify()
+        assert reasons(report) == []
+
+    follow("FT.ALIASADD current rich", "FT.ALIASADD spare rich", "FT.CREATE next SCHEMA t TAG")
+    target.run("CONFIG RESETSTAT")
+    follow("FT.ALTER rich SCHEMA ADD colour TAG")
+    assert target.has("rich", f"{RICH} colour TAG")
+    assert b"ft.dropindex" not in target.run("INFO commandstats")
+    follow("FT.ALIASUPDATE current next", "FT.ALIASDEL spare")
+    client = IndexClient(target.pipeline)
+    assert [client.resolve(IndexName(0, name)) for name in (b"current", b"spare")] == [(0, b"next"), None]
+    target.run("FT.ALIASDEL current")
+    transfer.verify()
+    assert reasons(report) == ["the search index 'next' lacks an alias"]
+
+
 @both_tools
 def test_a_flush_keeps_the_indexes_of_the_target(tool, source, target):
     target.run("FT.CREATE rich SCHEMA t TAG", "FT.CREATE own SCHEMA t TAG", "SET old x")

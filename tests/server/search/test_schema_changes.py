@@ -1,0 +1,92 @@
+"""FT.ALTER and aliases."""
+
+import pytest
+
+from tests.cluster.processes import running_node
+from tests.server.search.test_indexing import fill
+from tests.support.differential import decode
+from tests.support.serving import Peer
+
+
+def test_queries_go_on_while_added_fields_are_indexed(searcher):
+    fill(searcher, 600)
+    searcher.hset("z", t="dog", u="cat", n=1000)
+    searcher.create("SCHEMA g TAG t TEXT")
+    searcher.keys()
+    searcher.settle()
+    searcher.create("SCHEMA g TAG t TEXT n NUMERIC u TEXT SORTABLE")
+    searcher.hset("y", g="tag599", n=599)
+
+    def ask(query, *options):
+        reply = searcher.hurried("FT.SEARCH", "i", query, "NOCONTENT", *options, steps=30)
+        return [each["id"] for each in reply["results"]], bool(reply["warning"])
+
+    assert ask("@g:{tag599}") == (["k0599", "y"], False)
+    assert ask("dog") == (["z"], True)
+    assert ask("@n>=599") == (["y"], True)
+    assert ask("@t:dog", "SORTBY", "u") == (["z"], True)
+    assert searcher.hurried("FT.INFO", "i")["indexing"] == 1
+    assert searcher.keys("@n>=599") == ["k0599", "y", "z"]
+    assert ask("cat") == (["z"], False)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("node")) as node:
+        yield node
+
+
+@pytest.fixture
+def ask(node):
+    with Peer(node.redis_port) as peer:
+        for command in ("FLUSHALL", *(f"FT.CREATE {x} PREFIX 1 {x}: SCHEMA g TAG" for x in "ab"), "HSET a:1 g x n 1"):
+            peer.ask(*command.split())
+        yield lambda command: decode(peer.ask(*command.split()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        ("FT.ALTER a SCHEMA ADD g TEXT", "Duplicate field"), ("FT.ALTER a SCHEMA ADD n COLOUR", "unsupported type"),
+        ("FT.ALTER a SCHEMA DROP g TAG", "'DROP'"), ("FT.ALTER a SCHEMA ADD sortable TAG", "as an option of 'g'"),
+        ("FT.ALTER none SCHEMA ADD n TAG", "Unknown index name"), ("FT.ALIASADD b a", "conflicts"),
+        ("FT.ALIASUPDATE b a", "conflicts"), ("FT.ALIASDEL b", "does not exist"), ("FT.ALIASADD x b", "already exists"),
+        ("FT.ALIASADD y x", "is an alias itself"), ("FT.CREATE x SCHEMA g TAG", "is an alias"),
+    ],
+)  # fmt: skip
+def test_a_refused_change_leaves_everything_as_it_is(ask, command, error):
+    ask("FT.ALIASADD x a")
+    before = ask("FT.INFO x")[:8], ask("FT.INFO b")[:8]
+    assert error.encode() in ask(command)
+    assert (ask("FT.INFO x")[:8], ask("FT.INFO b")[:8], ask("FT._LIST")) == (*before, [b"a", b"b"])
+
+
+@pytest.mark.slow
+def test_an_alias_stands_for_its_index_until_that_is_dropped(ask):
+    ask("FT.ALIASUPDATE x b")
+    assert ask("FT.SEARCH x * NOCONTENT") == [0]
+    ask("FT.ALIASUPDATE x a")
+    ask("FT.ALTER x SCHEMA ADD n NUMERIC")
+    assert ask("FT.SEARCH x @n==1 NOCONTENT") == [1, b"a:1"]
+    ask("FT.DROPINDEX x")
+    ask("FT.CREATE a SCHEMA g TAG")
+    assert b"No such index x" in ask("FT.SEARCH x *")
+    ask("FT.ALIASADD y a")
+    ask("FLUSHDB")
+    assert b"does not exist" in ask("FT.ALIASDEL y")
+
+
+@pytest.mark.slow
+def test_an_alias_needs_the_keys_of_both_indexes(ask):
+    for command in ("FT.ALIASADD x a", "ACL SETUSER b on nopass +@all ~b:*", "AUTH b any"):
+        ask(command)
+    for command in (
+        "FT.SEARCH x *",
+        "FT.ALIASUPDATE x b",
+        "FT.ALIASDEL x",
+        "FT.ALIASADD y a",
+        "FT.ALTER x SCHEMA ADD n TAG",
+    ):
+        assert ask(command).startswith(b"NOPERM"), command
+    assert ask("FT.ALIASADD y b") == b"OK"
