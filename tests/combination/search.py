@@ -62,6 +62,15 @@ def create(run, rng, databases, fault=None):
     run.indexed |= databases
 
 
+def _alter_through_alias(cluster, region, database, name):
+    change = partial(_change, cluster, region, database)
+    change(("FT.ALIASADD", "first", name), "Alias already exists")
+    change(("FT.ALTER", "first", "SCHEMA", "ADD", "$.added", "AS", "added", "TAG"), "Duplicate field in schema - added")
+    change(("FT.ALIASUPDATE", "second", name), None)
+    change(("FT.ALIASDEL", "first"), "Alias does not exist")
+    change(("FT.SEARCH", "second", "@added:{none}"), None)
+
+
 def drop_and_create(run, rng, fault):
     """Build a database's indexes again while its keys change."""
     cluster, database = run.cluster, rng.choice(run.plan.lanes).database
@@ -70,7 +79,10 @@ def drop_and_create(run, rng, fault):
     run.load.resume()
     with faults[0]:
         for name in SCHEMAS:
-            _change(cluster, rng.choice(cluster.regions), database, ("FT.DROPINDEX", name), "Unknown Index name")
+            region = rng.choice(cluster.regions)
+            if run.plan.release != "mixed":
+                _alter_through_alias(cluster, region, database, name)
+            _change(cluster, region, database, ("FT.DROPINDEX", name), "Unknown Index name")
     _await_listed(cluster, database, set())
     create(run, rng, {database}, faults[1])
 
@@ -98,6 +110,11 @@ def _number(value):
     return None if number is None else float(number)
 
 
+def _is_indexed(connection, name):
+    info = connection.call("FT.INFO", name)
+    return not info[info.index(b"indexing") + 1]
+
+
 def differences(node, place, values, level="ONE"):
     """How the results of a node's queries differ from the `values` that a scan of the place has read."""
     if (names := listed(node, place.database)) != {*SCHEMAS}:
@@ -105,6 +122,7 @@ def differences(node, place, values, level="ONE"):
         return
     with Connection(node, place.database, level) as connection:
         for kind in SCHEMAS:
+            until(partial(_is_indexed, connection, kind), f"{node.name} has indexed the backlog of other regions")
             for query, matches in QUERIES.items():
                 found = place.share(dict.fromkeys(find(connection, kind, query))).keys()
                 wanted = {key for key, value in values.items() if value.type == kind and matches(_number(value))}

@@ -32,6 +32,9 @@ ROWS: tuple[Row, ...] = (
         syntax="index query [LOAD count field...] [APPLY expression AS name] [FILTER expression] "
         f"[GROUPBY count field... [REDUCE function count argument...]] [SORTBY count field...] {_QUERY}",
         differs=_SUBSET),
+    Row("ft.cursor", -4, _READ, "@search", "1.1.0", "Read the next rows of an aggregate, or drop them",
+        syntax="(READ|DEL) index cursor [COUNT count]"),
+    Row("ft.tagvals", 3, _READ, "@search", "1.0.0", "List the distinct values of a tag field", syntax="index field"),
     Row("ft.info", 2, _READ, "@search", "1.0.0", "Describe an index", syntax="index"),
     Row("ft._list", 1, "readonly noscript", "@search", "2.0.0", "List the indexes of the selected database"),
     Row("ew.query", -3, f"{_READ} internal skip_monitor skip_slowlog", "", "0.5.0",

@@ -58,5 +58,5 @@ def assemble_search(
     redis.control.info_fields["modules"].append(search.info_fields)
     scattering.sweeps.after_flush.append(search.drop_flushed)
     core.replicator.leases.conditions.append(search.warm_up.may_lead)
-    regions.residency.shredding.followers.append(search.checkpointer.forget)
+    regions.residency.shredding.followers.append(search.forget)
     return search

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import calendar
 import math
 import operator
 import re
+import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NoReturn
 
 import numpy as np
 
 from everwrite.server.commands.resp.arguments import CommandError, shown
+from everwrite.server.search.indexing.fields import meters_between, point_in
 from everwrite.server.search.querying.query_parser import parameter_of
 from everwrite.server.search.schema.tokens import unescape
 from everwrite.server.search.schema.words import unsupported
@@ -23,6 +26,9 @@ DEPTH_MAX: Final = 64
 # A row is evaluated in one step, and each token may process its longest text. Short expressions are not checked.
 WORK_BYTES_MAX: Final = 256 << 20
 _UNCHECKED_TOKENS: Final = 16
+TIME_FORMAT_BYTES_MAX: Final = 128
+# Those that C has, and Python's strptime lacks.
+_SHORTHANDS: Final = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%e": "%d", "%h": "%b"}
 
 _Evaluate = Callable[[Row], Any]
 _TOKEN: Final = re.compile(
@@ -82,7 +88,56 @@ def _substring(text: str, start: str, length: str) -> str:
 
 
 def _rounding(seconds: int) -> Callable[..., float | None]:
-    return _numeric(lambda time: time - time % seconds)
+    return _numeric(lambda moment: moment - moment % seconds)
+
+
+def _utc(value: Any) -> time.struct_time | None:
+    try:
+        return None if (seconds := as_number(value)) is None else time.gmtime(seconds)
+    except (OSError, OverflowError, ValueError):
+        return None
+
+
+def _date_part(part: Callable[[time.struct_time], int]) -> Callable[[Any], float | None]:
+    def apply(value: Any) -> float | None:
+        date = _utc(value)
+        return float(part(date)) if date is not None and 1970 <= date.tm_year <= 9999 else None
+
+    return apply
+
+
+def _time_format(value: Any) -> str:
+    # A width, as in %1000Y, would make the text of any length.
+    if not isinstance(value, bytes) or len(value) > TIME_FORMAT_BYTES_MAX or re.search(rb"%[-_^#]*\d", value):
+        raise CommandError(
+            f"ERR a time's format must be a text of {TIME_FORMAT_BYTES_MAX} bytes at most, without widths"
+        )
+    return value.decode(errors="replace").replace("\0", "")
+
+
+def _format_time(value: Any, form: Any = b"%FT%TZ") -> bytes | None:
+    return None if (date := _utc(value)) is None else time.strftime(_time_format(form), date).encode()
+
+
+def _parse_time(text: Any, form: Any) -> float | None:
+    directives = re.sub("%.", lambda found: _SHORTHANDS.get(found[0], found[0]), _time_format(form))
+    try:
+        date = time.strptime(text[:TIME_FORMAT_BYTES_MAX].decode(), directives) if isinstance(text, bytes) else None
+    except (ValueError, re.error):
+        return None
+    return None if date is None else float(calendar.timegm(date) - (date.tm_gmtoff or 0))
+
+
+def _geo_distance(*values: Any) -> float | None:
+    """Each of the two points is a text, or two numbers."""
+    if None in values:
+        return None
+    try:
+        texts = b",".join(map(as_text, values)).replace(b",", b" ").split(None, 4)
+        one, other = point_in(b" ".join(texts[:2])), point_in(b" ".join(texts[2:]))
+    except (TypeError, ValueError):
+        raise CommandError("ERR geodistance needs two points, each 'longitude,latitude' or two numbers") from None
+    return round(float(meters_between(np.array(one), other.real, other.imag)), 2)
 
 
 # By symbol: the precedence, and the function.
@@ -110,9 +165,17 @@ _FUNCTIONS: Final[dict[bytes, tuple[int, Callable[..., Any]]]] = {
     b"upper": (1, _textual(str.upper)), b"lower": (1, _textual(str.lower)), b"strlen": (1, _textual(len)),
     b"startswith": (2, _textual(str.startswith)), b"contains": (2, _textual(str.count)),
     b"substr": (3, _textual(_substring)),
+    b"year": (1, _date_part(lambda date: date.tm_year)), b"monthofyear": (1, _date_part(lambda date: date.tm_mon - 1)),
+    b"month": (1, _date_part(lambda date: calendar.timegm((*date[:2], 1, 0, 0, 0)))),
+    b"dayofmonth": (1, _date_part(lambda date: date.tm_mday)),
+    b"dayofweek": (1, _date_part(lambda date: (date.tm_wday + 1) % 7)),
+    b"dayofyear": (1, _date_part(lambda date: date.tm_yday - 1)),
+    b"timefmt": (1, _format_time), b"parsetime": (2, _parse_time), b"geodistance": (2, _geo_distance),
     b"exists": (1, lambda value: float(value is not None)),
     b"case": (3, lambda condition, then, otherwise: then if condition else otherwise),
 }  # fmt: skip
+# How many further arguments these may have.
+_OPTIONAL_ARGUMENTS: Final = {b"timefmt": 1, b"geodistance": 2}
 
 
 class Expression:
@@ -193,7 +256,9 @@ class Expression:
         if name.lower() not in _FUNCTIONS:
             raise unsupported("function", name)
         (count, function), arguments = _FUNCTIONS[name.lower()], []
-        for position in range(count):
+        for position in range(count + _OPTIONAL_ARGUMENTS.get(name.lower(), 0)):
+            if position >= count and self._tokens[-1] != b",":
+                break
             self._expect(b"," if position else b"(")
             arguments.append(self._chain(1, depth))
         self._expect(b")")

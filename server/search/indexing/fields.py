@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import numpy as np
@@ -38,6 +38,7 @@ from everwrite.server.search.steps import Records, Steps
 
 __all__ = [
     "MIRRORED_TYPES", "FieldIndex", "NumberField", "Raw", "TermField", "VectorField", "field_index", "meters_between",
+    "point_in", "stemmer_of",
 ]  # fmt: skip
 
 Raw = bytes | list[Any]
@@ -65,6 +66,12 @@ def _strings(raw: Raw, *, booleans: bool = False) -> list[bytes]:
     return [each.encode() for each in items]
 
 
+@cache
+def stemmer_of(language: str) -> Callable[[bytes], bytes]:
+    """The function that gives the stem of a word."""
+    return partial(_stem, Stemmer.Stemmer(language, 0).stemWord)
+
+
 def _stem(stemmer: Callable[[bytes], bytes], word: bytes) -> bytes:
     try:
         return stemmer(word) if len(word) <= STEMMED_BYTES_MAX else word
@@ -78,7 +85,7 @@ class TermField:
     def __init__(self, field: Field, definition: Definition) -> None:
         self.field, self.present, self._stop_words = field, BitMap(), definition.stop_words
         stems = field.type == "TEXT" and b"NOSTEM" not in field.flags
-        self.terms = Terms(partial(_stem, Stemmer.Stemmer(definition.language, 0).stemWord) if stems else None)
+        self.terms = Terms(stemmer_of(definition.language) if stems else None)
         self.sort_keys: list[bytes | None] | None = untracked_list() if b"SORTABLE" in field.flags else None
         self._sort_bytes, self.unmirrored = 0, BitMap()
 
@@ -158,7 +165,8 @@ class TermField:
             self._sort_bytes += sum(_ENTRY_BYTES + len(each) for each in keys if each is not None)
 
 
-def _point(text: bytes) -> complex:
+def point_in(text: bytes) -> complex:
+    """A longitude and a latitude. Raises ValueError."""
     match [number_in(part) for part in text.replace(b",", b" ").split(None, 2)]:
         case [float(longitude), float(latitude)] if abs(longitude) <= 180 and abs(latitude) <= 90:
             return complex(longitude, latitude)
@@ -195,7 +203,7 @@ class NumberField:
     def parse(self, raw: Raw) -> list[Any] | None:
         """The numbers or points."""
         if self.field.type == "GEO":
-            return [_point(each) for each in _strings(raw)] or None
+            return [point_in(each) for each in _strings(raw)] or None
         if isinstance(raw, bytes):
             if (number := number_in(raw)) is not None:
                 return [number]

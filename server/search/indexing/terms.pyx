@@ -277,15 +277,27 @@ cdef class Terms:
                 self.size_bytes += SEQUENCE_BYTES + OCCURRENCE_BYTES * (len(packed) // 4)
         self.sequences += exported
 
-    def find(self, bytes word not None, bint stemmed):
-        """The ids of a word and, if `stemmed`, of the words with the same stem."""
-        found = set()
-        if stemmed and self.stem is not None:
-            word = self.stem(word)
-            found.update(array("I", self.forms.get(word) or b""))
-        if (term := self.ids.get(word)) is not None:
-            found.add(term)
+    def find(self, bytes word not None, bytes stem):
+        """The ids of a word and, unless its `stem` is None or the field has no stemming, of the words with that."""
+        found = {self.ids.get(word)}
+        if stem is not None and self.stem is not None:
+            found.update(array("I", self.forms.get(stem) or b""), (self.ids.get(stem),))
+        found.discard(None)
         return sorted(found)
+
+    def names_of(self, terms):
+        """The terms with these ids; None for a free one."""
+        return [self.names[term] for term in terms]
+
+    def names_among(self, Py_ssize_t start, docs):
+        """Some terms of `docs` from the id `start` on; and the next start, or 0 at the end."""
+        cdef list found = []
+        cdef Py_ssize_t term, end = min(start + EXPORTED_TERMS, len(self.names))
+        for term in range(start, end):
+            posting = self.postings[term]
+            if posting is not None and (posting in docs if type(posting) is int else posting.intersect(docs)):
+                found.append(self.names[term])
+        return found, end if end < len(self.names) else 0
 
     def first_terms(self, list docs not None):
         """The first term of each of these documents, or None."""

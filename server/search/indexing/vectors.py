@@ -35,6 +35,8 @@ _RECORD_BYTES: Final = 1 << 20
 VISITS_PER_EF: Final = 16
 _DTYPES: Final = {"FLOAT32": "<f4", "FLOAT64": "<f8", "FLOAT16": "<f2", "BFLOAT16": "<u2", "INT8": "i1", "UINT8": "u1"}
 _SQUARED_NORM_MAX: Final = 1e37
+# Rounding in float32 makes a unit vector's cosine distance from itself up to about this large.
+_ROUNDING: Final = 5e-7
 
 
 def parse_vector(field: Field, value: bytes | list[Any]) -> Array:
@@ -326,6 +328,8 @@ class Vectors:
                     yield from self._scan_in_parts(vector, some, take)
                     continue
                 found = self._scan(segment, vector, some)
+            if self._field.metric == "COSINE":
+                found[1][found[1] < _ROUNDING] = 0
             take(*found)
             yield None
 

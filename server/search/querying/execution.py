@@ -20,6 +20,7 @@ from everwrite.server.search.indexing.index import Index, Values
 from everwrite.server.search.indexing.indexes import Entry, Indexes
 from everwrite.server.search.indexing.source import Projection
 from everwrite.server.search.messages import Hit, Partial
+from everwrite.server.search.querying.highlighting import rewritten
 from everwrite.server.search.querying.matching import Matcher, ranked
 from everwrite.server.search.querying.options import KEY, SCORE, Options, Plan
 from everwrite.server.search.querying.ranking import Ranking
@@ -48,13 +49,15 @@ class Execution:
         options, query, index = self._options, self._plan.query, self._index
         snapshot, docs = index.open_snapshot()
         try:
-            self._matcher = matcher = Matcher(index, docs, options.parameters, self._memory)
+            self._matcher = matcher = Matcher(index, docs, options.parameters, self._memory, options.language)
             if options.in_keys is not None:
                 docs = docs & BitMap([doc for doc in map(index.ids.get, options.in_keys) if doc is not None])
             scored = options.with_scores or not (options.aggregates or options.sort_by or not options.count)
             docs = yield from matcher.match(query.filter, docs, float(scored))
             if subset is not None:
                 docs = yield from index.subset(docs, *subset)
+            if options.tag_field is not None:
+                return Partial(self._entry.record, state=(yield from self._tags(options.tag_field, docs)))
             if query.knn is not None:
                 hits, _ = yield from self._page(docs, query.knn.k, 0)
                 return Partial(self._entry.record, len(hits), hits)
@@ -93,7 +96,40 @@ class Execution:
             if len(best) < count or len(hits) == wanted:
                 break
             docs, count, skipped = docs - BitMap([doc for doc, _ in best]), min(4 * (tried - len(hits)), RESULTS_MAX), 0
+        if hits and (options.highlight or options.summary):
+            yield from self._rewrite_texts(hits)
         return hits, tried - len(hits)
+
+    def _rewrite_texts(self, hits: list[Hit]) -> Steps[None]:
+        options, projection = self._options, self._plan.projection
+        ids = yield from self._matcher.term_ids(self._plan.query.filter)
+        sources = dict(zip(projection.names, projection.identifiers, strict=True))
+        # By the name in a result. One field of a hash may be indexed under several names.
+        aliases: dict[bytes, set[bytes]] = {}
+        terms: dict[bytes, set[bytes]] = {}
+        for name, index in self._index.terms.items():
+            identifier = index.field.identifier
+            shown = [each for each in sources if sources[each] == identifier] + [identifier] * projection.whole
+            for each in shown if index.field.type == "TEXT" else ():
+                aliases.setdefault(each, {each}).update((name, identifier))
+                terms.setdefault(each, set()).update(filter(None, index.terms.names_of(ids.get(name, ()))))
+            yield None
+        highlight, summary = options.highlight, options.summary
+        for name, known_as in aliases.items():
+            marks = highlight if highlight and (not highlight.fields or highlight.fields & known_as) else None
+            cuts = summary if summary and (not summary.fields or summary.fields & known_as) else None
+            for hit in hits if marks or cuts else ():
+                if isinstance(text := hit.fields.get(name), bytes):
+                    hit.fields[name] = yield from rewritten(text, terms[name], marks, cuts, self._memory)
+
+    def _tags(self, name: bytes, docs: BitMap) -> Steps[list[bytes]]:
+        tags, start = list[bytes](), 1
+        while start:
+            some, start = self._index.terms[name].terms.names_among(start, docs)
+            tags += some
+            self._memory.add(size_of(some))
+            yield None
+        return tags
 
     def _aggregate(self, docs: BitMap) -> Steps[Partial]:
         stage = self._plan.stages[0]
@@ -240,5 +276,5 @@ class Execution:
         alone.put(b"", values)
         if (knn := self._plan.query.knn) is not None and not alone.fields[knn.field].present:
             return False
-        matcher = Matcher(alone, alone.live, self._options.parameters, Allowance())
+        matcher = Matcher(alone, alone.live, self._options.parameters, Allowance(), self._options.language)
         return bool((yield from matcher.match(self._plan.query.filter, alone.live, 0.0)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from array import array
 from collections.abc import Mapping
+from itertools import product
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -12,10 +13,11 @@ from pyroaring import BitMap
 
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.search.indexing.columns import Array, bitmap_of, ids_in, slices_of
-from everwrite.server.search.indexing.fields import TermField, meters_between
+from everwrite.server.search.indexing.fields import TermField, meters_between, stemmer_of
 from everwrite.server.search.indexing.index import Index
 from everwrite.server.search.indexing.vectors import parse_vector
 from everwrite.server.search.querying import query as q
+from everwrite.server.search.querying.proximity import are_near
 from everwrite.server.search.querying.query_parser import parameter_of
 from everwrite.server.search.querying.ranking import Ranking
 from everwrite.server.search.steps import Allowance, Steps
@@ -28,6 +30,7 @@ BM25_B: Final = 0.75
 _COSTS: Final[dict[type, int]] = {q.Tags: 0, q.Text: 0, q.Missing: 0, q.Range: 2, q.Circle: 3, q.VectorRange: 4}
 _POSTINGS_PER_STEP: Final = 256
 _DISTANCE_BYTES: Final = 100
+_TERM_ID_BYTES: Final = 100
 
 
 class _Occurrences(NamedTuple):
@@ -48,9 +51,15 @@ def ranked(ranking: Ranking) -> Steps[list[tuple[int, float]]]:
 
 
 class Matcher:
-    """Runs one query on the documents `live`. `distances` gets those of vectors, by alias and document."""
+    """Runs one query on the documents `live`. `distances` gets those of vectors, by alias and document.
 
-    def __init__(self, index: Index, live: BitMap, parameters: Mapping[bytes, bytes], memory: Allowance) -> None:
+    The query's words are stemmed in `language`; by default in that of the index.
+    """
+
+    def __init__(
+        self, index: Index, live: BitMap, parameters: Mapping[bytes, bytes], memory: Allowance, language: str = ""
+    ) -> None:
+        self._stem = stemmer_of(language or index.definition.language)
         self._index, self._live, self._parameters, self._memory = index, live, parameters, memory
         self._mean_length = max(index.total_length, 1e-9) / max(len(live), 1)
         # Of each word that counts: its weight, in how many documents it is, and where.
@@ -77,6 +86,8 @@ class Matcher:
                 for name in names:
                     places += [(yield from self._occurrences(index.terms[name], (term,), stemmed=stemmed))]
                 return self._note_word(places, docs, weight)
+            case q.Range(name) | q.Circle(name) if b"NOINDEX" in index.fields[name].field.flags:
+                return BitMap()
             case q.Range(name, low, high):
                 return (yield from index.numbers[name].select(docs, lambda values: (values >= low) & (values <= high)))
             case q.Or(children):
@@ -84,6 +95,8 @@ class Matcher:
                 for child in children:
                     found |= yield from self.match(child, docs, weight)
                 return found
+            case q.Near():
+                return (yield from self._near(node, docs, weight))
             case q.Phrase():
                 return (yield from self._phrase(node, docs, weight))
             case q.Not(child):
@@ -108,7 +121,9 @@ class Matcher:
         ids: list[int] = []
         docs = BitMap()
         for text, glob, distance in terms:
-            ids, start = ([], 1) if glob or distance else (field.terms.find(text, stemmed), 0)
+            ids, start = (
+                ([], 1) if glob or distance else (field.terms.find(text, self._stem(text) if stemmed else None), 0)
+            )
             while start:
                 more, start = field.terms.expand(text, distance, start)
                 ids += more
@@ -146,6 +161,43 @@ class Matcher:
                 yield None
         for word in node.words if found and weight else ():
             yield from self.match(q.Text(node.fields, q.Term(word)), found, weight)
+        return found
+
+    def _near(self, node: q.Near, docs: BitMap, weight: float) -> Steps[BitMap]:
+        candidates, found = (yield from self.match(q.And(node.children), docs, weight)), BitMap()
+        words = []
+        for child in filter(q.is_word, node.children):
+            words += [(yield from self.term_ids(child))]
+        for name in set(words[0]).intersection(*words[1:]):
+            sequences = self._index.terms[name].terms.sequences
+            ids = [np.array([*each[name]], np.uint32) for each in words]
+            for doc in (candidates & self._index.terms[name].present) - found:
+                text, positions = np.frombuffer(sequences[doc] or b"", np.uint32), []
+                # The values of an array are separated by the id 0, and far apart.
+                places = np.arange(len(text)) + (np.cumsum(text == 0) << 32)
+                for own in ids:
+                    positions.append(places[text == own[0] if len(own) == 1 else np.isin(text, own)].tolist())
+                    yield None
+                if (yield from are_near(positions, node.slop, node.in_order)):
+                    found.add(doc)
+        return found
+
+    def term_ids(self, node: q.Node) -> Steps[dict[bytes, set[int]]]:
+        """By TEXT field, the ids of the terms that a tree looks for. Those under a negation do not count."""
+        found: dict[bytes, set[int]] = {}
+        if isinstance(node, q.Optional | q.Weighted):
+            return (yield from self.term_ids(node.child))
+        if isinstance(node, q.And | q.Near | q.Or):
+            for child in node.children:
+                for name, ids in (yield from self.term_ids(child)).items():
+                    found.setdefault(name, set()).update(ids)
+        elif isinstance(node, q.Text | q.Phrase):
+            terms = [node.term] if isinstance(node, q.Text) else map(q.Term, node.words)
+            for term, name in product(terms, node.fields):
+                stemmed = isinstance(node, q.Text) and node.stemmed
+                place = yield from self._occurrences(self._index.terms[name], (term,), stemmed=stemmed)
+                found.setdefault(name, set()).update(place.terms)
+                self._memory.add(_TERM_ID_BYTES * len(place.terms))
         return found
 
     def scores(self, docs: BitMap, scorer: str) -> Steps[Array]:

@@ -1,4 +1,4 @@
-"""The arguments of FT.SEARCH and FT.AGGREGATE, parsed and checked against an index's definition."""
+"""The arguments of FT.SEARCH, FT.AGGREGATE and FT.TAGVALS, parsed and checked against an index's definition."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from everwrite.server.search.aggregation.reducers import parse_reducer
 from everwrite.server.search.indexing.fields import MIRRORED_TYPES
 from everwrite.server.search.indexing.source import Projection
 from everwrite.server.search.querying import query as q
-from everwrite.server.search.querying.query_parser import QueryParser, indexed_field, range_of
-from everwrite.server.search.schema.definitions import Definition
+from everwrite.server.search.querying.highlighting import Highlight, Summary
+from everwrite.server.search.querying.query_parser import QueryParser, circle_of, indexed_field, range_of
+from everwrite.server.search.schema.definitions import Definition, language_in
 from everwrite.server.search.schema.words import Words, unsupported
 
 __all__ = ["KEY", "SCORE", "Options", "Plan", "parse_options", "plan_of"]
@@ -28,6 +29,9 @@ PIPELINE_STEPS_MAX: Final = 128
 PROPERTIES_MAX: Final = 32
 EXPRESSION_BYTES_MAX: Final = 64 << 10
 TIMEOUT_MS_MAX: Final = 60_000
+CURSOR_COUNT: Final = 1000
+CURSOR_IDLE_MS_MAX: Final = 300_000
+MARKER_BYTES_MAX: Final = 256
 _COUNT_MAX: Final = (1 << 63) - 1
 _CACHED_BYTES_MAX: Final = 256
 _CACHED_QUERIES_MAX: Final = 1024
@@ -58,13 +62,23 @@ class Options:
     count: int = DEFAULT_COUNT
     in_keys: Sequence[bytes] | None = None
     in_fields: tuple[bytes, ...] = ()
-    filters: Sequence[q.Range] = ()
+    filters: Sequence[q.Range | q.Circle] = ()
+    slop: int = -1
+    in_order: bool = False
+    highlight: Highlight | None = None
+    summary: Summary | None = None
+    # FT.TAGVALS
+    tag_field: bytes | None = None
     # FT.AGGREGATE: complete stages, and (name, text) of each APPLY and FILTER
     steps: list[Stage | tuple[bytes | None, bytes]] = field(default_factory=list)
+    cursor_count: int = 0  # 0: no cursor
+    cursor_idle_ms: int = CURSOR_IDLE_MS_MAX
 
 
 def parse_options(command: Sequence[bytes]) -> Options:
-    """Parse a whole FT.SEARCH or FT.AGGREGATE. Raises `CommandError`."""
+    """Parse a whole command. Raises `CommandError`."""
+    if command[0].upper() == b"FT.TAGVALS":
+        return Options(False, b"*", whole=False, count=0, tag_field=command[2])
     aggregates = command[0].upper() == b"FT.AGGREGATE"
     if len(command) > ARGUMENTS_MAX:
         raise CommandError(f"ERR a query may have {ARGUMENTS_MAX} arguments")
@@ -82,7 +96,7 @@ def parse_options(command: Sequence[bytes]) -> Options:
             case b"VERBATIM":
                 options.verbatim = True
             case b"LANGUAGE":
-                options.language = shown(words.take()).lower()
+                options.language = language_in(words)
             case b"TIMEOUT":
                 options.timeout_ms = min(words.integer(0, _COUNT_MAX) or TIMEOUT_MS_MAX, TIMEOUT_MS_MAX)
             case _:
@@ -124,10 +138,50 @@ def _search_option(options: Options, option: bytes, words: Words) -> None:
             options.in_fields = tuple(words.counted())
         case b"FILTER":
             options.filters = [*options.filters, range_of(words.take(), words.take(), words.take())]
+        case b"GEOFILTER":
+            options.filters = [*options.filters, circle_of(words.take(), words)]
+        case b"SLOP":
+            options.slop = -1 if words.accept(b"-1") else words.integer(0, _COUNT_MAX)
+        case b"INORDER":
+            options.in_order = True
+        case b"HIGHLIGHT":
+            options.highlight = _highlight(words)
+        case b"SUMMARIZE":
+            options.summary = _summary(words)
         case b"WITHCOUNT":
             pass  # counts are always exact
         case _:
             raise unsupported("option of FT.SEARCH", option)
+
+
+def _marker(words: Words) -> bytes:
+    if len(text := words.take()) > MARKER_BYTES_MAX:
+        raise words.error(f"it may have {MARKER_BYTES_MAX} bytes")
+    return text
+
+
+def _highlight(words: Words) -> Highlight:
+    highlight = Highlight()
+    while option := words.accept(b"FIELDS", b"TAGS"):
+        if option == b"FIELDS":
+            highlight.fields = frozenset(words.counted(FIELDS_MAX))
+        else:
+            highlight.opening, highlight.closing = _marker(words), _marker(words)
+    return highlight
+
+
+def _summary(words: Words) -> Summary:
+    summary = Summary()
+    while option := words.accept(b"FIELDS", b"FRAGS", b"LEN", b"SEPARATOR"):
+        if option == b"FIELDS":
+            summary.fields = frozenset(words.counted(FIELDS_MAX))
+        elif option == b"FRAGS":
+            summary.fragments = words.integer(1, 1024)
+        elif option == b"LEN":
+            summary.words = words.integer(1, 1024)
+        else:
+            summary.separator = _marker(words)
+    return summary
 
 
 def _aggregate_option(options: Options, option: bytes, words: Words) -> None:
@@ -164,6 +218,13 @@ def _aggregate_option(options: Options, option: bytes, words: Words) -> None:
                 steps.append(stage := Stage())
             stage.offset, stage.count = words.integer(0, _COUNT_MAX >> 1), words.integer(0, _COUNT_MAX >> 1)
             stage.has_limit = True
+        case b"WITHCURSOR":
+            options.cursor_count = CURSOR_COUNT
+            while setting := words.accept(b"COUNT", b"MAXIDLE"):
+                if setting == b"COUNT":
+                    options.cursor_count = words.integer(0, _COUNT_MAX) or CURSOR_COUNT
+                else:
+                    options.cursor_idle_ms = min(words.integer(0, _COUNT_MAX) or _COUNT_MAX, CURSOR_IDLE_MS_MAX)
         case b"WITHCOUNT":
             pass
         case _:
@@ -222,11 +283,16 @@ def _query_of(options: Options, definition: Definition, cache: dict[object, q.Qu
 
 def plan_of(options: Options, definition: Definition, cache: dict[object, q.Query]) -> Plan:
     """`cache` is for parsed queries. Raises `CommandError` if the command does not suit it."""
-    if options.language not in ("", definition.language):
-        raise CommandError(f"ERR the LANGUAGE of a query must be that of its index, {definition.language}")
+    tags = definition.fields.get(options.tag_field or b"")
+    if options.tag_field is not None and (tags is None or tags.type != "TAG"):
+        raise CommandError("Not a tag field" if tags else "No such field")
+    if definition.json and (options.highlight or options.summary):
+        raise CommandError("ERR HIGHLIGHT and SUMMARIZE need an index of hashes")
     query = _query_of(options, definition, cache)
+    if options.slop >= 0 or options.in_order:
+        query = query._replace(filter=q.with_proximity(query.filter, options.slop, options.in_order))
     for each in options.filters:
-        indexed_field(definition, each.field, "NUMERIC")
+        indexed_field(definition, each.field, "NUMERIC" if isinstance(each, q.Range) else "GEO")
         query = query._replace(filter=q.And((query.filter, each)))
     schema, special = definition.fields, (KEY, SCORE, *query.aliases)
     fields = [(alias, alias) for alias in query.aliases if options.whole or options.aggregates]

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 __all__ = [
-    "EVERYTHING", "NOTHING", "And", "Circle", "Knn", "Missing", "Node", "Not", "Optional", "Or", "Phrase", "Query",
-    "Range", "Tags", "Term", "Text", "VectorRange", "Weighted", "fields_in",
+    "EVERYTHING", "NOTHING", "And", "Circle", "Knn", "Missing", "Near", "Node", "Not", "Optional", "Or", "Phrase",
+    "Query", "Range", "Tags", "Term", "Text", "VectorRange", "Weighted", "fields_in", "is_word", "with_proximity",
 ]  # fmt: skip
 
 
@@ -79,6 +79,14 @@ class And(NamedTuple):
     children: tuple[Node, ...]
 
 
+class Near(NamedTuple):
+    """An intersection whose words are in one field, with at most `slop` others among them (-1: any number)."""
+
+    children: tuple[Node, ...]
+    slop: int
+    in_order: bool
+
+
 class Or(NamedTuple):
     """A union."""
 
@@ -104,7 +112,7 @@ class Weighted(NamedTuple):
     weight: float
 
 
-Node = Text | Phrase | Tags | Range | Circle | VectorRange | Missing | And | Or | Not | Optional | Weighted
+Node = Text | Phrase | Tags | Range | Circle | VectorRange | Missing | And | Near | Or | Not | Optional | Weighted
 EVERYTHING = And(())
 NOTHING = Or(())
 
@@ -130,10 +138,31 @@ class Query(NamedTuple):
 
 def fields_in(node: Node | Knn | None) -> Iterator[tuple[bytes, ...]]:
     """For each term of a tree, the fields in any of which it may match."""
-    if isinstance(node, And | Or):
+    if isinstance(node, And | Near | Or):
         for child in node.children:
             yield from fields_in(child)
     elif isinstance(node, Not | Optional | Weighted):
         yield from fields_in(node.child)
     elif node is not None:
         yield node.fields if isinstance(node, Text | Phrase) else (node.field,)
+
+
+def is_word(node: Node) -> bool:
+    """Whether a node matches at one position of a text."""
+    if isinstance(node, Weighted):
+        return is_word(node.child)
+    if isinstance(node, Or):
+        return bool(node.children) and all(map(is_word, node.children))
+    return isinstance(node, Text) or (isinstance(node, Phrase) and len(node.words) == 1)
+
+
+def with_proximity(node: Node, slop: int, in_order: bool) -> Node:
+    """The tree with SLOP and INORDER on each intersection of words that has none of its own."""
+    if isinstance(node, Not | Optional | Weighted):
+        return node._replace(child=with_proximity(node.child, slop, in_order))
+    if not isinstance(node, And | Or):
+        return node
+    children = tuple(with_proximity(each, slop, in_order) for each in node.children)
+    if isinstance(node, And) and sum(map(is_word, children)) > 1:
+        return Near(children, slop, in_order)
+    return type(node)(children)

@@ -19,7 +19,7 @@ from everwrite.server.search.schema.tokens import fold_case, unescape, words_of
 from everwrite.server.search.schema.words import Words, number_in, unsupported
 from everwrite.server.search.steps import RESULTS_MAX
 
-__all__ = ["QueryParser", "indexed_field", "parameter_of", "range_of"]
+__all__ = ["QueryParser", "circle_of", "indexed_field", "parameter_of", "range_of"]
 
 QUERY_BYTES_MAX: Final = 256 << 10
 DEPTH_MAX: Final = 64
@@ -52,8 +52,6 @@ def indexed_field(definition: Definition, name: bytes, kind: str = "") -> Field:
         raise CommandError(f"ERR Unknown field '{shown(name)}': it is not in the index's schema")
     if kind and field.type != kind:
         raise CommandError(f"ERR the field '{shown(name)}' is {field.type}, and the query uses it as {kind}")
-    if b"NOINDEX" in field.flags:
-        raise CommandError(f"ERR the field '{shown(name)}' has NOINDEX, so it cannot be searched")
     return field
 
 
@@ -72,6 +70,12 @@ def range_of(field: bytes, low: bytes, high: bytes) -> q.Range:
             raise CommandError(f"ERR the bound '{shown(text)}' of the field '{shown(field)}' is not a number")
         bounds.append(math.nextafter(number, inward) if text.startswith(b"(") else number)
     return q.Range(field, *bounds)
+
+
+def circle_of(field: bytes, words: Words) -> q.Circle:
+    """From the next words: longitude, latitude, radius and unit. Raises `CommandError`."""
+    point = words.number(-180, 180), words.number(-90, 90)
+    return q.Circle(field, *point, words.number(0, math.inf) * _METERS[words.choice(_METERS)])
 
 
 def _joined(kind: type[q.And | q.Or], nodes: list[q.Node | None]) -> q.Node | None:
@@ -214,17 +218,23 @@ class QueryParser:
         return words
 
     def _attributed(self, node: q.Node | None, attributes: list[bytes]) -> q.Node | None:
-        words, weight = Words(attributes), 1.0
+        words, weight, slop, in_order = Words(attributes), 1.0, -1, False
         while words:
             option = words.option()
             if option == b"WEIGHT":
                 weight = words.number(0, WEIGHT_MAX)
+            elif option == b"SLOP":
+                slop = -1 if words.accept(b"-1") else words.integer(0, 1 << 63)
+            elif option == b"INORDER":
+                in_order = words.choice(("TRUE", "FALSE", "1", "0")) in ("TRUE", "1")
             elif option == b"YIELD_DISTANCE_AS" and isinstance(node, q.VectorRange) and not node.alias:
                 node = node._replace(alias=self._alias(words.take()))
             elif option == b"EPSILON" and isinstance(node, q.VectorRange):
                 words.number(0, math.inf)  # ranges are exact
             else:
                 raise unsupported("attribute", option)
+        if node is not None and (slop >= 0 or in_order):
+            node = q.with_proximity(node, slop, in_order)
         return node if node is None or weight == 1 else q.Weighted(node, weight)
 
     # -- text
@@ -336,9 +346,7 @@ class QueryParser:
             return q.VectorRange(indexed_field(self._definition, name, "VECTOR").name, radius, items[2][1:])
         items = [self._bound(item) for item in items]
         if len(items) == 4:
-            words = Words(items, b"@" + indexed_field(self._definition, name, "GEO").name)
-            point = words.number(-180, 180), words.number(-90, 90)
-            return q.Circle(name, *point, words.number(0, math.inf) * _METERS[words.choice(_METERS)])
+            return circle_of(name, Words(items, b"@" + indexed_field(self._definition, name, "GEO").name))
         if len(items) not in (1, 2):
             self._at = start
             self._fail("[min max], [longitude latitude radius unit] or [VECTOR_RANGE radius $vector]")

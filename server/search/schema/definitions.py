@@ -16,7 +16,7 @@ from everwrite.server.search.schema.words import Words, unsupported
 
 __all__ = [
     "DEFINITION_BYTES_MAX", "EF_MAX", "EF_RUNTIME", "WEIGHT_MAX", "Definition", "Field", "added_fields",
-    "json_path", "parse_definition",
+    "json_path", "language_in", "parse_definition",
 ]  # fmt: skip
 
 FIELDS_MAX: Final = 1024
@@ -30,6 +30,7 @@ _STOP_WORDS: Final = frozenset(
     b"a an and are as at be but by for if in into is it no not of on or such that the their then there these they "
     b"this to was will with".split()
 )
+_LANGUAGES: Final = [each.upper() for each in Stemmer.algorithms()]
 _FLAGS: Final = {
     "TEXT": (b"SORTABLE", b"UNF", b"NOSTEM", b"NOINDEX", b"WITHSUFFIXTRIE", b"INDEXEMPTY", b"INDEXMISSING"),
     "TAG": (b"CASESENSITIVE", b"SORTABLE", b"UNF", b"NOINDEX", b"WITHSUFFIXTRIE", b"INDEXEMPTY", b"INDEXMISSING"),
@@ -91,6 +92,13 @@ def json_path(text: bytes) -> Path:
         raise CommandError(f"ERR invalid JSON path '{shown(text)}': {error}") from None
 
 
+def language_in(words: Words) -> str:
+    """The next word, which names a stemmer. Raises `CommandError`."""
+    if words.accept(b"CHINESE"):
+        raise CommandError("ERR LANGUAGE chinese is not supported: put blanks between the words, and omit LANGUAGE")
+    return words.choice(_LANGUAGES).lower()
+
+
 def parse_definition(arguments: Sequence[bytes]) -> Definition:
     """Parse the arguments of FT.CREATE after the index's name. Raises `CommandError`."""
     if sum(map(len, arguments)) > DEFINITION_BYTES_MAX:
@@ -102,7 +110,7 @@ def parse_definition(arguments: Sequence[bytes]) -> Definition:
         elif option == b"PREFIX":
             definition.prefixes = tuple(words.counted(PREFIXES_MAX)) or (b"",)
         elif option == b"LANGUAGE":
-            definition.language = words.choice([each.upper() for each in Stemmer.algorithms()]).lower()
+            definition.language = language_in(words)
         elif option == b"SCORE":
             definition.score = words.number(0, 1)
         elif option == b"STOPWORDS":
@@ -131,7 +139,7 @@ def added_fields(arguments: Sequence[bytes], alteration: Sequence[bytes]) -> lis
     last = [*parse_definition(arguments).fields.values()][-1]
     if added[0].upper() in (*_FLAGS[last.type], _VALUED_OPTIONS.get(last.type)):
         raise CommandError(
-            f"ERR the field '{shown(added[0])}' would read as an option of '{shown(last.name)}': add another field first"
+            f"ERR the field '{shown(added[0])}' would read as an option of '{shown(last.name)}': add another first"
         )
     parse_definition([*arguments, *added])
     return added

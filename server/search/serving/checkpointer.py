@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
 from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
 
+from everwrite.errors import StorageError
 from everwrite.server.search.indexing.checkpoints import Checkpoints
 from everwrite.server.search.serving.scheduler import SLICE_SECONDS
 
@@ -45,11 +45,14 @@ class Checkpointer:
         self._were_deleted = False
         self._not_before = 0.0
 
-    async def forget(self, _chosen: Callable[[bytes], bool] | None = None) -> None:
-        """Delete all checkpoints. Later ones have no key that the store has dropped by now. Raises `OSError`."""
+    async def forget(self) -> None:
+        """Delete all checkpoints. Later ones have no key that the store has dropped by now. Raises `StorageError`."""
         self._writing.cancel()
         async with self._lock:
-            await self._keep_only(set())
+            try:
+                await self._keep_only(set())
+            except OSError as error:
+                raise StorageError(f"the checkpoints of search indexes cannot be deleted: {error}") from error
 
     async def review(self, indexes: Indexes | None) -> None:
         """Delete the checkpoints that are obsolete or take space that the store needs, and write one that is due."""

@@ -38,9 +38,12 @@ class Commands:
             self.indexes, host.residency, lambda: host.directory.users, lambda: host.coordination.partition_bits
         )
         self._router = Router(host, shard, scheduler)
+        self.cursors = self._router.cursors
 
     def begin(self, client: Client, command: list[bytes]) -> Outcome:
         """Begin any search command. It and its task raise `CommandError` and `EverwriteError`."""
         if (run := _CATALOG.get(verb := command[0].lower())) is not None:
             return partial(run, CatalogCommand(self._host, self._router, client, client.database, client.user, command))
+        if verb == b"ft.cursor":
+            return self._router.use_cursor(client, command)
         return self._router.serve(client, command) if verb == b"ew.query" else self._router.read(client, command)

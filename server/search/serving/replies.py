@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from everwrite.server.commands.resp.resp import Simple, encode
 from everwrite.server.search.aggregation.pipeline import collector_of, feed, numbered
@@ -14,33 +14,59 @@ from everwrite.server.search.serving.encoding import encode_results
 from everwrite.server.search.steps import Allowance, Steps, batches, sorted_in_steps
 from everwrite.server.search.values import Row, order_of
 
-__all__ = ["reply_of"]
+__all__ = ["Results", "encoded", "results_of"]
 
 
-def reply_of(
-    options: Options, plan: Plan, partials: Sequence[Partial], protocol: int, memory: Allowance, *, whole: bool
-) -> Steps[bytes]:
-    """The encoded reply. `whole`: the only partial is of all partitions, and without KNN it begins at the offset."""
+class Results(NamedTuple):
+    """The content of a reply. The `items` are hits, rows, or for FT.TAGVALS tags."""
+
+    total: int
+    items: list[Any]
+    warnings: list[str]
+
+
+def results_of(
+    options: Options, plan: Plan, partials: Sequence[Partial], memory: Allowance, *, whole: bool
+) -> Steps[Results]:
+    """`whole`: the only partial is of all partitions, and without KNN it begins at the offset."""
     hits, total = [hit for each in partials for hit in each.hits], sum(each.total for each in partials)
     if (knn := plan.query.knn) is not None and not whole:
         hits = yield from sorted_in_steps(hits, attrgetter("distance", "key"), knn.k)
         total = len(hits)
     results: list[Any] = hits
-    width, chunks = 1, []
     if options.aggregates:
         total, results = yield from _aggregated(plan, partials, hits, memory)
-    else:
-        if knn is not None or not whole:
-            results = yield from _page(options, hits)
-        width += options.with_scores + options.with_sort_keys + options.content
-    for some in batches(results):
-        chunks.append(encode_results(some, options, protocol))
+    elif options.tag_field is not None:
+        results = yield from _distinct_tags(partials)
+    elif knn is not None or not whole:
+        results = yield from _page(options, hits)
+    return Results(total, results, [*{text: None for each in partials for text in each.warnings}])
+
+
+def encoded(results: Results, options: Options, protocol: int) -> Steps[bytes]:
+    """The reply."""
+    total, items, warnings = results
+    chunks: list[bytes] = []
+    for some in batches(items):
+        is_tag = options.tag_field is not None
+        chunks.append(b"".join(map(encode, some)) if is_tag else encode_results(some, options, protocol))
         yield None
+    if options.tag_field is not None:
+        return b"".join([b"%s%d\r\n" % (b"*" if protocol == 2 else b"~", len(items)), *chunks])
     if protocol == 2:
-        return b"".join([b"*%d\r\n:%d\r\n" % (1 + width * len(results), total), *chunks])
+        width = 1 if options.aggregates else 1 + options.with_scores + options.with_sort_keys + options.content
+        return b"".join([b"*%d\r\n:%d\r\n" % (1 + width * len(items), total), *chunks])
     head = b"%%5\r\n+attributes\r\n*0\r\n+total_results\r\n:%d\r\n+format\r\n+STRING\r\n+results\r\n*%d\r\n"
-    warnings = encode([Simple(each) for each in dict.fromkeys(text for part in partials for text in part.warnings)])
-    return b"".join([head % (total, len(results)), *chunks, b"+warning\r\n", warnings])
+    return b"".join([head % (total, len(items)), *chunks, b"+warning\r\n", encode([*map(Simple, warnings)])])
+
+
+def _distinct_tags(partials: Sequence[Partial]) -> Steps[list[bytes]]:
+    tags = set[bytes]()
+    for each in partials:
+        for some in batches(each.state, 4096):
+            tags.update(some)
+            yield None
+    return (yield from sorted_in_steps([*tags], bytes, len(tags)))
 
 
 def _page(options: Options, hits: list[Hit]) -> Steps[list[Hit]]:

@@ -4,6 +4,7 @@ its reply waits until the writes that it may show are committed.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
@@ -12,15 +13,18 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 import trio
 
+from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.handlers.command_table import row_of
-from everwrite.server.commands.resp.arguments import CommandError
+from everwrite.server.commands.resp.arguments import OK, CommandError
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.search.messages import Answer, Context, Hit, Partial
 from everwrite.server.search.querying.options import Options, parse_options
+from everwrite.server.search.schema.words import Words, unsupported
+from everwrite.server.search.serving.cursors import Cursors
 from everwrite.server.search.serving.permissions import KeysDenied
 from everwrite.server.search.serving.scheduler import UNCOMMITTED, Scheduler, Work
-from everwrite.server.search.serving.shard import Shard, ShardsDisagree, merged_reply
+from everwrite.server.search.serving.shard import Shard, ShardsDisagree, merged_reply, merged_results
 from everwrite.server.search.steps import WAIT, Allowance, Steps
 
 if TYPE_CHECKING:
@@ -37,7 +41,7 @@ CALL_FACTOR: Final = 1.25
 # While the nodes differ in a definition or an alias.
 GATHER_ATTEMPTS: Final = 20
 GATHER_RETRY_SECONDS: Final = 0.02
-_READS: Final = ("ft.search", "ft.aggregate", "ft.info")
+_READS: Final = ("ft.search", "ft.aggregate", "ft.tagvals", "ft.info")
 _UNSERVED: Final = b"-UNSERVED this node does not have all keys of these partitions\r\n"
 _DISAGREED: Final = b"-LOADING the index is being replaced; try again\r\n"
 _CONTEXT: Final = msgspec.msgpack.Decoder(Context)
@@ -53,9 +57,10 @@ class Router:
 
     def __init__(self, host: SearchHost, shard: Shard, scheduler: Scheduler) -> None:
         self._host, self._shard, self._scheduler = host, shard, scheduler
+        self.cursors = Cursors(scheduler.memory, time.monotonic)
 
     def read(self, client: Client, command: list[bytes]) -> Outcome:
-        """Begin FT.SEARCH, FT.AGGREGATE or FT.INFO."""
+        """Begin FT.SEARCH, FT.AGGREGATE, FT.TAGVALS or FT.INFO."""
         host, options = self._host, _options_of(command)
         seconds = min(client.take_patience(host.timeout_seconds), 3600.0)
         if options is not None:
@@ -65,11 +70,32 @@ class Router:
         context = Context(client.user, client.protocol, seconds, b"", client.positions)
         at_leaders = host.frontend.level_of_client(client) > Level.ONE
         is_here = host.coordination.holds_all_keys and (not at_leaders or host.listings.leads_all)
+        is_here &= options is None or not options.cursor_count
         # A leader that is rebuilding may hand over, and `gather` then asks its successor.
         if not is_here or context.positions is not None or (at_leaders and self._shard.is_warming_up):
             return partial(self.gather, client, command, context, at_leaders=at_leaders)
         work = partial(self._reply, client, client.database, command, options, context, at_leaders)
         return self._submit(client, work, seconds)
+
+    def use_cursor(self, client: Client, command: list[bytes]) -> Outcome:
+        """Begin FT.CURSOR READ|DEL index cursor [COUNT count]."""
+        words = Words(command[1:], b"FT.CURSOR")
+        verb, owner = words.choice(("READ", "DEL")), (client.user or DEFAULT, client.database, words.take())
+        number = words.integer(0, 1 << 63)
+        count = words.integer(0, 1 << 63) if verb == "READ" and words.accept(b"COUNT") else 0
+        if words:
+            raise unsupported("option of FT.CURSOR", words.take())
+        if verb == "DEL":
+            self.cursors.delete(owner, number)
+            return encode(OK)
+        try:
+            # The user's rights may have changed since the query.
+            self._shard.check_access(client.database, [b"FT.AGGREGATE", owner[2]], client.user)
+        except KeysDenied as denial:
+            self._host.note_denial(client, denial.user, denial.pattern)
+            raise
+        steps = self.cursors.read(owner, number, count, client.protocol)
+        return self._submit(client, lambda _memory: steps, self._host.timeout_seconds)
 
     def _submit(self, client: Client, work: Work, seconds: float) -> bytes | None:
         done = partial(self._host.frontend.reply, client.id)
@@ -142,7 +168,12 @@ class Router:
             partials.append(answer.result)
             yield None
         try:
-            return (yield from merged_reply(command, _options_of(command), partials, context.protocol, memory))
+            if (options := _options_of(command)) is None or not options.cursor_count:
+                return (yield from merged_reply(command, options, partials, context.protocol, memory))
+            results = yield from merged_results(options, partials, memory)
+            memory.add(-memory.used)  # the cursor counts its rows
+            owner = context.user or DEFAULT, client.database, command[1]
+            return (yield from self.cursors.open(owner, options, results, context.protocol))
         except ShardsDisagree:
             return _DISAGREED
 

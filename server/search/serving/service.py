@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -64,19 +64,19 @@ _Task = Callable[[], Awaitable[bytes | None]]
 
 
 class Search:
-    """`handlers` are those for `Control`. The node attaches `warm_up` and `checkpointer` to its other parts."""
+    """`handlers` are those for `Control`. The node attaches `warm_up` to its readiness and its leases."""
 
     def __init__(self, host: SearchHost) -> None:
         self._host = host
         self._scheduler = Scheduler(max(host.index_bytes // 4, QUERY_BYTES_MIN))
         self._commands: Commands | None = None
-        self._module: ModuleType | None = None
+        self._module: Any = None
         self._loading, self._loaded, self._load_error = trio.Lock(), trio.Event(), ""
         self._send, self._receive = trio.open_memory_channel[tuple[int, _Task, bytes]](math.inf)
         self.handlers = {row.name: self._handle for row, group in GROUP_OF.items() if group == "search" and not row.run}
         self.handlers["ft._list"] = self._list
         self._checkpoints = Checkpoints(Path(host.store.path))
-        self.checkpointer = Checkpointer(self._checkpoints, host.store.disk)
+        self._checkpointer = Checkpointer(self._checkpoints, host.store.disk)
         self._followed: object = None  # the registers and the key map that the indexes match
         self._is_warm = False  # the indexes from before the start have their entries
         self.warm_up = WarmUp(host, self._is_building)
@@ -180,6 +180,12 @@ class Search:
             for (number, name), record in flushed_indexes(host.store, host.frontend.key_map, databases).items():
                 await host.put_index(client, number, name, record, b"")
 
+    async def forget(self, _chosen: Callable[[bytes], bool]) -> None:
+        """Drop the checkpoints and cursors, which may have keys that the store has erased. Raises `StorageError`."""
+        if self._commands is not None:
+            self._commands.cursors.expire(everything=True)
+        await self._checkpointer.forget()
+
     # -- background work
 
     async def run(self) -> None:
@@ -194,7 +200,7 @@ class Search:
     async def _load(self) -> Commands:
         try:
             async with self._loading:
-                module = self._module = self._module or await trio.to_thread.run_sync(_import_libraries)
+                self._module = module = self._module or await trio.to_thread.run_sync(_import_libraries)
         except Exception as error:
             # Definitions replicate, so a broken library must not end the node at each start.
             advice = "raise `ulimit -v`" if isinstance(error, MemoryError) else "reinstall them"
@@ -230,6 +236,7 @@ class Search:
         if self._commands is not None:
             self._follow(indexes := self._commands.indexes)
             indexes.review()
+            self._commands.cursors.expire()
             indexes.foreign_stores = self._host.foreign_stores()
         return time.monotonic() - began
 
@@ -245,7 +252,7 @@ class Search:
             await (next_beat(1.0) if self._commands and self._commands.indexes.entries else next_poll(1.0))
             # Release 0.5 would not delete them in an erasure.
             if self._is_warm and self._host.release() >= Release(0, 6):
-                await self.checkpointer.review(self._commands and self._commands.indexes)
+                await self._checkpointer.review(self._commands.indexes if self._commands else None)
 
     async def _keep_indexing(self) -> None:
         await self._loaded.wait()

@@ -9,6 +9,7 @@ from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import READ, User
 from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in
 from everwrite.server.commands.resp.arguments import CommandError, shown
+from everwrite.server.search.indexing.documents import BACKLOG
 from everwrite.server.search.indexing.index import Index
 from everwrite.server.search.indexing.indexes import Entry, Indexes
 from everwrite.server.search.indexing.source import Source
@@ -16,16 +17,16 @@ from everwrite.server.search.messages import Context, Hit, Partial
 from everwrite.server.search.querying.execution import Execution, Subset
 from everwrite.server.search.querying.options import Options, Plan, plan_of
 from everwrite.server.search.querying.query import fields_in
-from everwrite.server.search.schema.definitions import parse_definition
+from everwrite.server.search.schema.definitions import Definition, parse_definition
 from everwrite.server.search.serving.info import info_reply, statistics_of
 from everwrite.server.search.serving.permissions import check_keys
-from everwrite.server.search.serving.replies import reply_of
+from everwrite.server.search.serving.replies import Results, encoded, results_of
 from everwrite.server.search.steps import WAIT, Allowance, Steps
 
 if TYPE_CHECKING:
     from everwrite.crdt.key_filter import KeyFilter
 
-__all__ = ["Gate", "Shard", "ShardsDisagree", "merged_reply"]
+__all__ = ["Gate", "Shard", "ShardsDisagree", "merged_reply", "merged_results"]
 
 # Of a query's time, the part that it waits for its index. FT.INFO reports the progress instead.
 CATCH_UP_PART: Final = 0.8
@@ -70,7 +71,8 @@ class Shard:
         """The reply, or for some partitions a part of it; and the hits. `options`: None unless it is a query."""
         indexes, whole = self._indexes, not context.partitions
         if (entry := indexes.find(database, command[1])) is None:
-            raise CommandError(f"No such index {shown(command[1])}" if options else "Unknown index name")
+            is_query = options is not None and options.tag_field is None
+            raise CommandError(f"No such index {shown(command[1])}" if is_query else "Unknown index name")
         if context.user is not None:
             check_keys(self._users(), context.user, command, database, entry.definition, READ)
         subset, barred = self._subset(database, context.partitions), self._gate.barred
@@ -90,14 +92,22 @@ class Shard:
             position = changes.position
             while not changes.is_durable(position):
                 yield WAIT
-        if not whole:
+        if not whole or options.cursor_count:
             return found, found.hits
-        return (yield from reply_of(options, plan, [found], context.protocol, memory, whole=True)), found.hits
+        results = yield from results_of(options, plan, [found], memory, whole=True)
+        return (yield from encoded(results, options, context.protocol)), found.hits
+
+    def check_access(self, database: int, command: list[bytes], user: bytes) -> None:
+        """Raise `KeysDenied` if the user may not run a command that reads. Without the index there is no rule."""
+        if (entry := self._indexes.find(database, command[1])) is not None:
+            check_keys(self._users(), user, command, database, entry.definition, READ)
 
     def _describe(self, entry: Entry, context: Context, subset: Subset | None) -> Steps[bytes | Partial]:
         indexes, began = self._indexes, self._indexes.clock()
         deadline = began + context.seconds * INFO_CATCH_UP_PART
         is_current = yield from indexes.catch_up(entry, deadline, deadline, whole_schema=True)
+        if (indexer := entry.indexer) is not None and (indexer.is_scanning or indexer.queues[BACKLOG].order):
+            is_current = False
         found = yield from statistics_of(entry, subset, is_current=is_current)
         aliases = aliases_in(indexes.store, database_number(entry.database))
         found.statistics |= {"name": entry.name, "aliases": [each for each in aliases if aliases[each] == entry.name]}
@@ -179,7 +189,7 @@ def _use_of_added_fields(entry: Entry, options: Options, plan: Plan) -> tuple[bo
     """Of the fields that are still being indexed: whether a term can match only in them, and whether it uses any."""
     if entry.indexer is None or not (missing := entry.indexer.missing_fields):
         return False, False
-    sources = [options.sort_by, *(plan.mirrored or {}).values()]
+    sources = [options.sort_by, options.tag_field, *(plan.mirrored or {}).values()]
     terms = [*fields_in(plan.query.filter), *fields_in(plan.query.knn), *[(each,) for each in sources]]
     return any(each and missing.issuperset(each) for each in terms), any(map(missing.intersection, terms))
 
@@ -188,9 +198,18 @@ def merged_reply(
     command: list[bytes], options: Options | None, partials: Sequence[Partial], protocol: int, memory: Allowance
 ) -> Steps[bytes]:
     """The reply from the parts of all shards. Raises `CommandError`."""
-    if len({each.record for each in partials}) > 1:
-        raise ShardsDisagree(f"LOADING the index '{shown(command[1])}' is being replaced; try again")
-    definition = parse_definition(arguments_in(partials[0].record))
     if options is None:
-        return info_reply(command[1], definition, partials, protocol)
-    return (yield from reply_of(options, plan_of(options, definition, {}), partials, protocol, memory, whole=False))
+        return info_reply(command[1], _common_definition(partials), partials, protocol)
+    return (yield from encoded((yield from merged_results(options, partials, memory)), options, protocol))
+
+
+def merged_results(options: Options, partials: Sequence[Partial], memory: Allowance) -> Steps[Results]:
+    """As `merged_reply` for a query, but not encoded."""
+    plan = plan_of(options, _common_definition(partials), {})
+    return (yield from results_of(options, plan, partials, memory, whole=False))
+
+
+def _common_definition(partials: Sequence[Partial]) -> Definition:
+    if len({each.record for each in partials}) > 1:
+        raise ShardsDisagree("LOADING the index is being replaced; try again")
+    return parse_definition(arguments_in(partials[0].record))

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from everwrite.server.requests.rpc.rpc import Outcome
+
 if TYPE_CHECKING:
     from everwrite.server.search.serving.host import SearchHost
 
@@ -47,7 +49,7 @@ class WarmUp:
         """Returns when the warm-up is over."""
         while not self.is_over:
             await trio.sleep(POLL_SECONDS)
-            self._defer(not self.is_over and self._is_building())
+            self._defer(self._is_building())
             if self._host.has_caught_up() and self.ready_reasons() and not await self._has_substitute():
                 self._end()
 
@@ -56,12 +58,12 @@ class WarmUp:
         self._defer(False)
 
     def _defer(self, defers: bool) -> None:
-        if defers != self._defers:
+        if (defers := defers and not self.is_over) != self._defers:
             self._defers = defers
             self._host.review_leases()
 
     async def _has_substitute(self) -> bool:
-        send, receive = trio.open_memory_channel["Outcome"](1)
+        send, receive = trio.open_memory_channel[Outcome](1)
         for node in self._host.coordination.living_neighbours():
             self._host.listings.call(node, [b"INFO", b"modules"], ASK_SECONDS, send.send_nowait, fresh=None)
             # A live node that does not answer is asked again.

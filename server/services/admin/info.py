@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.rings.ring_host import LocalRing
     from everwrite.server.services.admin.host import Host
 
-__all__ = ["SECTIONS", "RegionInfo", "Totals", "human_bytes", "info_text"]
+__all__ = ["BUILT_IN_MODULES", "SECTIONS", "RegionInfo", "Totals", "human_bytes", "info_text"]
 
 RUN_ID = secrets.token_hex(20)
 RATE_SECONDS_MIN = 0.1
@@ -265,6 +265,14 @@ SECTIONS: dict[str, Callable[[Host], Mapping[str, object]]] = {
     "keyspace": _no_fields,
     "everwrite": _everwrite,
 }
+# Libraries look for these before they use JSON or search.
+BUILT_IN_MODULES = [
+    {"name": name, "ver": version, "path": "", "args": []} for name, version in (("ReJSON", 20803), ("search", 21005))
+]
+_MODULE_LINES = [
+    ("module", f"name={each['name']},ver={each['ver']},api=1,filters=0,usedby=[],using=[],options=[]")
+    for each in BUILT_IN_MODULES
+]
 _NOT_BY_DEFAULT = {"commandstats", "latencystats", "everwrite", "nodes"}
 
 
@@ -285,6 +293,7 @@ def info_text(host: Host, wanted: list[str], more: Mapping[str, Sequence[Callabl
             fields = dict(section(host))
             for extend in more.get(name, ()):
                 fields |= extend()
-            lines = "".join(f"{key}:{value}\r\n" for key, value in fields.items())
+            pairs = [*(_MODULE_LINES if name == "modules" else ()), *fields.items()]
+            lines = "".join(f"{key}:{value}\r\n" for key, value in pairs)
             parts.append(f"# {title}\r\n{lines}")
     return "\r\n".join(parts)

@@ -16,6 +16,7 @@ from everwrite.server.common.settings.version import REDIS_VERSION, software_ver
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.services.admin.host import Handlers, Host
+from everwrite.server.services.admin.info import BUILT_IN_MODULES
 
 __all__ = ["REFUSALS", "ServerCommands"]
 
@@ -44,10 +45,6 @@ REFUSALS: Final = {
     ),
     "config|rewrite": Error("ERR The server is running without a config file"),
 }
-# Libraries look for these before they use JSON or search.
-_BUILT_IN_MODULES: Final = [
-    {"name": name, "ver": version, "path": "", "args": []} for name, version in (("ReJSON", 20803), ("search", 21005))
-]
 
 
 class ServerCommands:
@@ -66,7 +63,7 @@ class ServerCommands:
             **{name: lambda client, args, error=error: error for name, error in REFUSALS.items()},  # type: ignore[misc]
             "time": _time,
             "role": lambda client, args: ["master", 0, []],
-            "module|list": lambda client, args: _BUILT_IN_MODULES,
+            "module|list": lambda client, args: BUILT_IN_MODULES,
             "lolwut": lambda client, args: Verbatim(f"Everwrite {software_version()}, Redis ver. {REDIS_VERSION}\n"),
             "lastsave": lambda client, args: self._last_save(),
             "save": lambda client, args: self._start(client.id, LATER),

@@ -218,7 +218,9 @@ class IndexTransfer:
                     raise
                 target.put_alias(index, name, replace=True)
         if index in own and _is_everwrite(self._source):
-            present = target.describe(index) if target.is_everwrite else self._copied.get(index)
+            present = self._copied.get(index)
+            with suppress(IndexRefused):  # the user may only be allowed to create it
+                present = target.describe(index) if target.is_everwrite else present
             for alias in {IndexName(index.database, name) for name in (present.aliases if present else ())} - wanted:
                 target.drop_alias(alias)
 

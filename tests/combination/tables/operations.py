@@ -309,7 +309,8 @@ def take_over(run, rng, fault, disturbed):
 
 operation("residency", needs=lambda shape: shape.regions > 1)(residency.restrict_and_release)
 operation("erase")(erasure.erase_and_search)
-operation("reindex", "FT.CREATE", "FT.DROPINDEX", quiet=True)(search.drop_and_create)
+_INDEX_COMMANDS = "FT.CREATE", "FT.ALTER", "FT.ALIASADD", "FT.ALIASUPDATE", "FT.ALIASDEL", "FT.DROPINDEX"
+operation("reindex", *_INDEX_COMMANDS, quiet=True)(search.drop_and_create)
 operation("limited user")(users.limit_user)
 
 

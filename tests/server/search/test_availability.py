@@ -45,6 +45,7 @@ def test_a_query_waits_for_its_own_region_but_not_for_a_backlog(searcher, remote
     reply = searcher.hurried("FT.SEARCH", "i", "@g:{x}", "NOCONTENT")
     assert (keys_in(reply), reply["warning"]) == (["neighbour", "own"], [])
     assert len(searcher.keys()) < 100
+    assert searcher.hurried("FT.INFO", "i")["indexing"] == 1
     searcher.settle()
     assert len(searcher.keys()) == 603
 

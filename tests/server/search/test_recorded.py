@@ -39,6 +39,8 @@ def normalized(command, encoded, number=float):
         return "error", [text for text in ERRORS if text in reply.lower()]
     if name == "FT.INFO":
         return type(reply), [pair for pair in as_map(reply).items() if pair[0] in INFO]
+    if name == "FT.TAGVALS":
+        return type(reply), sorted(reply)
     if name not in ("FT.SEARCH", "FT.AGGREGATE"):
         return reply
     if name == "FT.AGGREGATE":

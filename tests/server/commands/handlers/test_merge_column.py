@@ -99,6 +99,7 @@ LOOKUPS = {
 SCRIPTS = ("e0e1f9fabfc9d4800c877a703b823ac0578ff8db", "7f923f79fe76194c868d7e1d0820de36700eb649")
 # These need whole nodes: see the tests of users, quotas, SERIAL and search in tests/cluster.
 NEED_NODES = {"acl|setuser", "acl|deluser", "ew.quota", "ew.cas", "ft.create", "ft.dropindex"}
+NEED_NODES |= {"ft.alter", "ft.aliasadd", "ft.aliasupdate", "ft.aliasdel"}
 
 EXAMPLES = [(setup, words) for setup, script in CASES.items() for words in commands_of(script)]
 each_example = pytest.mark.parametrize(
