@@ -30,6 +30,9 @@ def seeds():
             "A~dog~GROUPBY~1~@g~REDUCE~TOLIST~1~@n~AS~l~REDUCE~QUANTILE~2~@n~0.5~REDUCE~FIRST_VALUE~3~@t~BY~@n~"
             "REDUCE~STDDEV~1~@n~GROUPBY~0~REDUCE~COUNT_DISTINCT~1~@l~REDUCE~COUNT~0"
         ),
+        "S~(big (dog|di*))=>{$slop: 1} cat|dogs~SLOP~2~INORDER~LANGUAGE~german~GEOFILTER~p~1~2~500~km~DIALECT~2",
+        "S~do*|cat~HIGHLIGHT~FIELDS~1~t~TAGS~[~]~SUMMARIZE~LEN~1~FRAGS~2~SEPARATOR~/",
+        "A~*~APPLY~geodistance(@p,1,2)+year(@n*9e7)~AS~a~APPLY~parsetime(timefmt(@a,'%F %T'),'%F %T')+month(@t)",
         f"C~ON~JSON~PREFIX~1~k~LANGUAGE~german~STOPWORDS~0~{SCHEMA.replace(' ', '~')}",
     ]
     return encoded(each.replace("~", "\n") for each in commands)
