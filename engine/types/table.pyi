@@ -1,4 +1,3 @@
-from functools import cache
 from typing import Any
 
 KINDS: tuple[Any, ...]
@@ -8,5 +7,4 @@ REDIS_NAMES: tuple[str, ...]
 KIND_NUMBERS: dict[str, int]
 TYPE_NAMES: tuple[str, ...]
 
-@cache
 def types_with(traits: str) -> frozenset[str]: ...
