@@ -106,7 +106,7 @@ class _Batch(NamedTuple):
 
 
 class KeyWriter:
-    """`client_of` gives the client that reads a database, and `writer_of` the connection that writes it.
+    """`client_of` gives a database's client, for reads and large keys, and `writer_of` its fenced connection.
 
     Methods raise an `EverwriteError`; `counts` stays valid then.
 
@@ -199,7 +199,7 @@ class KeyWriter:
                 following = reader.submit(next, batches, None)
                 while batch := following.result():
                     following = reader.submit(next, batches, None)
-                    self._write_batch(self._writer_of(database), batch, keep=keep)
+                    self._write_batch(database, batch, keep=keep)
 
     def delete_others(self, image: Image) -> None:
         """Delete the keys of the scope that the image covers and does not have."""
@@ -274,10 +274,13 @@ class KeyWriter:
         if batch or expired:
             yield _Batch(batch, len(batch), expired)
 
-    def _write_batch(self, send: Send, batch: _Batch, *, keep: bool) -> None:
-        counts = self.counts
+    def _write_batch(self, database: int, batch: _Batch, *, keep: bool) -> None:
+        counts, send = self.counts, self._writer_of(database)
         if batch.rest is not None:
-            kept = int(not self._write_large(send, batch.commands[0][1], chain(batch.commands, batch.rest), keep=keep))
+            # The fence stops a restore between keys. Within one it would also refuse the removal of the fragment.
+            run_retried(send, [(b"PING",)])
+            unfenced, commands = sender_of(self._client_of(database)), chain(batch.commands, batch.rest)
+            kept = int(not self._write_large(unfenced, batch.commands[0][1], commands, keep=keep))
         else:
             try:
                 kept = run_retried(send, batch.commands).count(None) if batch.commands else 0
@@ -286,7 +289,7 @@ class KeyWriter:
                     raise
                 # Some keys cannot share a command, such as those of a SERIAL bucket.
                 for each in self._single_batches(batch.grouped, keep=False):
-                    self._write_batch(send, each, keep=False)
+                    self._write_batch(database, each, keep=False)
                 return
         counts.kept += kept
         counts.restored += batch.keys - kept

@@ -2,7 +2,9 @@
 
 import pytest
 
+from everwrite.server.commands.handlers.internal import loading
 from everwrite.server.common.settings.global_settings import KINDS, NAMED, is_internal
+from everwrite.server.services.backup import key_writer
 from everwrite.server.services.backup.config_writer import plan_settings
 from everwrite.server.services.backup.key_writer import KeyWriter
 from everwrite.server.tools.transfer import registration
@@ -95,3 +97,25 @@ def test_the_cluster_refuses_the_writes_of_a_cancelled_restore(ew, server, monke
     monkeypatch.setattr(KeyWriter, step, after_a_cancellation)
     status, _, err = ew.run("restore", "repo", "--node", server.address, "--existing=replace")
     assert (status, "was closed or cancelled" in err, server.redis.mget("key", "other")) == (1, True, [b"new"] * 2)
+
+
+@pytest.mark.slow
+def test_a_cancelled_restore_stops_between_large_keys(ew, server, monkeypatch):
+    def cancelling(store, stored, key, *, keep):
+        for number, words in enumerate(loading.commands_for(store, stored, key, keep=keep)):
+            # The first two are read ahead.
+            for operation in own_operations(ew, server) if number == 3 else ():
+                assert server.http("POST", "/v1/operations/cancel", body=f'{{"id": "{operation.id}"}}')[0] == 200
+            yield words
+
+    for key in "one", "other":
+        server.redis.sadd(key, *range(10))
+        server.redis.expire(key, 1000)
+    ew.backup(server)
+    server.redis.flushall()
+    monkeypatch.setattr(registration, "REPORT_SECONDS", 600)
+    monkeypatch.setattr(loading, "PAYLOAD_ELEMENTS", 2)
+    monkeypatch.setattr(key_writer, "commands_for", cancelling)
+    status, _, err = ew.run("restore", "repo", "--node", server.address)
+    found = [(server.redis.scard(key), server.redis.ttl(key) > 0) for key in server.redis.scan_iter()]
+    assert (status, "was closed or cancelled" in err, found) == (1, True, [(10, True)])
