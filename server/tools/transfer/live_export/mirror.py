@@ -12,7 +12,7 @@ from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import ConfigError, ConnectionLostError
 from everwrite.feed.events import Change
 from everwrite.server.commands.rdb.commands import Command
-from everwrite.server.tools.transfer.live_export.mirror_commands import Translator, failure_of, may_fail
+from everwrite.server.tools.transfer.live_export.mirror_commands import Translator, edits_document, failure_of, may_fail
 from everwrite.server.tools.transfer.live_export.mirror_feed import MirrorFeed, entry_of, feed_key, unfinished_keys
 from everwrite.server.tools.transfer.live_export.mirror_index import MirrorIndex
 from everwrite.server.tools.transfer.live_export.mirror_target import MirrorPosition, MirrorTarget
@@ -254,10 +254,13 @@ class Mirror:
         else:
             saved = replace(position, as_of_ms=as_of_ms or position.as_of_ms)
         failed = set()
+        self._translator.failed_documents -= commands.keys()
         for key, words, reply in self._target.commit(commands, saved):
             if reason := failure_of(words, reply):
                 if self._can_repair(key, words):
                     failed.add(key)
+                    if edits_document(words):
+                        self._translator.failed_documents.add(key)
                 else:
                     self._report.skip(entry_of(key), reason)
         self._saved_at = time.monotonic()
@@ -271,7 +274,7 @@ class Mirror:
     def _can_repair(self, key: bytes, words: Command) -> bool:
         """Whether copying the whole key can repair a failure of one of its commands."""
         event = self._feed.events.get(key)
-        if event is None or words[0] == b"RENAME":
+        if event is None or words[0] == b"RENAME" or edits_document(words):
             return True
         return (event.op == "update" and not event.part) or (
             event.type in types_with("nested") and bool(event.elements)

@@ -23,8 +23,9 @@ from everwrite.server.tools.transfer.live_export.mirror_feed import entry_of
 from everwrite.server.tools.transfer.live_export.mirror_index import Known, MirrorIndex
 from everwrite.server.tools.transfer.live_export.mirror_target import MirrorTarget
 from everwrite.server.tools.transfer.report import Report
+from everwrite.types.table import types_with
 
-__all__ = ["Translation", "Translator", "failure_of", "may_fail"]
+__all__ = ["Translation", "Translator", "edits_document", "failure_of", "may_fail"]
 
 _COMPARED: Final = {name for name, form in BY_EVENT.items() if form and form.compares_copies}
 _ARRAY_EDITS: Final = (b"JSON.ARRAPPEND", b"JSON.ARRINSERT", b"JSON.ARRPOP", b"JSON.ARRTRIM")
@@ -49,6 +50,11 @@ def may_fail(words: Command) -> bool:
     return words[0] in (b"EXISTS", b"JSON.SET", b"RENAME", b"XCLAIM", *_ARRAY_EDITS)
 
 
+def edits_document(words: Command) -> bool:
+    """Whether a command depends on the target's copy of a JSON document."""
+    return words[0] in _ARRAY_EDITS or (words[0] == b"JSON.SET" and words[2] != b"$")
+
+
 def failure_of(words: Command, reply: object) -> str:
     """Why a command has not done its job; empty if it has."""
     if isinstance(reply, ErrorReply):
@@ -65,6 +71,8 @@ class Translator:
         self._target, self._index, self._report = target, index, report
         self._is_redis = "everwrite_version" not in target.connection.server_info
         self._now_ms, self._rewinds = 0.0, False
+        # Documents whose edits have failed. They are written whole, since the same edits could fail again.
+        self.failed_documents: set[bytes] = set()
 
     def translate(
         self,
@@ -138,7 +146,8 @@ class Translator:
         form = BY_EVENT[event.type]
         assert form is not None
         try:
-            if (commands := form.replacement(export)) is None:
+            is_whole = event.key in self.failed_documents and event.type in types_with("nested")
+            if is_whole or (commands := form.replacement(export)) is None:
                 export.state = b""
                 # The TTL each time, since the edits may have created the key anew.
                 commands = [*_prepare(export), *form.edits(export), *export.expire()]

@@ -9,6 +9,8 @@ from everwrite.server.commands.types.json import export as json_export
 from everwrite.server.commands.types.streams import export as stream_export
 from everwrite.server.commands.types.streams.export import StreamEdit, read_stream_state
 from everwrite.server.tools.transfer.live_export import mirror
+from everwrite.server.tools.transfer.live_export.mirror_target import MirrorTarget
+from everwrite.server.tools.transfer.live_export.target_watch import TargetWatch
 from tests.server.commands.auth.conftest import running
 from tests.server.tools.transfer.live_export import test_mirror
 from tests.server.tools.transfer.live_export.test_mirror import Export, damage
@@ -100,6 +102,32 @@ def test_a_small_change_of_a_large_array_is_small(documents, path, change):
         assert received(documents) - before < 5000
     for words in ("json.get", "doc"), ("pexpiretime", "doc"):
         assert documents.theirs.ask(*words) == documents.ours.ask(*words)
+
+
+@pytest.mark.parametrize("change", ["json.arrappend doc $ 1", "json.numincrby doc $[400] 1"])
+def test_an_array_that_is_evicted_before_its_edit_is_copied_again(documents, monkeypatch, change):
+    def evicting(*arguments):
+        monkeypatch.setattr(MirrorTarget, "commit", commit)
+        documents.theirs.ask("del", "doc")
+        return commit(*arguments)
+
+    run(documents.ours, [["json.set", "doc", "$", json.dumps([*range(1000)])]])
+    commit = MirrorTarget.commit
+    with documents.stepping() as catch_up:
+        monkeypatch.setattr(TargetWatch, "check", lambda *_, **__: None)  # an eviction is no client's write
+        monkeypatch.setattr(MirrorTarget, "commit", evicting)
+        catch_up(change)
+        assert documents.report.problems == []
+    assert documents.theirs.ask("json.get", "doc") == documents.ours.ask("json.get", "doc")
+
+
+def test_an_array_is_written_whole_if_the_target_refuses_its_edits(documents, monkeypatch):
+    monkeypatch.setattr(json_export, "_edit_array", lambda key, *_: iter([(b"JSON.ARRAPPEND", key, b"$", b"{")]))
+    run(documents.ours, [["json.set", "doc", "$", json.dumps([*range(1000)])]])
+    with documents.stepping() as catch_up:
+        catch_up("json.arrappend doc $ 1")
+        assert documents.report.problems == []
+    assert documents.theirs.ask("json.get", "doc") == documents.ours.ask("json.get", "doc")
 
 
 @pytest.mark.parametrize("seed", seeds(20, 1))
