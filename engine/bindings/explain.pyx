@@ -4,7 +4,7 @@ from libc.stdint cimport INT64_MAX, int64_t
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, is_type_kind
-from everwrite.crdt.last_updates cimport has_ended_by_expiry, newest_client_update
+from everwrite.crdt.last_updates cimport ForgottenUpdates, has_ended_by_expiry, newest_client_update
 from everwrite.crdt.state cimport (
     KIND_BITS, KIND_MULTI, KIND_NONE, KIND_STRING, Collection, Row, head_context_dict, head_count,
     head_deadline, head_find, row_fraction, row_live, rows_sum, wide_t,
@@ -130,12 +130,13 @@ def why(Store store not None, bytes key not None):
 def last_writes(Store store not None, list keys not None):
     """For each stored key, the timestamp of its newest update by a client; negated if that has deleted the key.
 
-    It is 0 for a key that has expired or was never written. Garbage collection forgets removals, so an old delete
-    gives 0, and an old removal of elements the timestamp of an earlier write.
+    It is 0 for a key that has expired or was never written. Garbage collection forgets removals, and the store notes
+    only a limited number of them. Without a note, a delete gives 0, and a removal of elements an earlier write.
     """
     cdef Slice name
     cdef int kind
-    cdef int64_t newest
+    cdef int64_t newest, noted
+    cdef ForgottenUpdates forgotten = store.maintenance.forgotten
     cdef list found = []
     cdef bytes key
     with nogil:
@@ -145,18 +146,20 @@ def last_writes(Store store not None, list keys not None):
             name = slice_of(<const unsigned char*>key, len(key))
             kind = store._check(store.keyspace.begin(name))
             newest = <int64_t>newest_client_update(&store.keyspace.head)
+            # Compaction writes a note before its result is read, so one of the two shows the update.
+            noted = <int64_t>forgotten.timestamp_of(name)
             if kind == KIND_NONE:
                 has_expired = has_ended_by_expiry(&store.keyspace.head, newest, &store.keyspace.applied)
-                found.append(0 if store.keyspace.expired or has_expired else -newest)
+                found.append(0 if store.keyspace.expired or has_expired else -max(newest, noted))
             else:
-                found.append(max(newest, 1))
+                found.append(max(newest, noted, 1))
     finally:
         store.unlock()
     return found
 
 
 def forgotten_updates(Store store not None):
-    """The store's `ForgottenUpdates`, which bound what `last_writes` no longer tells."""
+    """The store's `ForgottenUpdates`, from which `last_writes` takes what the keys no longer show."""
     return store.maintenance.forgotten
 
 

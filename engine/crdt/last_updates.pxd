@@ -1,6 +1,7 @@
 """When a client last updated a key, and what remains of that time once garbage collection has dropped a removal."""
 
 cimport cython
+from cpython.pythread cimport PyThread_type_lock
 from libc.stdint cimport uint64_t
 
 from everwrite.crdt.clock cimport Vector
@@ -17,10 +18,19 @@ cdef bint has_ended_by_expiry(const Head* head, uint64_t newest, const Vector* k
 cdef uint64_t forgettable_update(const Head* head, const Vector* known) noexcept nogil
 
 
+cdef struct ForgottenNote:
+    uint64_t key_hash
+    uint64_t timestamp                  # 0: the cell is free
+
+
 @cython.final
 cdef class ForgottenUpdates:
-    # By Redis Cluster slot. Only compaction writes them, and they only rise, so readers need no lock.
-    cdef uint64_t* timestamps
-    cdef readonly uint64_t newest       # of all slots
+    cdef ForgottenNote* notes           # a hash table; a new note may displace the oldest of its neighbours
+    cdef PyThread_type_lock lock        # guards `notes`; never held while waiting for the GIL
+    cdef readonly uint64_t count        # of all calls of `note`
+    cdef readonly uint64_t lost         # the newest timestamp for which the table had no room
+    cdef public dict saved              # timestamps by key hash, from earlier processes and other nodes
 
     cdef void note(self, Slice key, uint64_t timestamp) noexcept nogil
+    # The timestamp of the stored key's newest forgotten update; 0: there is no note.
+    cdef uint64_t timestamp_of(self, Slice key) except? 0

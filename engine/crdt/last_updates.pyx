@@ -1,21 +1,22 @@
 """The time of a key's last update; see last_updates.pxd."""
 
 cimport cython
-from libc.stdint cimport uint8_t, uint64_t
-from libc.stdlib cimport calloc, free
-from libc.string cimport memcmp, memset
+from cpython.pythread cimport (
+    WAIT_LOCK, PyThread_acquire_lock, PyThread_allocate_lock, PyThread_free_lock, PyThread_release_lock,
+)
+from libc.stdint cimport uint64_t
+from libc.stdlib cimport calloc, free, malloc
 
 from everwrite.crdt.clock cimport Vector
-from everwrite.crdt.databases cimport without_database
 from everwrite.crdt.kind_traits cimport TRAITS
-from everwrite.crdt.placement cimport cluster_slot
 from everwrite.crdt.state cimport Head, row_live
 from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, next_lifetime_end
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, empty_slice, reader_of
+from everwrite.util.hashing cimport hash64
 
 cdef enum:
-    FORGOTTEN_SLOTS = 16384
-    FORGOTTEN_BITMAP_BYTES = 2048
+    NOTES_MAX = 32768
+    NOTE_NEIGHBOURS = 16
 
 
 cdef uint64_t _newest_addition(const Head* head) noexcept nogil:
@@ -92,37 +93,70 @@ cdef uint64_t forgettable_update(const Head* head, const Vector* known) noexcept
     return 0 if newest == _newest_addition(head) or has_ended_by_expiry(head, newest, known) else newest
 
 
+cdef ForgottenNote* _cell_for(ForgottenNote* notes, uint64_t key_hash) noexcept nogil:
+    """The key's note, or else the oldest of the cells in which it could be."""
+    cdef ForgottenNote* oldest = &notes[key_hash % NOTES_MAX]
+    cdef ForgottenNote* cell
+    cdef size_t i
+    for i in range(NOTE_NEIGHBOURS):
+        cell = &notes[(key_hash + i) % NOTES_MAX]
+        if cell.key_hash == key_hash or cell.timestamp == 0:
+            return cell
+        if cell.timestamp < oldest.timestamp:
+            oldest = cell
+    return oldest
+
+
 @cython.final
 cdef class ForgottenUpdates:
-    """For each Redis Cluster slot, the newest update by a client that garbage collection has left no trace of.
+    """By the hash of a stored key, the newest update by a client that garbage collection has left no trace of.
 
-    It covers the compactions since the store was opened.
+    It covers the compactions since the store was opened, and keeps the newest notes that fit.
     """
 
     def __cinit__(self):
-        self.timestamps = <uint64_t*>calloc(FORGOTTEN_SLOTS, sizeof(uint64_t))
-        if self.timestamps == NULL:
+        self.notes = <ForgottenNote*>calloc(NOTES_MAX, sizeof(ForgottenNote))
+        self.lock, self.saved = PyThread_allocate_lock(), {}
+        if self.notes == NULL or self.lock == NULL:
             raise MemoryError("out of memory")
 
     def __dealloc__(self):
-        free(self.timestamps)
+        free(self.notes)
+        if self.lock != NULL:
+            PyThread_free_lock(self.lock)
 
     cdef void note(self, Slice key, uint64_t timestamp) noexcept nogil:
-        cdef Slice name = without_database(key)
-        # An import deletes its own checkpoint after its last write.
-        if name.size >= 17 and memcmp(name.data, b"everwrite:import:", 17) == 0:
-            return
-        cdef int slot = cluster_slot(name)
-        self.timestamps[slot] = max(self.timestamps[slot], timestamp)
-        self.newest = max(self.newest, timestamp)
+        cdef uint64_t key_hash = hash64(key, 0)
+        PyThread_acquire_lock(self.lock, WAIT_LOCK)
+        cdef ForgottenNote* cell = _cell_for(self.notes, key_hash)
+        if cell.key_hash != key_hash:
+            self.lost = max(self.lost, min(cell.timestamp, timestamp))
+        if cell.timestamp < timestamp:
+            cell.key_hash, cell.timestamp = key_hash, timestamp
+        self.count += 1
+        PyThread_release_lock(self.lock)
 
-    def slots_after(self, uint64_t timestamp):
-        """An int whose bit n is set if slot n has had a newer update than `timestamp`."""
-        cdef uint8_t bits[FORGOTTEN_BITMAP_BYTES]
-        cdef size_t slot
-        if self.newest <= timestamp:
-            return 0
-        memset(bits, 0, sizeof(bits))
-        for slot in range(FORGOTTEN_SLOTS):
-            bits[slot // 8] |= (self.timestamps[slot] > timestamp) << slot % 8
-        return int.from_bytes(bits[:sizeof(bits)], "little")
+    cdef uint64_t timestamp_of(self, Slice key) except? 0:
+        cdef uint64_t key_hash = hash64(key, 0)
+        cdef uint64_t saved = self.saved.get(key_hash, 0) if self.saved else 0
+        PyThread_acquire_lock(self.lock, WAIT_LOCK)
+        cdef ForgottenNote found = _cell_for(self.notes, key_hash)[0]
+        PyThread_release_lock(self.lock)
+        return max(found.timestamp, saved) if found.key_hash == key_hash else saved
+
+    def newer_than(self, uint64_t timestamp):
+        """The timestamps of this process's notes from after `timestamp`, by key hash."""
+        cdef ForgottenNote* found = <ForgottenNote*>malloc(NOTES_MAX * sizeof(ForgottenNote))
+        cdef size_t i, size = 0
+        if found == NULL:
+            raise MemoryError("out of memory")
+        PyThread_acquire_lock(self.lock, WAIT_LOCK)
+        for i in range(NOTES_MAX):
+            if self.notes[i].timestamp > timestamp:
+                found[size] = self.notes[i]
+                size += 1
+        PyThread_release_lock(self.lock)
+        try:
+            return {found[i].key_hash: found[i].timestamp for i in range(size)}
+        finally:
+            free(found)

@@ -151,11 +151,11 @@ class Transfers:
         return [(name, run) for _, name, run in self._attached.values()]
 
     def save_forgotten(self) -> None:
-        """Store where this node has forgotten deletes since the last write of each import that is not running."""
+        """Exchange notes of forgotten deletes with the other nodes, for each import that is not running."""
+        self.forgotten.load()
         if self.forgotten.has_news:
             imports, now_ms = [each for each in self.records.all() if each.kind == "import"], self._store.now_ms()
-            bounds = [each.progress.writes_until for each in imports if not each.is_running(now_ms)]
-            self.forgotten.save(bounds, keeps_others=len(bounds) < len(imports))
+            self.forgotten.save([each.progress.writes_until for each in imports if not each.is_running(now_ms)])
 
     def operations(self, kind: Kind) -> Iterator[LongOperation]:
         """The unfinished transfers of a kind."""

@@ -13,7 +13,6 @@ from everwrite.crdt.database_keys import DATABASES, database_number
 from everwrite.errors import ConfigError, EverwriteError, ServerError
 from everwrite.server.commands.handlers.flush_history import recent_flushes
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, shown, word
-from everwrite.server.control.operations.forgotten_deletes import SLOT_BITMAP_BYTES
 from everwrite.server.control.operations.transfer_records import Progress, Survey, Transfer
 
 if TYPE_CHECKING:
@@ -64,9 +63,8 @@ def transfer_commands(
                     return survey(kinds)
                 case ("clock",):
                     return later(client, transfers.clock)
-                case "forgotten", bytes(timestamp):
-                    slots = transfers.forgotten.slots_after(max(integer(timestamp), 0))
-                    return slots.to_bytes(SLOT_BITMAP_BYTES, "little")
+                case ("forgotten",):
+                    return transfers.forgotten.lost()
                 case "begin", bytes(text):
                     transfer = msgspec.json.decode(text, type=Transfer)
                     checked(transfer.id)

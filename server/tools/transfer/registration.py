@@ -112,10 +112,10 @@ class Registration:
         with self._lock:
             return int(self._connection.call(self._command, b"CLOCK")) if self.survey else 0
 
-    def forgotten_slots(self, timestamp: int) -> int:
-        """A bit for each Redis Cluster slot in which compaction has forgotten a delete from after `timestamp`."""
+    def has_lost_deletes(self, timestamp: int) -> bool:
+        """Whether the cluster has forgotten more deletes since an earlier run's last write than it has notes of."""
         with self._lock:
-            return int.from_bytes(self._connection.call(self._command, b"FORGOTTEN", b"%d" % timestamp), "little")
+            return int(self._connection.call(self._command, b"FORGOTTEN")) > timestamp
 
     def lease(self, lease: Lease) -> None:
         """Announce writes, so that after a crash no later run takes them for an application's. "none" ends them."""

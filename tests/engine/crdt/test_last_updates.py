@@ -3,7 +3,6 @@
 import pytest
 
 from everwrite.bindings.explain import forgotten_updates, last_writes
-from everwrite.crdt.placement import key_slot
 from tests.support.stores import collect_garbage, exchange, open_store
 
 KEY = b"key"
@@ -24,7 +23,7 @@ def stores():
 def forgotten_after(timestamp, stores):
     stores[1].set_time(stores[0].now_ms())
     collect_garbage(*stores)
-    return [forgotten_updates(each).slots_after(timestamp) for each in stores]
+    return [[*forgotten_updates(each).newer_than(timestamp).values()] for each in stores]
 
 
 def expire(db):
@@ -42,19 +41,31 @@ def expire(db):
         lambda db: (expire(db), db.set(KEY).add(b"c"), db.set(KEY).remove(b"c")),
     ],
 )
-def test_a_forgotten_removal_leaves_its_slot(stores, removal):
+def test_a_forgotten_removal_keeps_its_timestamp(stores, removal):
     [before] = last_writes(stores[0], [KEY])
     removal(stores[0])
-    [removed] = map(abs, last_writes(stores[0], [KEY]))
-    assert removed > before
-    assert forgotten_after(before, stores) == [1 << key_slot(KEY)] * 2
-    assert abs(last_writes(stores[0], [KEY])[0]) < removed
-    assert forgotten_updates(stores[0]).slots_after(removed) == 0
+    [removed] = last_writes(stores[0], [KEY])
+    assert abs(removed) > before
+    assert forgotten_after(before, stores) == [[abs(removed)]] * 2
+    assert [last_writes(each, [KEY, b"other"]) for each in stores] == [[removed, 0]] * 2
 
 
 @pytest.mark.parametrize("change", [expire, lambda db: db.set(KEY).add(b"c")])
-def test_expiry_and_additions_leave_no_slot(stores, change):
+def test_expiry_and_additions_leave_no_note(stores, change):
     [before] = last_writes(stores[0], [KEY])
     change(stores[0])
     assert last_writes(stores[0], [KEY])[0] >= 0
-    assert forgotten_after(before, stores) == [0, 0]
+    assert forgotten_after(before, stores) == [[], []]
+
+
+@pytest.mark.slow
+def test_a_full_table_keeps_the_newest_notes_and_tells_what_it_has_lost():
+    with open_store(1) as db:
+        keys = [b"%d" % number for number in range(40_000)]
+        for key in keys:
+            db[key] = b""
+            db.delete(key)
+        before = last_writes(db, keys)
+        collect_garbage(db)
+        lost = [-old for old, new in zip(before, last_writes(db, keys), strict=True) if old != new]
+        assert max(lost) == forgotten_updates(db).lost < -before[-4096]

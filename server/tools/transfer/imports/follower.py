@@ -87,7 +87,6 @@ class Follower:
         self._ahead: dict[Key, int] = {}
         self._pruned_size = 0
         self._oldest_ms = 0
-        self._backlog_end = self._source_offset()
         # A transaction of Redis Cluster cannot span slots.
         self._transaction_keys = 1 if source.connection.in_cluster_mode else _COPY_KEYS
         [dump] = source.connection.pipeline([(b"DUMP", unused_key(source.connection))])
@@ -114,14 +113,11 @@ class Follower:
         while self._position.applied < received and self.advance():
             pass
         self._save()
-        goal = self._source_offset()
+        goal = int(self._source.connection.info(b"replication").get("master_repl_offset", self._link.received))
         while self._position.applied < max(goal, self._in_doubt):
             self.advance()
         self._copy_delivery_counts()
         self._save()
-
-    def _source_offset(self) -> int:
-        return int(self._source.connection.info(b"replication").get("master_repl_offset", self._link.received))
 
     def _copy_delivery_counts(self) -> None:
         """Redis does not replicate that a consumer has read its pending entries again."""
@@ -144,8 +140,6 @@ class Follower:
 
     def advance(self) -> bool:
         """Apply one batch, or wait a moment for one. Returns whether there was one."""
-        if self._position.applied >= self._backlog_end:
-            self._guard.has_caught_up()
         commands = self._next_batch()
         if not commands:
             self._oldest_ms = 0

@@ -429,7 +429,7 @@ class _ServerImport:
         if position.skipped:
             skipped = plural(position.skipped, "key or command", "keys or commands")
             self._report.warn(f"earlier runs of this import have skipped {skipped}")
-        self._guard.resume()
+        self._guard.warn_of_lost_deletes()
         if self._options.dry_run:
             self._guard.warn_of_changes("the import stops before it changes one of them, unless you add --overwrite")
         else:
@@ -615,7 +615,6 @@ class _ServerImport:
             with self._guard.writing([(database, key) for key in batch], deleted=deleted, later=rest):
                 self._loader.replace(batch.values())
             self._report.recopied += len(batch)
-        self._guard.has_caught_up()
         self._report_evictions()
         wanted, present = self._source.libraries(), self._target.libraries()
         if wanted != present:

@@ -2,8 +2,6 @@
 
 A key's state has the timestamp of its last write. The import knows the timestamp after its last copy, and that of each
 key that it has written since, so any newer one is an application's. The cluster stores only the newest of these.
-
-Compaction forgets deletes, but the cluster keeps their slots. A key in such a slot is *doubtful*.
 """
 
 from __future__ import annotations
@@ -15,7 +13,6 @@ from contextlib import contextmanager
 from itertools import chain
 from typing import Final, NamedTuple
 
-from everwrite.crdt.placement import key_slot
 from everwrite.errors import ConfigError
 from everwrite.server.commands.rdb.files import describe
 from everwrite.server.commands.rdb.values import Entry
@@ -43,7 +40,6 @@ class Conflict(NamedTuple):
 
     entry: Entry
     timestamp: int
-    is_doubtful: bool = False
 
 
 class OverwriteGuard:
@@ -66,8 +62,6 @@ class OverwriteGuard:
         self._own: dict[Key, int] = {}
         # `check_repeat` has found that no write up to this one would be lost.
         self._checked_until = 0
-        # The slots of the doubtful keys while a resumed import catches up, as bits, and since when they are.
-        self._doubted_slots, self._doubted_since = 0, self._deletes_until
         self._evicts = bool(evicting)
         self._evicting = range(1 << 16) if earlier and earlier.evicts and not evicting else evicting
         self._flushed_ms = survey.flushed_ms if survey else {}
@@ -88,13 +82,14 @@ class OverwriteGuard:
         self._values_until = max(registration.progress.values_until, self._checked_until)
         self._deletes_until = max(registration.progress.writes_until, self._checked_until)
 
-    def resume(self) -> None:
-        """Until `has_caught_up`, refuse to write doubtful keys too."""
-        self._doubted_slots = self._forgotten_slots()
-
-    def has_caught_up(self) -> None:
-        """Note that the source's changes from before the start of this run have been applied."""
-        self._doubted_slots = 0
+    def warn_of_lost_deletes(self) -> None:
+        """Warn if the cluster no longer knows all keys that have been deleted since the last run."""
+        is_guarded = self._registration.earlier is not None and not self._overwrite and not self._was_flushed
+        if is_guarded and self._registration.has_lost_deletes(self._deletes_until):
+            self._report.warn(
+                "the cluster has had more deletes since the last import than it remembers: if an application has "
+                "deleted keys or elements of this source, or changed its bitmaps, this import may undo that"
+            )
 
     def check_repeat(self, entries: Callable[[], Iterable[Entry]], source: Callable[[], Activity | None]) -> None:
         """Check all `entries` of a full copy before it begins, if an earlier run may have written them."""
@@ -111,24 +106,20 @@ class OverwriteGuard:
             keys = [*batch]
             stamps = dict(zip(keys, self._last_writes(database, keys), strict=True))
             newer = {key for key, stamp in stamps.items() if self._is_foreign(database, key, stamp)}
-            # After the timestamps, so that a compaction in between cannot hide a delete from both.
-            slots = self._forgotten_slots()
-            doubtful = {key for key in keys if slots and self._is_doubtful(database, key, stamps[key], slots)}
             reads_all = compares and self._may_have_deleted(database)
-            for copy in self._target.read(database, keys if reads_all else [*newer | doubtful]):
+            for copy in self._target.read(database, keys if reads_all else [*newer]):
                 entry, stamp = batch[copy.key], abs(stamps[copy.key])
                 if not (reason := difference(entry, copy, int(time.time() * 1000))):
                     continue
-                # No delete can have changed the value of a string.
-                is_intact = isinstance(copy.value, bytes) and (copy.expiry_ms or not entry.expiry_ms)
-                is_suspect = copy.key in newer or (copy.key in doubtful and not is_intact)
-                if is_suspect:
-                    written.add(Conflict(entry, stamp, is_doubtful=copy.key not in newer))
-                if is_suspect or not (reason == TTLS_DIFFER or self._is_copied(stamp)):
+                if copy.key in newer:
+                    written.add(Conflict(entry, stamp))
+                if copy.key in newer or not (reason == TTLS_DIFFER or self._is_copied(stamp)):
                     different.add(Conflict(entry, 0))
         compares = compares and is_unchanged(peers[0], source())
         self._refuse(different if compares else written, "nothing was imported")
         self._checked_until = started
+        if not compares:
+            self.warn_of_lost_deletes()
         if earlier.progress.state == "cancelled" and next(self._target.key_batches(), None):
             self._report.warn(
                 "keys that the source has deleted since the cancelled import stay, unless you add --flush"
@@ -196,7 +187,8 @@ class OverwriteGuard:
         yield
         for database, its in names.items():
             for key, stamp in zip(its, self._last_writes(database, its), strict=True):
-                self._own[database, key] = abs(stamp)
+                # A key that has expired at once gives 0.
+                self._own[database, key] = abs(stamp) or self._own.get((database, key), 0)
                 progress.writes_until = max(progress.writes_until, abs(stamp))
                 progress.values_until = max(progress.values_until, stamp)
         self._registration.lease("none")
@@ -209,25 +201,12 @@ class OverwriteGuard:
         tally = _Tally()
         for database, keys in key_batches:
             stamps = self._last_writes(database, keys)
-            if not any(stamps) and not self._doubted_slots:
+            if not any(stamps):
                 continue
             for key, stamp in zip(keys, stamps, strict=True):
                 if self._is_foreign(database, key, stamp) and not (stamp < 0 and (database, key) in deleted):
                     tally.add(Conflict(Entry(database, key, None), abs(stamp)))
-                elif self._is_doubtful(database, key, stamp, self._doubted_slots) and (database, key) not in deleted:
-                    tally.add(Conflict(Entry(database, key, None), self._doubted_since + 1, is_doubtful=True))
         return tally
-
-    def _forgotten_slots(self) -> int:
-        if self._registration.earlier is None or self._overwrite or self._was_flushed:
-            return 0
-        return self._registration.forgotten_slots(self._doubted_since)
-
-    def _is_doubtful(self, database: int, key: bytes, stamp: int, slots: int) -> bool:
-        """Whether an application may have deleted the key, or a part of it, although `stamp` does not show that."""
-        if not (slots and slots >> key_slot(key) & 1) or (database, key) in self._own:
-            return False
-        return stamp > 0 or (stamp == 0 and self._may_have_deleted(database))
 
     def _is_foreign(self, database: int, key: bytes, stamp: int) -> bool:
         timestamp = abs(stamp)
@@ -286,22 +265,15 @@ class _Tally:
 
     def __init__(self) -> None:
         self._count, self._first, self.oldest = 0, Entry(0, b"", None), 0
-        self._doubtful = 0
 
     def add(self, conflict: Conflict) -> None:
         if not self._count:
             self._first, self.oldest = Entry(*conflict.entry[:2], None), conflict.timestamp
         self._count, self.oldest = self._count + 1, min(self.oldest, conflict.timestamp)
-        self._doubtful += conflict.is_doubtful
 
     def __bool__(self) -> bool:
         return self._count > 0
 
     def __str__(self) -> str:
-        keys = f"{plural(self._count, 'key')} since the import did, such as {describe(self._first)}"
-        if not self._doubtful:
-            return f"an application has written or deleted {keys}"
-        return (
-            f"an application may have written or deleted {keys} (for {self._doubtful:,} of them, compaction has "
-            "dropped the record that would tell)"
-        )
+        keys = plural(self._count, "key")
+        return f"an application has written or deleted {keys} since the import did, such as {describe(self._first)}"

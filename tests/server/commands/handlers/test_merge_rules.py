@@ -113,6 +113,20 @@ def test_an_idle_bitmap_is_folded_once_its_writes_are_stable(three, single):
     assert [region.run("memory usage k / get k") for region in three] == [single.run("memory usage k / get k")] * 3
 
 
+def test_a_folded_and_compacted_bitmap_tells_its_last_bit_write(three):
+    """An import relies on it to spare an application's bits."""
+    east = three[0]
+    stores = [region.store for region in three]
+    east("set", "k", "imported")
+    east.pipeline([("setbit", "k", 40 * n, 1) for n in range(200)])
+    written = east("ew.written", "k")
+    collect_garbage(*stores)
+    assert fold_idle_bitmaps(east.store) == 1
+    for _ in range(2):
+        collect_garbage(*stores)
+        assert [region("ew.written", "k") for region in three] == [written] * 3
+
+
 def test_a_deleted_field_keeps_its_ttl_until_concurrent_increments_have_arrived(three):
     east, west, _ = three
     stores, touches = [region.store for region in three], [("hexpireat", "k", FAR, "fields", 1, "z")] * 50

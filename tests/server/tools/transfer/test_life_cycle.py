@@ -2,12 +2,15 @@
 
 import dataclasses
 import json
+from contextlib import nullcontext
 
 import pytest
 
+from everwrite.bindings.explain import forgotten_updates
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.version import Release
+from everwrite.server.control.operations import forgotten_deletes
 from everwrite.server.replication.protocol.version_file import save_version
 from everwrite.server.replication.protocol.wire.messages import Basis, Version
 from everwrite.server.tools.transfer import registration
@@ -61,9 +64,10 @@ class Pair(Export):
 
         def is_forgotten():
             self.server.node.store.compact()
-            return decode(self.ours.ask("ew.written", "sentinel")) == [0]
+            return forgotten_updates(self.server.node.store).newer_than(-deleted - 1)
 
         self.app("set sentinel 1 / del sentinel")
+        [deleted] = decode(self.ours.ask("ew.written", "sentinel"))
         eventually(is_forgotten)
 
     def content(self):
@@ -184,10 +188,41 @@ def test_a_forgotten_delete_is_noticed_after_a_restart(redis, tmp_path):
         pair.collect_garbage()
     with running(tmp_path) as node, Pair(node, redis) as pair:
         pair.old("set new 1 / incr balance")
-        with pytest.raises(
-            ConfigError, match="may have written or deleted 1 key since the import did, such as key 'tags'"
-        ):
+        with pytest.raises(ConfigError, match="written or deleted 1 key since the import did, such as key 'tags'"):
             pair.from_server()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("way", ["repeated", "resumed"])
+@pytest.mark.parametrize("overflows", [False, True])
+def test_deletes_of_other_keys_need_no_flag(pair, monkeypatch, way, overflows):
+    pair.old("sadd {a}tags a")
+    with pair.following() if way == "resumed" else nullcontext():
+        assert way == "resumed" or pair.from_server().ok
+    if overflows:
+        monkeypatch.setattr(forgotten_deletes, "SAVED_MAX", 2)
+    # In the same hash slot, and under the same name in another database.
+    pair.app("mset {a}1 1 {a}2 2")
+    [written] = decode(pair.ours.ask("ew.written", "{a}1"))
+    pair.app("del {a}1 {a}2 / select 1 / set {a}new 1 / del {a}new / select 0")
+    pair.collect_garbage()
+    if overflows:
+        eventually(lambda: decode(pair.ours.ask("ew.import", "forgotten")) > written)
+    pair.old("sadd {a}tags b / set {a}new 1")
+    report = pair.from_server(verify=True)
+    assert (report.problems, any("more deletes" in each for each in report.warnings)) == ([], overflows)
+
+
+@pytest.mark.soak
+def test_a_delete_that_is_forgotten_while_an_import_runs_is_not_undone(pair):
+    pair.old(SHOP)
+    with pair.following():
+        pass
+    with pytest.raises(ConfigError, match="written or deleted 1 key"):
+        pair.until_it_ends(
+            pair.following(), lambda: pair.app("del login"), pair.collect_garbage, lambda: pair.old("set login eve")
+        )
+    assert pair.ours.ask("exists", "login") == b":0\r\n"
 
 
 @pytest.mark.parametrize("scan", [False, True])
