@@ -1,3 +1,0 @@
-def score_ranges(
-    longitude: float, latitude: float, half_width: float, half_height: float, circle: bool
-) -> list[tuple[int, int]]: ...

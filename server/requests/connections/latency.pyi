@@ -1,2 +1,0 @@
-FAMILIES: tuple[str, ...]
-LATENCY_BOUNDS: tuple[float, ...]
