@@ -14,7 +14,6 @@ from everwrite.crdt.database_keys import (
     ALL_REGIONS,
     DATABASES,
     client_key,
-    database_number,
     database_of,
     database_prefix,
 )
@@ -186,12 +185,6 @@ class EffectiveRules:
             number, region = taken.number, taken.region
         ranges = self.instances(number, self._longest_prefix(key))
         return next(each for each in ranges if each.instance in (region, ALL_REGIONS))
-
-    def of_stored(self, stored: bytes) -> Range | None:
-        """The range of a stored key; None if no client can name it, as after a change of scope."""
-        database = database_of(stored)
-        ranges = self.instances(database_number(database), self._longest_prefix(client_key(stored)))
-        return next((each for each in ranges if each.stored_id == database), None)
 
     def sources(self, keys: Range) -> Sources:
         """What determines the rules of a range."""

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from everwrite.crdt.database_keys import client_key, database_of, database_prefix
+from everwrite.crdt.database_keys import client_key, database_number, database_of, database_prefix
 from everwrite.server.common.placement.residency import ResidencyPlan, excluded
 from everwrite.server.common.planning.changes import Change, Conditions
 from everwrite.server.common.planning.plans import Draft
@@ -81,3 +81,11 @@ class Model:
             table.lay_out(Layout(instance_rows(self.state.settings, region)))
             table.refresh()
         return {key: {tables[at].home_of(key) or at for at in self.readers(key)} & self.allowed(key) for key in keys}
+
+
+def range_of_stored(rules, stored):
+    """The range of a stored key; None if no client can name it, as after a change of scope."""
+    database = database_of(stored)
+    prefix = max(filter(client_key(stored).startswith, rules.prefixes))
+    ranges = rules.instances(database_number(database), prefix)
+    return next((each for each in ranges if each.stored_id == database), None)

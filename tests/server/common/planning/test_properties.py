@@ -11,7 +11,7 @@ from everwrite.server.common.planning.plans import Draft
 from everwrite.server.common.settings.effective_rules import EffectiveRules, Home
 from everwrite.server.common.settings.instance_settings import Instance, instances_in, with_instances_of
 from everwrite.server.common.settings.scope_settings import key_map_of
-from tests.server.common.planning.model import Model
+from tests.server.common.planning.model import Model, range_of_stored
 from tests.support.sampling import seed_range, sized
 from tests.support.stores import open_store
 
@@ -56,7 +56,7 @@ def check_change(model, change, plan, store):
     rules, writers = EffectiveRules(model.state), model.writers(store, copies)
     for key, regions in model.copies.items():
         assert model.readers(key), f"{key} is unreadable"
-        keys = rules.of_stored(key)
+        keys = range_of_stored(rules, key)
         assert regions == model.allowed(key) == {*keys.stored_in}
         assert (model.readers(key), writers[key]) == ({*keys.readers}, {*keys.writers})
         if writable[key] and not writers[key]:
