@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from everwrite.api.database import Database
 from everwrite.bindings import siblings
 from everwrite.bindings.siblings import resolve
 from everwrite.crdt.stability import Stability
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.replicator.cleanup.expiry import Expiry
 from everwrite.server.replication.replicator.region import Completeness
 from everwrite.server.replication.replicator.topology.backfills import Backfills
@@ -269,7 +269,7 @@ def join_nothing(replica: Replica, states: object, conversation: object) -> int:
     return 0
 
 
-def complete_once_for_all(self: Completeness, store: ReplicatedStore, region: str, others: int) -> None:
+def complete_once_for_all(self: Completeness, store: Database, region: str, others: int) -> None:
     """A store that was once complete counts as that, whatever it has lost since."""
     begin_complete(self, store, region, others)
     self.complete = self.complete or next(iter(store.system_items(b"replica/%012x" % store.store_id)), None) is not None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from everwrite.errors import EverwriteError
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.replication.protocol.effects import (
     Acknowledged,
@@ -190,7 +190,7 @@ class Node:
             self.store.commit()
             self.call("persisted")
 
-    def _save(self, generation: int, storage: RingStorage, data: bytes) -> None:
+    def _save(self, generation: int, storage: RingFile, data: bytes) -> None:
         if generation == self.generation and self.up:
             try:
                 storage.save(data)

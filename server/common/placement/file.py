@@ -9,7 +9,7 @@ import struct
 import threading
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final, NoReturn, Protocol
+from typing import Final, NoReturn
 
 import msgspec
 
@@ -20,7 +20,7 @@ from everwrite.server.common.placement.ring import Ring
 from everwrite.storage.checked_table import is_damage
 from everwrite.util.checksum import checksum
 
-__all__ = ["RingFile", "RingStorage", "decode_rings", "encode_rings"]
+__all__ = ["RingFile", "decode_rings", "encode_rings"]
 
 _MAGIC: Final = b"EWRTRING"
 # The newest format version by file name, where it is not 1.
@@ -28,18 +28,6 @@ _VERSIONS: Final = {"features": 2}
 _HEADER: Final = struct.Struct("<8sII")
 # By path: a scrub must not write an older content over a concurrent save.
 _LOCKS: Final[dict[Path, threading.RLock]] = {}
-
-
-class RingStorage(Protocol):
-    """Where a node keeps one thing about rings."""
-
-    def load(self) -> bytes | None:
-        """What was saved last; None when nothing ever was."""
-        ...
-
-    def save(self, data: bytes, version: int = 1) -> None:
-        """Keep `data`, which has this format `version`, in place of what was there, durably before it returns."""
-        ...
 
 
 def encode_rings(rings: Iterable[Ring]) -> bytes:
@@ -66,7 +54,10 @@ class RingFile:
         self._lock = _LOCKS.setdefault(self.path, threading.RLock())
 
     def load(self) -> bytes | None:
-        """See `RingStorage`. Raises FormatError, and CorruptionError or StorageError if neither copy can be read."""
+        """What was saved last; None when nothing ever was.
+
+        Raises FormatError, and CorruptionError or StorageError if neither copy can be read.
+        """
         framed = self._load_framed()
         return None if framed is None else framed[_HEADER.size :]
 
@@ -77,7 +68,10 @@ class RingFile:
         return self._read(self.path if self._files.exists(self.path) else self.mirror)
 
     def save(self, data: bytes, version: int = 1) -> None:
-        """See `RingStorage`. Raises ReadOnlyError when the disk is full, StorageError when it fails otherwise."""
+        """Durably replace the content with `data`, which has this format `version`.
+
+        Raises ReadOnlyError when the disk is full, StorageError when it fails otherwise.
+        """
         with self._lock:
             self._files.replace_file(self.path, _framed(data, version))
             if not self._mirrored:

@@ -24,7 +24,7 @@ from everwrite.errors import (
     VersionError,
     WriteTimeout,
 )
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.planning.changes import Change
 from everwrite.server.common.settings.global_config import Council, Document, Letter, Roll, is_quorum, region_of, voter
@@ -141,7 +141,7 @@ class ConfigAgent:
     def __init__(
         self,
         store: Database,
-        storage: RingStorage,
+        storage: RingFile,
         *,
         place: tuple[str, str],
         regions: Callable[[], Mapping[str, Sequence[str]]],

@@ -9,14 +9,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import trio
 
 from everwrite.api.database import Database
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError, WriteTimeout
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.global_config import Document, Letter
 from everwrite.server.control.config_sync.config_agent import CHANGE_SECONDS, TICK_SECONDS, ConfigAgent, refused
 from everwrite.server.control.config_sync.etcd_view import EtcdView, Finds, Member, grounded, put
@@ -24,11 +24,12 @@ from everwrite.server.control.region_health.health import State
 
 if TYPE_CHECKING:
     from everwrite.server.common.settings.policies import Policies
+    from everwrite.server.control.config_sync.etcd_client import EtcdClient
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.replication.protocol.ring.membership import Membership
     from everwrite.server.requests.quorum.coordinator import Coordination
 
-__all__ = ["EtcdAgent", "Gateway"]
+__all__ = ["EtcdAgent"]
 
 logger = logging.getLogger("everwrite.config")
 
@@ -40,14 +41,6 @@ LOOK_SECONDS: Final = 5.0
 _TROUBLE: Final = (UnreachableError, ConnectionLostError, ServerError, ConfigError)
 
 
-class Gateway(Protocol):
-    """What calls etcd; see `etcd_client.EtcdClient`."""
-
-    async def call(self, path: str, body: dict[str, Any]) -> Any: ...
-    async def watch(self, body: dict[str, Any], take: Callable[[Any], bool]) -> None: ...
-    async def close(self) -> None: ...
-
-
 class EtcdAgent(ConfigAgent):
     """See the module, and `ConfigAgent` for what else it takes. `prefix`: of the cluster's keys, with a slash at its
     end; `lease_seconds`: how long the node counts as there without a word; `left_out`: regions that were expelled."""
@@ -55,9 +48,9 @@ class EtcdAgent(ConfigAgent):
     def __init__(
         self,
         store: Database,
-        storage: RingStorage,
+        storage: RingFile,
         *,
-        etcd: Gateway,
+        etcd: EtcdClient,
         prefix: str,
         lease_seconds: int,
         left_out: Callable[[], Collection[str]],

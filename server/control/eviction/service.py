@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -14,20 +14,12 @@ from everwrite.util.resources import memory_capacity
 
 if TYPE_CHECKING:
     from everwrite.server.requests.eviction.evictor import Evictor
+    from everwrite.server.requests.pubsub.service import PubSub
 
 __all__ = ["Eviction"]
 
 # About what the evictions of one batch of confirmed victims take.
 _EVICTING_SECONDS: Final = 0.005
-
-
-class UseCarrier(Protocol):
-    """Carries reports of used keys between nodes."""
-
-    use_watchers: list[Callable[[bytes], None]]
-
-    def share_uses(self, uses: bytes) -> None: ...
-    def reaches_other_regions(self) -> bool: ...
 
 
 class Eviction:
@@ -49,7 +41,7 @@ class Eviction:
         wake: Callable[[], object],
         trims: Callable[[], bool],
         read: Callable[[Sequence[bytes]], Awaitable[Sequence[bytes]]],
-        carrier: UseCarrier | None = None,
+        carrier: PubSub | None = None,
         restricted: Callable[[], bool] = bool,
     ) -> None:
         self.evictor = evictor

@@ -10,17 +10,17 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 import trio
 
+from everwrite.api.database import Database
 from everwrite.errors import EverwriteError
 from everwrite.server.control.region_health.alert_delivery import Alerts
 from everwrite.server.control.region_health.health import Health, Signal, State
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 
-__all__ = ["Notice", "Notices", "RegionAlerts", "StoredNotices"]
+__all__ = ["Notice", "RegionAlerts", "StoredNotices"]
 
 logger = logging.getLogger("everwrite.alerts")
 
@@ -42,35 +42,23 @@ class Notice(msgspec.Struct, frozen=True):
     by: str  # the sending node
 
 
-class Notices(Protocol):
-    """The record of the alerts that were sent."""
-
-    def read(self) -> dict[str, Notice]:
-        """The last notice of each region."""
-        ...
-
-    async def write(self, region: str, notice: Notice) -> None:
-        """Replicate a notice to all nodes. Raises EverwriteError."""
-        ...
-
-
 class StoredNotices:
     """Notices as system entries. `commit` syncs the store on a worker thread, and `changed` is called afterwards."""
 
-    def __init__(self, store: ReplicatedStore, commit: Callable[[], object], changed: Callable[[], object]) -> None:
+    def __init__(self, store: Database, commit: Callable[[], object], changed: Callable[[], object]) -> None:
         self._store = store
         self._commit = commit
         self._changed = changed
 
     def read(self) -> dict[str, Notice]:
-        """See `Notices`."""
+        """The last notice of each region."""
         return {
             name.removeprefix(_PREFIX).decode(): msgspec.msgpack.decode(value, type=Notice)
             for name, value in self._store.system_items(_PREFIX)
         }
 
     async def write(self, region: str, notice: Notice) -> None:
-        """See `Notices`."""
+        """Replicate a notice to all nodes. Raises EverwriteError."""
         self._store.system_set(_PREFIX + region.encode(), msgspec.msgpack.encode(notice))
         # The disk may be the fault, so the sync can hang.
         await trio.to_thread.run_sync(self._commit, abandon_on_cancel=True)
@@ -81,7 +69,7 @@ class RegionAlerts:
     """Sends this node's share of the alerts. Without `notices`, it knows only those that it has sent itself."""
 
     def __init__(
-        self, cluster: str, place: tuple[str, str], health: Health, alerts: Alerts, notices: Notices | None
+        self, cluster: str, place: tuple[str, str], health: Health, alerts: Alerts, notices: StoredNotices | None
     ) -> None:
         self.notices = notices
         self._cluster = cluster

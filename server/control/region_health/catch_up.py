@@ -14,8 +14,8 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
+from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.replicator.repair.repairs import Repairs
 from everwrite.server.replication.replicator.replication import Replicator
@@ -39,7 +39,7 @@ Compare = Callable[[Collection[str]], bool]
 class Arrears:
     """See the module."""
 
-    def __init__(self, store: ReplicatedStore, replicator: Replicator, compare: Compare) -> None:
+    def __init__(self, store: Database, replicator: Replicator, compare: Compare) -> None:
         self._store = store
         self._replicator = replicator
         self._compare = compare

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.api.database import Database
 
 __all__ = ["Failure", "counting", "end_failure", "failures", "note_failure"]
 
@@ -34,7 +34,7 @@ class Failure(msgspec.Struct, frozen=True):
         return f"{self.by} has declared it failed" + (f": {self.reason}" if self.reason else "")
 
 
-def failures(store: ReplicatedStore) -> dict[str, Failure]:
+def failures(store: Database) -> dict[str, Failure]:
     """The regions that are declared failed."""
     found = {
         name.removeprefix(_PREFIX).decode(): msgspec.msgpack.decode(value, type=Failure)
@@ -43,12 +43,12 @@ def failures(store: ReplicatedStore) -> dict[str, Failure]:
     return {region: failure for region, failure in found.items() if not failure.over}
 
 
-def note_failure(store: ReplicatedStore, region: str, failure: Failure) -> None:
+def note_failure(store: Database, region: str, failure: Failure) -> None:
     """Declare a region failed; durable with the next commit."""
     store.system_set(_PREFIX + region.encode(), msgspec.msgpack.encode(failure))
 
 
-def end_failure(store: ReplicatedStore, region: str) -> None:
+def end_failure(store: Database, region: str) -> None:
     """The region is as the monitors find it again; durable with the next commit."""
     if (failure := failures(store).get(region)) is not None:
         note_failure(store, region, msgspec.structs.replace(failure, over=True))

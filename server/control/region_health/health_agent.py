@@ -13,12 +13,12 @@ import os
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import trio
@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from everwrite.errors import EverwriteError
 from everwrite.server.common.util.cadence import Lull, beat_after, next_beat
 from everwrite.server.control.region_health.alert_delivery import Alerts
-from everwrite.server.control.region_health.alerting import Notices, RegionAlerts
+from everwrite.server.control.region_health.alerting import RegionAlerts, StoredNotices
 from everwrite.server.control.region_health.endpoints import ClientEndpoint, RoundTrips
 from everwrite.server.control.region_health.failed_regions import Failure, counting
 from everwrite.server.control.region_health.health import (
@@ -55,9 +55,10 @@ from everwrite.util.quantities import plural
 from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:
+    from everwrite.server.control.region_health.health_signals import LocalEvidence
     from everwrite.server.requests.reactor.shedding import Shedding
 
-__all__ = ["DiskProbe", "Evidence", "HealthAgent"]
+__all__ = ["DiskProbe", "HealthAgent"]
 
 logger = logging.getLogger("everwrite.health")
 
@@ -83,67 +84,6 @@ HANGING_SECONDS: Final = 5.0
 SYNCS: Final = 5
 PROBE_BYTES: Final = 4096
 CODES: Final = {State.HEALTHY: 0, State.DEGRADED: 1, State.RECOVERING: 2, State.UNHEALTHY: 3}
-
-
-class Evidence(Protocol):
-    """What a node has to say of itself."""
-
-    def replicas(self) -> tuple[int, int, int]:
-        """How many nodes with data its region has, how many of them are alive, and how many a quorum needs."""
-        ...
-
-    def reasons(self) -> Sequence[str]:
-        """What else is wrong with it, in words."""
-        ...
-
-    def cannot_commit(self) -> bool:
-        """Whether its region has a quorum, but has long committed no write in any partition. `reasons` says so too."""
-        ...
-
-    def lag_seconds(self) -> float:
-        """How far its copy of what others have written is behind, of those whose logs it receives."""
-        ...
-
-    def behind(self) -> dict[str, tuple[float, int]]:
-        """By how many seconds and changes it is behind each other region, as far as it knows."""
-        ...
-
-    def lacks(self) -> tuple[str, ...]:
-        """The regions of which it is yet to get what others had when it met them; it sees to that."""
-        ...
-
-    def comparing(self, *, awaited: bool, level: bool, lagging: Collection[str]) -> bool:
-        """Whether it is yet to compare what it holds with the others; it sees to that. See `catch_up.Agreement`."""
-        ...
-
-    def away(self) -> tuple[str, ...]:
-        """The nodes of its region that it isn't connected with."""
-        ...
-
-    def traffic(self) -> Mapping[tuple[str, str], float]:
-        """When bytes last arrived from each connected peer, by region and node."""
-        ...
-
-    def is_quiet(self) -> bool:
-        """Whether its logs and links have not changed for some seconds."""
-        ...
-
-    def has_many_peers(self) -> bool:
-        """See `PeerTable.many`."""
-        ...
-
-    def rest(self, nodes: Collection[tuple[str, str]], seconds: float, least: float) -> None:
-        """See `Rests.allow`."""
-        ...
-
-    def commit(self) -> None:
-        """Make durable what was written, on any thread. Raises EverwriteError."""
-        ...
-
-    @property
-    def stores(self) -> bool:
-        """Whether it holds data."""
-        ...
 
 
 class DiskProbe:
@@ -254,11 +194,11 @@ class HealthAgent:
         health: Health,
         addresses: AddressBook,
         data: Path,
-        evidence: Evidence,
+        evidence: LocalEvidence,
         regions: Callable[[], Mapping[str, Sequence[str]]],
         call: Callable[[str, int, bytes, float, Callable[[Outcome], object]], object],
         alerts: Alerts,
-        notices: Notices | None = None,
+        notices: StoredNotices | None = None,
         declared: Callable[[], Mapping[str, Failure]] = dict,
         drained: Callable[[], Mapping[str, str]] = dict,
         shedding: Shedding | None = None,

@@ -19,7 +19,7 @@ __all__ = ["LocalEvidence", "arrivals"]
 
 
 class LocalEvidence:
-    """What `health_agent.Evidence` asks for, of a running node. `compare`: see `Arrears`."""
+    """A running node's evidence of its own health, for `HealthAgent`. `compare`: see `Arrears`."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class LocalEvidence:
         return [f"the region cannot commit writes in {stalled.bit_count()} of {ring.partitions} partitions"]
 
     def cannot_commit(self) -> bool:
-        """Whether that holds for every partition."""
+        """Whether the region has a quorum, but has long committed no write in any partition. `reasons` says so too."""
         ring = self._replicator.membership.ring
         return ring is not None and self._replicator.leases.stalled.bit_count() == ring.partitions
 
@@ -97,7 +97,7 @@ class LocalEvidence:
         return self._arrears.look(trio.current_time()) if self.stores else ()
 
     def comparing(self, *, awaited: bool, level: bool, lagging: Collection[str]) -> bool:
-        """See `Agreement.look`."""
+        """Whether the node has yet to compare its data with the others; starts that. See `Agreement.look`."""
         lagging = {*lagging, *self._regions_with_backlog()} if awaited else lagging
         return self.stores and self._agreement.look(trio.current_time(), awaited=awaited, level=level, lagging=lagging)
 

@@ -15,21 +15,22 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
 from everwrite.errors import StorageError
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.plan import left_to_move
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.control.region_health.catch_up import STUCK_SECONDS
 from everwrite.server.control.region_health.health import Health
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import has_run
 from everwrite.server.replication.protocol.ring.membership import Membership
+from everwrite.server.replication.replicator.repair.bootstrap import Filling
 
 __all__ = ["InitialSync"]
 
@@ -40,13 +41,6 @@ GRACE_SECONDS: Final = 1.0
 # A survey needs every data node of the cluster. One that is down must not keep a new node out of service.
 SURVEY_PATIENCE_SECONDS: Final = 120.0
 UNREACHED: Final = "the node is bootstrapping: it has not reached its cluster"
-
-
-class Surveyor(Protocol):
-    """Reconciles a node with all replicas of its partitions; see `replicator.survey`."""
-
-    def request_survey(self) -> None: ...
-    def survey_left(self) -> int | None: ...
 
 
 class _Progress(msgspec.Struct, frozen=True):
@@ -73,11 +67,11 @@ class InitialSync:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         membership: Membership,
         health: Health,
-        storage: RingStorage,
-        surveyor: Surveyor,
+        storage: RingFile,
+        surveyor: Filling,
         *,
         joins: bool,
         awaits_cluster: Callable[[], bool] = lambda: False,

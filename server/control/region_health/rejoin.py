@@ -13,10 +13,10 @@ import math
 from collections.abc import Callable, Mapping, Set
 from typing import Final
 
+from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
 from everwrite.server.control.region_health.catch_up import STUCK_SECONDS
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import has_run
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -37,7 +37,7 @@ class Rejoin:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         membership: Membership,
         settings: ReplicationSettings,
         *,

@@ -9,11 +9,12 @@ import trio
 
 from everwrite.errors import StorageError
 from everwrite.server.common.placement.driver import Request
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.plan import Change, changed_nodes, separates_keys
 from everwrite.server.common.placement.ring import Ring, RingNode
 from everwrite.server.common.placement.view import as_option
-from everwrite.server.control.rings.ring_changes import RingHost, Traffic, carry_out
+from everwrite.server.control.rings.ring_changes import Traffic, carry_out
+from everwrite.server.control.rings.ring_host import LocalRing
 
 __all__ = ["AutoJoin"]
 
@@ -31,7 +32,7 @@ class AutoJoin:
     While `traffic` shows commands whose keys the new ring would separate, the node waits for an operator to add it.
     """
 
-    def __init__(self, host: RingHost, node: RingNode, marker: RingStorage, traffic: Traffic) -> None:
+    def __init__(self, host: LocalRing, node: RingNode, marker: RingFile, traffic: Traffic) -> None:
         self._host, self._node, self._marker, self._traffic = host, node, marker, traffic
         self._joined = marker.load() is not None
         self._failure = ""

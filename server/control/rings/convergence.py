@@ -17,7 +17,7 @@ import logging
 import random
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import trio
@@ -33,8 +33,9 @@ from everwrite.server.requests.rpc.rpc import Outcome
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.control.rings.ring_host import LocalComparing
 
-__all__ = ["Comparing", "Convergence"]
+__all__ = ["Convergence"]
 
 logger = logging.getLogger("everwrite.convergence")
 
@@ -45,19 +46,6 @@ CUT_SECONDS: Final = 60.0
 # So often at most: what only one region had has got to the node here that compares with it after the first time, to all
 # nodes here after the second, and from these to all regions after the third.
 ROUNDS: Final = 3
-
-
-class Comparing(Protocol):
-    """A node's own comparisons with others: `Repairs`, a caller of the replicator's scheduler."""
-
-    def begin(self, after: Mapping[int, int]) -> bool:
-        """Compare with whoever has come as far as a vector; False while that is under way already."""
-        ...
-
-    def result(self) -> tuple[Mapping[str, frozenset[int]], int] | None:
-        """The partitions that were compared with each node (`region/node`), and how many keys differed; None while it
-        goes on."""
-        ...
 
 
 class _Part(msgspec.Struct, array_like=True):
@@ -82,7 +70,7 @@ class Convergence:
         node: str,
         regions: Callable[[], Mapping[str, Sequence[str]]],
         positions: Callable[[str], Awaitable[dict[int, int] | None]],
-        comparing: Comparing,
+        comparing: LocalComparing,
         call: Callable[[str, int, bytes, float], Awaitable[Outcome]],
         rings: Callable[[], Mapping[str, Ring]],
         stores: Callable[[], bool],

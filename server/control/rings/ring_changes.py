@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import trio
 
-from everwrite.crdt.placement import PlacementRule
 from everwrite.server.common.placement import driver
 from everwrite.server.common.placement.plan import Change
-from everwrite.server.common.placement.ring import Ring
-from everwrite.server.common.placement.view import State
-from everwrite.server.replication.leadership.leadership import Leadership
+from everwrite.server.control.rings.ring_host import LocalRing
 
-__all__ = ["APPLY_SECONDS_MAX", "Pin", "RingHost", "Traffic", "carry_out", "with_groups"]
+__all__ = ["APPLY_SECONDS_MAX", "Pin", "Traffic", "carry_out", "with_groups"]
 
 # How long the nodes may take to agree on a change.
 APPLY_SECONDS_MAX: Final = 10.0
@@ -27,49 +24,7 @@ Traffic = Callable[[], Awaitable[Mapping[str, Any]]]
 Pin = Callable[[Collection[bytes]], Awaitable[list[str]]]
 
 
-class RingHost(Protocol):
-    """What a node gives of its ring."""
-
-    @property
-    def ring(self) -> Ring | None:
-        """The ring that the node goes by."""
-        ...
-
-    @property
-    def placement(self) -> PlacementRule:
-        """The rule that maps keys to partitions."""
-        ...
-
-    def states(self) -> tuple[Mapping[str, State], Collection[str]]:
-        """What each node of the region has said of itself, and which are alive."""
-        ...
-
-    def leadership(self) -> Leadership:
-        """The region's leaders, as far as this node knows them."""
-        ...
-
-    def announced_address(self, node: str) -> str | None:
-        """Where a node of the region last said that it listens, which may be newer than its address in the ring."""
-        ...
-
-    def fills(self) -> list[dict[str, Any]]:
-        """What this node is filling, and what for it waits: see `Filling.fills`."""
-        ...
-
-    def partition_bytes(self) -> int | None:
-        """About what one partition takes on disk; None: this node holds none."""
-        ...
-
-    def change(self, change: Change) -> driver.Request:
-        """Have a change made."""
-        ...
-
-    def forget(self, request: driver.Request) -> None:
-        """Nobody waits for a change any more."""
-        ...
-
-
-def with_groups(host: RingHost, change: Change) -> Change:
+def with_groups(host: LocalRing, change: Change) -> Change:
     """`change`, forming replica groups if it grows an unsharded region that places keys by slot.
 
     Such a region has no layout to keep.
@@ -80,7 +35,7 @@ def with_groups(host: RingHost, change: Change) -> Change:
     return change
 
 
-async def carry_out(host: RingHost, change: Change) -> driver.Request:
+async def carry_out(host: LocalRing, change: Change) -> driver.Request:
     """Ask for a change, and wait until it is agreed on or refused, APPLY_SECONDS_MAX at most."""
     try:
         wanted = host.change(with_groups(host, change))

@@ -29,7 +29,7 @@ __all__ = ["LocalComparing", "LocalRegions", "LocalRing"]
 
 
 class LocalRing:
-    """What `ring_changes.RingHost` asks for, of a running node."""
+    """A running node's view of its ring, and its requests to change it."""
 
     def __init__(self, store: everwrite.Database, replicator: Replicator, transport: Transport) -> None:
         self._store = store
@@ -75,7 +75,7 @@ class LocalRing:
         return next((peer.announced for peer in peers if (peer.region, peer.node) == (own.region, node)), None)
 
     def fills(self) -> list[dict[str, Any]]:
-        """What this node is filling, and what for it waits."""
+        """What this node is filling, and what for it waits: see `Filling.fills`."""
         return self._replicator.filling.fills()
 
     def partition_bytes(self) -> int | None:
@@ -100,7 +100,11 @@ class LocalRing:
 
 
 class LocalComparing:
-    """What `convergence.Comparing` asks for, of a running node."""
+    """A node's own comparisons with others: `Repairs`, a caller of the replicator's scheduler.
+
+    `begin(after)` compares with the nodes that have reached a vector; it returns False while that is under way already.
+    For `result`, see `Repairs.result`.
+    """
 
     def __init__(self, replicator: Replicator, transport: Transport) -> None:
         self.begin = transport.prove

@@ -18,7 +18,8 @@ from everwrite.server.common.settings.ring_settings import due, recorded
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish
 from everwrite.server.control.operations.runner import LongOperation, Runner
 from everwrite.server.control.rings.former_nodes import former_nodes, nodes_after
-from everwrite.server.control.rings.ring_changes import RingHost, carry_out
+from everwrite.server.control.rings.ring_changes import carry_out
+from everwrite.server.control.rings.ring_host import LocalRing
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -37,7 +38,7 @@ class RingKeeper(Runner):
     start_seconds = 1.0
 
     def __init__(
-        self, store: Database, agent: ConfigAgent, host: RingHost, node: str, living: Callable[[], Collection[str]]
+        self, store: Database, agent: ConfigAgent, host: LocalRing, node: str, living: Callable[[], Collection[str]]
     ) -> None:
         self._store, self._agent, self._host, self._node, self._living = store, agent, host, node, living
 

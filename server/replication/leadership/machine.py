@@ -34,6 +34,7 @@ from typing import Final
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.replica.store import take_timestamp
 from everwrite.server.replication.leadership.commit_watch import DEPOSE, STEP_DOWN, UNHEALTHY, CommitWatch
 from everwrite.server.replication.leadership.election import Election
@@ -55,7 +56,6 @@ from everwrite.server.replication.leadership.takeover import PositionReport, Tak
 from everwrite.server.replication.leadership.tenures import Tenures
 from everwrite.server.replication.protocol.effects import Effect, LeadersChanged, Log, SendFrame
 from everwrite.server.replication.protocol.peer import Peer
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.ring.membership import Link, Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import LeaseGrant, LeaseRequest, Message, RingNews, RingVote
@@ -89,7 +89,7 @@ class Leases:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         membership: Membership,
         settings: ReplicationSettings,
         emit: Callable[[Effect], None],

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
 from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.wire.messages import LogPrefixes
 
@@ -27,7 +27,7 @@ def as_prefixes(vector: Mapping[int, int]) -> LogPrefixes:
 class Positions:
     """The positions of `store`, a replica in `region`. `committed` returns its applied vector as of its last fsync."""
 
-    def __init__(self, store: ReplicatedStore, region: str, committed: Callable[[], Mapping[int, int]]) -> None:
+    def __init__(self, store: Database, region: str, committed: Callable[[], Mapping[int, int]]) -> None:
         self._store = store
         self._region = region
         self._committed = committed

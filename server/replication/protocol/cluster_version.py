@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from everwrite.errors import PeerError
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.version import PREVIOUS_RELEASE, RELEASE, Release
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
 from everwrite.server.replication.protocol.ring.membership import Link, Membership
@@ -44,7 +44,7 @@ class ClusterVersion:
     def __init__(
         self,
         membership: Membership,
-        storage: RingStorage | None,
+        storage: RingFile | None,
         links: Mapping[int, Link],
         emit: Callable[[Effect], None],
         close: Callable[[float, Link, str, str], None],

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.wire.messages import Forward, Forwarded
 
@@ -112,7 +112,7 @@ class Persist(msgspec.Struct, frozen=True):
 class Save(msgspec.Struct, frozen=True):
     """Call `storage.save(data)` off the event loop, then `saved(now, storage, error)`. One a storage is under way."""
 
-    storage: RingStorage
+    storage: RingFile
     data: bytes
 
 

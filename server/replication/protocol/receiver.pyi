@@ -1,11 +1,11 @@
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol, final
 
+from everwrite.api.database import Database
 from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.need import Damaged, Dependency
 from everwrite.errors import EverwriteError
 from everwrite.server.replication.protocol.failure_detector import FailureDetector
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import Message, Relayed, Route
@@ -19,8 +19,8 @@ class _Horizon(Protocol):
     ahead: Horizon
     def screen(self, batch: bytes) -> bytes: ...
 
-def select_wanted(store: ReplicatedStore, data: bytes, wanted: bytes) -> bytes: ...
-def wanted_part(store: ReplicatedStore, relayed: Relayed, wanted: bytes) -> bytes: ...
+def select_wanted(store: Database, data: bytes, wanted: bytes) -> bytes: ...
+def wanted_part(store: Database, relayed: Relayed, wanted: bytes) -> bytes: ...
 
 @final
 class Receiver:
@@ -53,7 +53,7 @@ class Receiver:
     def __init__(
         self,
         session: Session,
-        store: ReplicatedStore,
+        store: Database,
         settings: ReplicationSettings,
         level: int,
         horizon: _Horizon | None,

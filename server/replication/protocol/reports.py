@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
 from everwrite.crdt.stability import report_name
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.system_entries import OriginEntry, ReportEntry
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def origin_register(origin: int) -> bytes:
     return b"origin/%016x" % origin
 
 
-def announce_origin(store: ReplicatedStore, identity: Identity) -> None:
+def announce_origin(store: Database, identity: Identity) -> None:
     """Write the name of this node's origin, once an origin and name."""
     name = origin_register(store.origin)
     value = msgspec.msgpack.encode(OriginEntry(identity.region, identity.node))
@@ -45,13 +45,13 @@ def announce_origin(store: ReplicatedStore, identity: Identity) -> None:
         store.system_set(name, value)
 
 
-def durable_vector(store: ReplicatedStore, committed: Mapping[int, int]) -> dict[int, int]:
+def durable_vector(store: Database, committed: Mapping[int, int]) -> dict[int, int]:
     """What the store holds durably. `committed` is its applied vector as of the caller's last commit."""
     # Under load an fsync is nearly always under way, and `durable_applied` lags by seconds.
     return merge(store.durable_applied, committed if store.durability == "always" else {})
 
 
-def origin_names(store: ReplicatedStore) -> dict[int, tuple[str, str]]:
+def origin_names(store: Database) -> dict[int, tuple[str, str]]:
     """(region, node) of every origin that has announced itself."""
     names: dict[int, tuple[str, str]] = {}
     for name, value in store.system_items(b"origin/"):
@@ -63,12 +63,12 @@ def origin_names(store: ReplicatedStore) -> dict[int, tuple[str, str]]:
     return names
 
 
-def known_stores(store: ReplicatedStore) -> list[int]:
+def known_stores(store: Database) -> list[int]:
     """The sorted ids of all stores that have announced themselves. Unrelated clusters have none in common."""
     return sorted({origin >> 16 for origin in origin_names(store)})
 
 
-def has_run(store: ReplicatedStore) -> bool:
+def has_run(store: Database) -> bool:
     """Whether a node has run on this store. A restored or copied directory is a new store, on which none has."""
     return any(origin >> 16 == store.store_id for origin in origin_names(store))
 
@@ -87,7 +87,7 @@ class Reporter:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         interval: float,
         rings: Callable[[], dict[str, int]],
         *,

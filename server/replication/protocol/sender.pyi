@@ -1,9 +1,9 @@
 from typing import Any, Final, final
 
+from everwrite.api.database import Database
 from everwrite.server.common.placement.topology import Selection, Stalls
 from everwrite.server.replication.protocol.catchup.committed_states import CommittedStates
 from everwrite.server.replication.protocol.catchup.transfers import PeerTransfers
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import Hello, Message, Route
@@ -36,7 +36,7 @@ class Sender:
     throttle: Any
     committed_states: CommittedStates | None
     committed_only: bool
-    def __init__(self, session: Session, store: ReplicatedStore, settings: ReplicationSettings) -> None: ...
+    def __init__(self, session: Session, store: Database, settings: ReplicationSettings) -> None: ...
     def greeted(
         self,
         hello: Hello,

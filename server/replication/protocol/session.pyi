@@ -1,9 +1,9 @@
 from collections.abc import Mapping
 from typing import final
 
+from everwrite.api.database import Database
 from everwrite.server.common.settings.version import Release
 from everwrite.server.replication.protocol.protocol import Event, Identity, Role, State
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.link_clock import LinkClock
 from everwrite.server.replication.protocol.wire.messages import Hello, Message, Route, Version
@@ -40,7 +40,7 @@ class Session:
     def greeting(
         self,
         own: Identity,
-        store: ReplicatedStore,
+        store: Database,
         applied: Mapping[int, int],
         software: str,
         ring: tuple[tuple[str, ...], bytes, bytes],
@@ -55,7 +55,7 @@ class Session:
     ) -> bytes: ...
     def heartbeat(
         self,
-        store: ReplicatedStore,
+        store: Database,
         pending: int,
         complete: bool,
         reaches: tuple[str, ...] | None,

@@ -8,10 +8,10 @@ from types import MappingProxyType
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
 from everwrite.crdt.stability import ANNOUNCEMENTS, decode_announcement
 from everwrite.crdt.tokens import Lack, lack_of
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.system_entries import FilledEntry, filled_name
 
@@ -23,7 +23,7 @@ def fill_horizon_name(store_id: int) -> bytes:
     return b"fill-horizon/%012x" % store_id
 
 
-def stable_positions(store: ReplicatedStore) -> Mapping[int, int]:
+def stable_positions(store: Database) -> Mapping[int, int]:
     """The merge of the announced horizons that have counted this region. Empty until a ring is sharded or changes."""
     regions = {origin >> 16: region for origin, (region, _) in origin_names(store).items()}
     near = frozenset(each for each, region in regions.items() if region == regions.get(store.store_id))
@@ -37,7 +37,7 @@ def _merged(near: frozenset[int], announcements: tuple[bytes, ...]) -> Mapping[i
     return MappingProxyType(merge({}, *(horizon for members, horizon in announced if members & near)))
 
 
-def missing_positions(store: ReplicatedStore, positions: Mapping[int, int]) -> dict[int, int]:
+def missing_positions(store: Database, positions: Mapping[int, int]) -> dict[int, int]:
     """Those of `positions` whose writes a store's partitions may lack. Fills bring the stable ones without the logs."""
     applied = store.applied
     missing = {origin: at for origin, at in positions.items() if applied.get(origin, 0) < at}
@@ -45,12 +45,12 @@ def missing_positions(store: ReplicatedStore, positions: Mapping[int, int]) -> d
     return {origin: at for origin, at in missing.items() if stable.get(origin, 0) < at}
 
 
-def lack_of_writes(store: ReplicatedStore, positions: Mapping[int, int]) -> Lack | None:
+def lack_of_writes(store: Database, positions: Mapping[int, int]) -> Lack | None:
     """`lack_of` for the `missing_positions`."""
     return lack_of(store.applied, missing_positions(store, positions))
 
 
-def _has_stable_writes(store: ReplicatedStore) -> bool:
+def _has_stable_writes(store: Database) -> bool:
     """Whether fills have overtaken the logs, and no partition had to do without a verified source."""
     if store.system_get(fill_horizon_name(store.store_id)) is None:
         return False

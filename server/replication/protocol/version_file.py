@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from everwrite.errors import FormatError
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.version import RELEASE, Release
 from everwrite.server.replication.protocol.wire.messages import Basis, Version
 
@@ -25,7 +25,7 @@ _BASIS_BITS: Final = {Basis.NEW: 1 << 30, Basis.ASSUMED: 1 << 29}
 _STORED: Final = msgspec.msgpack.Decoder(int | Version)
 
 
-def load_version(storage: RingStorage) -> Version | None:
+def load_version(storage: RingFile) -> Version | None:
     """The stored version, if any. Raises `FormatError` for that of a newer release, and what `storage` raises."""
     if (data := storage.load()) is None:
         return None
@@ -41,7 +41,7 @@ def load_version(storage: RingStorage) -> Version | None:
     return stored
 
 
-def save_version(storage: RingStorage, version: Version) -> None:
+def save_version(storage: RingFile, version: Version) -> None:
     """Store `version` durably, unless it is stored already. Raises what `storage` raises."""
     if (data := msgspec.msgpack.encode(version)) != storage.load():
         storage.save(data, 2)

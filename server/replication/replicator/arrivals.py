@@ -11,10 +11,10 @@ from typing import Final
 
 import trio
 
+from everwrite.api.database import Database
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import ReadTimeout
 from everwrite.server.replication.protocol.position_waits import PositionWaits
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.stable_positions import missing_positions
 
 __all__ = ["Arrivals"]
@@ -26,9 +26,7 @@ FILL_POLL_SECONDS: Final = 0.5
 class Arrivals:
     """Waits for log positions. `admits_states`: see `StateGate.admits`."""
 
-    def __init__(
-        self, store: ReplicatedStore, admits_states: Callable[[Mapping[int, int]], bool] = lambda _: False
-    ) -> None:
+    def __init__(self, store: Database, admits_states: Callable[[Mapping[int, int]], bool] = lambda _: False) -> None:
         self._admits_states = admits_states
         self._store = store
         # An event may be that of several waits: then it comes with the first of them.

@@ -1,10 +1,10 @@
 from collections.abc import Sequence
 from typing import final
 
+from everwrite.api.database import Database
 from everwrite.server.replication.protocol.effects import Effect
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import Reporter
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.replicator.background_pace import BackgroundPace
@@ -24,7 +24,7 @@ class DataPath:
     messages: int
     replies: object
     pace: BackgroundPace | None
-    def __init__(self, store: ReplicatedStore, region: str, peer_of: dict[int, Peer]) -> None: ...
+    def __init__(self, store: Database, region: str, peer_of: dict[int, Peer]) -> None: ...
     def attach(self, machine: Replicator, reporter: Reporter) -> None: ...
     def received(self, now: float, connection: int, data: bytes | bytearray | None) -> list[Effect]: ...
     def local_write(self, now: float, awaited: Sequence[str] | None = None) -> list[Effect]: ...

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from everwrite.api.database import Database
 from everwrite.errors import PeerError
 from everwrite.server.common.settings.version import RELEASE
 from everwrite.server.replication.leadership.tenures import Tenures
@@ -19,7 +20,6 @@ from everwrite.server.replication.protocol.identity.rollback_guard import OwnLog
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.protocol import Identity, Role, State, check_greeting
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.ring.placement_agreement import PlacementAgreement
 from everwrite.server.replication.protocol.sender import Sender
@@ -45,7 +45,7 @@ from everwrite.server.replication.replicator.topology.relays import Relays
 class Handshake:
     """Exchanges and checks hellos. `on_positions` gets each one that passes."""
 
-    store: ReplicatedStore
+    store: Database
     identity: Identity
     software: str
     settings: ReplicationSettings

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from everwrite.api.database import Database
 from everwrite.server.replication.protocol.catchup.saved_resyncs import SavedResyncs
 from everwrite.server.replication.protocol.dialler import Dialler
 from everwrite.server.replication.protocol.effects import (
@@ -20,7 +21,6 @@ from everwrite.server.replication.protocol.identity.expulsions import consequenc
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.protocol.wire.messages import (
@@ -35,7 +35,7 @@ from everwrite.server.replication.replicator.topology.gateways import STANDBY
 class Links:
     """Opens and ends the connections in `path.links`. `on_lost` is called before one is removed."""
 
-    store: ReplicatedStore
+    store: Database
     identity: Identity
     settings: ReplicationSettings
     path: DataPath

@@ -10,8 +10,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from everwrite.api.database import Database
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -48,7 +48,7 @@ class _Resync:
 class PartialCopies:
     """See the module. Only other regions count: a leader orders its own region's transactions."""
 
-    def __init__(self, store: ReplicatedStore, membership: Membership, settings: ReplicationSettings) -> None:
+    def __init__(self, store: Database, membership: Membership, settings: ReplicationSettings) -> None:
         self._store, self._membership, self._settings = store, membership, settings
         # The lost tail of a log never arrives. Anti-entropy has brought its keys after this time.
         self._gap_seconds = 2 * settings.anti_entropy_interval

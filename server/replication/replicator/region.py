@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.errors import PeerError, ReadOnlyError
 from everwrite.replica.repair.read_repair import Conversation
 from everwrite.server.common.placement.ring import quorum_of
@@ -21,7 +22,7 @@ from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.position_waits import Awaited, PositionWaits
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore, has_kept_log
+from everwrite.server.replication.protocol.replicated_store import has_kept_log
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -42,7 +43,7 @@ class Completeness:
     written down, as a system entry of the store: a restart that loses nothing doesn't have to begin again.
     """
 
-    def __init__(self, store: ReplicatedStore, region: str, others: int) -> None:
+    def __init__(self, store: Database, region: str, others: int) -> None:
         self.others = others
         self._store = store
         self._region = region
@@ -101,7 +102,7 @@ class Region:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         membership: Membership,
         settings: ReplicationSettings,
         emit: Callable[[Effect], None],

@@ -20,9 +20,10 @@ import random
 from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any, Final, Protocol
 
+from everwrite.api.database import Database
 from everwrite.errors import EverwriteError, StorageError
 from everwrite.server.common.placement.driver import Request
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.region_paths import MESH, Topology
 from everwrite.server.common.settings.version import Release
@@ -48,7 +49,6 @@ from everwrite.server.replication.protocol.identity.rollback_guard import OwnLog
 from everwrite.server.replication.protocol.peer import Peer, PeerAddress, PeerTable
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import Reporter, announce_origin, origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership, RingSetup
 from everwrite.server.replication.protocol.ring.placement_agreement import PlacementAgreement
@@ -142,7 +142,7 @@ class Replicator:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         identity: Identity,
         peers: Sequence[PeerAddress],
         *,
@@ -305,7 +305,7 @@ class Replicator:
             self.links.unreachable(now, peer, reason)
         return self.finish(now)
 
-    def saved(self, now: float, storage: RingStorage, error: EverwriteError | None) -> list[Effect]:
+    def saved(self, now: float, storage: RingFile, error: EverwriteError | None) -> list[Effect]:
         """A `Save` to `storage` has ended, with an `error` if it has failed."""
         if self.path.failed or self._stopping:
             return []

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from everwrite.api.database import Database
 from everwrite.crdt.tokens import lack_of
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.sender import Sender
@@ -51,7 +51,7 @@ class StateGate:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         membership: Membership,
         region: Region,
         backfills: Backfills,

@@ -14,13 +14,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from everwrite.api.database import Database
 from everwrite.crdt.batch import CLAIM_RECORD, CLAIMS, RECORDS, peek_batch
 from everwrite.crdt.need import Dependency, Joining, Need
 from everwrite.errors import ReadOnlyError, StorageError
 from everwrite.replica.receiving.state_records import apply_and_record, has_deferred_joins, join_deferred, set_recording
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
 from everwrite.server.replication.protocol.receiver import SETTLE_INTERVAL, Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.ring.membership import Link, Membership
 
 __all__ = ["StateRecording"]
@@ -54,7 +54,7 @@ class StateRecording:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         membership: Membership,
         links: Mapping[int, Link],
         can_record: Callable[[], bool],

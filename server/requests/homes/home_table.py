@@ -15,6 +15,7 @@ from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.crdt.buckets import Buckets
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import (
@@ -29,7 +30,6 @@ from everwrite.crdt.need import Guard
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.common.settings.instance_settings import Instance
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.residency import Residency
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes, missing_positions, stable_positions
@@ -64,7 +64,7 @@ class HomeTable:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         region: str,
         configured: Mapping[bytes, str],
         clock: Callable[[], float] = time.monotonic,

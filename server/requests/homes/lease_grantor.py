@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.api.database import Database
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.moves import Move, Order
 
@@ -61,7 +61,7 @@ class HomeGrantor:
     `changed()` is called after the table or the store has changed, and must apply the table before it returns.
     """
 
-    def __init__(self, store: ReplicatedStore, table: HomeTable, now: float, changed: Callable[[], object]) -> None:
+    def __init__(self, store: Database, table: HomeTable, now: float, changed: Callable[[], object]) -> None:
         self._store, self._table, self._changed = store, table, changed
         self._started_at = now
         self._promises: dict[bytes, _Promise] = {}

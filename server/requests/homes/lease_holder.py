@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.stable_positions import lack_of_writes
 from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS, HomeGrantor, HomeLeaseRequest, HomeVote
@@ -68,7 +68,7 @@ class HomeHolder:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         table: HomeTable,
         grantor: HomeGrantor,
         *,

@@ -31,7 +31,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import msgspec
 import trio
@@ -70,8 +70,9 @@ from everwrite.server.requests.rpc.rpc import RETRY_SECONDS, Quorum, Request, Th
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.requests.quorum.local_quorum import LocalReplicas
 
-__all__ = ["TIMEOUT_REPLIES", "GlobalQuorum", "LocalQuorum"]
+__all__ = ["TIMEOUT_REPLIES", "GlobalQuorum"]
 
 # A frame has room for it and what surrounds it.
 STATE_BYTES_MAX: Final = 144 << 20
@@ -140,19 +141,6 @@ class _Held(msgspec.Struct, array_like=True, frozen=True):
     positions: dict[bytes, dict[int, int]] = {}  # by large key, the writes to wait for
 
 
-class LocalQuorum(Protocol):
-    """What this node knows of its own region, and does there: a `LocalReplicas`."""
-
-    @property
-    def node(self) -> str: ...
-    def serves(self, key: bytes) -> bool: ...
-    def stores(self, key: bytes) -> bool: ...
-    def write_sets(self, key: bytes) -> Sequence[Sequence[str]]: ...
-    def note_joined(self, keys: Sequence[bytes]) -> None: ...
-    async def read_quorum(self, keys: Sequence[bytes], seconds: float) -> None: ...
-    async def include_leader(self, keys: Sequence[bytes], seconds: float) -> None: ...
-
-
 class _Unread(NamedTuple):
     """Of a key that was written without being read: what this node knew of it (a vector), and what was written, after
     which timestamp, and when that was taken."""
@@ -181,7 +169,7 @@ class GlobalQuorum:
     def __init__(
         self,
         store: Database,
-        local: LocalQuorum,
+        local: LocalReplicas,
         reach: Reach,
         *,
         joined: Callable[[], object],

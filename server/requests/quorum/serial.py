@@ -27,7 +27,8 @@ from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.causes import awaits_repair
 from everwrite.server.replication.protocol.wire.request_kinds import ACCEPTOR, OPERATE, SERIAL
-from everwrite.server.requests.quorum.serial_rounds import Replicas, Reserved, Rounds
+from everwrite.server.requests.quorum.local_quorum import LocalReplicas
+from everwrite.server.requests.quorum.serial_rounds import Reserved, Rounds
 from everwrite.server.requests.rpc.error_replies import error_reply, is_from_damage
 from everwrite.server.requests.rpc.region_calls import (
     CheckReplica,
@@ -142,7 +143,7 @@ class Serial:
     def __init__(
         self,
         store: Database,
-        local: Replicas,
+        local: LocalReplicas,
         reach: Reach,
         *,
         joined: Callable[[], object],

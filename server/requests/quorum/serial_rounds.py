@@ -7,9 +7,9 @@ key's replicas in all regions; a majority is one of the regions, each with a maj
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 import trio
@@ -26,8 +26,9 @@ from everwrite.server.requests.rpc.rpc import Outcome, Quorum, Request, call_pee
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.requests.quorum.local_quorum import LocalReplicas
 
-__all__ = ["Replicas", "Reserved", "Rounds"]
+__all__ = ["Reserved", "Rounds"]
 
 ABANDON_SECONDS: Final = 1.0
 
@@ -81,27 +82,13 @@ class Reserved(NamedTuple):
     told: Mapping[str, _Told]
 
 
-class Replicas(Protocol):
-    """What this node knows of its own region: a `LocalReplicas`."""
-
-    @property
-    def node(self) -> str: ...
-    def serves(self, key: bytes) -> bool: ...
-    def has_leader(self, key: bytes) -> bool: ...
-    def vouches(self, key: bytes) -> bool: ...
-    def write_sets(self, key: bytes) -> Sequence[Sequence[str]]: ...
-    def partition_of(self, key: bytes) -> int: ...
-    def note_joined(self, keys: Sequence[bytes]) -> None: ...
-    async def include_leader(self, keys: Sequence[bytes], seconds: float, *, stored: bool) -> None: ...
-
-
 class Rounds:
     """See the module. The arguments are those of `Serial`."""
 
     def __init__(
         self,
         store: Database,
-        local: Replicas,
+        local: LocalReplicas,
         reach: Reach,
         *,
         joined: Callable[[], object],

@@ -9,10 +9,11 @@ import trio
 
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.config_sync.config_agent import ConfigAgent
-from everwrite.server.control.eviction.service import Eviction, UseCarrier
+from everwrite.server.control.eviction.service import Eviction
 from everwrite.server.control.eviction.trimming import Trimming
 from everwrite.server.control.planning.planner import Planner
 from everwrite.server.control.planning.redis_limits import set_limits
+from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.reactor.pipelined import split_replies
 from everwrite.server.requests.rpc.remote import Remote, request_of
 from everwrite.server.runtime.subsystems.core import Core
@@ -28,7 +29,7 @@ def assemble_eviction(
     remote: Remote,
     configuration: ConfigAgent,
     planner: Planner,
-    carrier: UseCarrier,
+    carrier: PubSub,
     drained: Callable[[], Collection[str]],
 ) -> Eviction:
     """Build the node's eviction, and let CONFIG SET change the cluster's limits."""

@@ -7,7 +7,7 @@ import math
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -26,12 +26,10 @@ from everwrite.server.common.util.fair_shares import OnOveruse, ignore_overuse
 from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:
-    from everwrite.api.database import Database
-    from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.requests.connections.client import Client
-    from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.services.admin.host import Host
 
-__all__ = ["Access", "AccessHost"]
+__all__ = ["Access"]
 
 logger = logging.getLogger("everwrite.audit")
 
@@ -41,21 +39,10 @@ REVIEW_SECONDS: Final = 0.4  # below the period of the idle poll, so that jitter
 WRONG_PASSWORD: Final = "WRONGPASS invalid username-password pair or user is disabled."
 
 
-class AccessHost(Protocol):
-    """The part of a node that access control uses."""
-
-    @property
-    def config(self) -> NodeConfig: ...
-    @property
-    def frontend(self) -> Frontend: ...
-    @property
-    def store(self) -> Database: ...
-
-
 class Access:
     """Access control of one node. Raises `ConfigError` if the password file is unusable."""
 
-    def __init__(self, host: AccessHost, on_overuse: OnOveruse = ignore_overuse) -> None:
+    def __init__(self, host: Host, on_overuse: OnOveruse = ignore_overuse) -> None:
         self._frontend, self._file = host.frontend, host.config.password_file
         self.policy = self._frontend.policy
         self.audit = Audit()

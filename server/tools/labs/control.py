@@ -16,11 +16,14 @@ import socket
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Set
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from everwrite.errors import ConfigError, EverwriteError, LabError, LockedError, NotRunningError
+
+if TYPE_CHECKING:
+    import trio
 
 __all__ = [
     "Address",
@@ -254,17 +257,7 @@ def publish(folder: Path, port: int) -> Iterator[str]:
         path.unlink(missing_ok=True)
 
 
-class Stream(Protocol):
-    """What `answer_one` needs of a connection; `trio.SocketStream` has it."""
-
-    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        """Receive at least one byte, or none at the end."""
-
-    async def send_all(self, data: bytes) -> None:
-        """Send all of it."""
-
-
-async def answer_one(stream: Stream, token: str, handle: Callable[[Request], Awaitable[Answer]]) -> None:
+async def answer_one(stream: trio.SocketStream, token: str, handle: Callable[[Request], Awaitable[Answer]]) -> None:
     """Read one request, have it handled, and answer. What is no request, or has a wrong token, is refused."""
     line = bytearray()
     while not line.endswith(b"\n"):

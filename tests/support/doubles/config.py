@@ -13,7 +13,7 @@ PLACE = "us-east", "us-east-0"
 
 
 class Memory:
-    """A `RingStorage` whose disk is this object."""
+    """A `RingFile` whose disk is this object."""
 
     def __init__(self) -> None:
         self.data: bytes | None = None

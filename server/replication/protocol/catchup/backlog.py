@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.api.database import Database
 
 __all__ = ["Backlog"]
 
@@ -24,7 +24,7 @@ class _Mark(NamedTuple):
 class Backlog:
     """See the module. Exact when the peer lacks nothing, else to what is written in MARK_INTERVAL seconds."""
 
-    def __init__(self, store: ReplicatedStore) -> None:
+    def __init__(self, store: Database) -> None:
         self._store = store
         self._marks: list[_Mark] = []
         self._reached = _Mark(0, 0, 0.0)  # the last mark that the peer has acknowledged

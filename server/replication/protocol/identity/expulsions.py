@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.errors import ExpelledError, PeerError
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.effects import Effect, Fail
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.system_entries import Expelled
 from everwrite.server.replication.protocol.wire.messages import Goodbye, Hello
@@ -47,7 +47,7 @@ _PREFIX: Final = b"expelled/"
 HEARD_MS: Final = 60_000
 
 
-def expelled_stores(store: ReplicatedStore) -> dict[int, Expelled]:
+def expelled_stores(store: Database) -> dict[int, Expelled]:
     """The stores that were expelled, by id."""
     return {
         int(name.removeprefix(_PREFIX), 16): msgspec.msgpack.decode(value, type=Expelled)
@@ -55,19 +55,19 @@ def expelled_stores(store: ReplicatedStore) -> dict[int, Expelled]:
     }
 
 
-def _is_expelled(store: ReplicatedStore, store_id: int) -> bool:
+def _is_expelled(store: Database, store_id: int) -> bool:
     """Whether a store was expelled."""
     return store.system_get(_PREFIX + b"%012x" % store_id) is not None
 
 
-def is_over_for_good(store: ReplicatedStore, origin: int) -> bool:
+def is_over_for_good(store: Database, origin: int) -> bool:
     """Whether nothing more can come of an origin, from anybody: it was expelled, or followed by a newer one."""
     return _is_expelled(store, origin >> 16) or any(
         other >> 16 == origin >> 16 and other > origin for other in store.applied
     )
 
 
-def is_over(store: ReplicatedStore, origin: int, rings: Mapping[str, Ring]) -> bool:
+def is_over(store: Database, origin: int, rings: Mapping[str, Ring]) -> bool:
     """Whether nobody writes as an origin any more: it is over for good, or its node has begun anew with another store,
     or left its region's ring.
 
@@ -110,7 +110,7 @@ def stores_over(
     return frozenset(over.difference(there))
 
 
-def places_of_stores(store: ReplicatedStore, peers: Iterable[Peer] = ()) -> dict[int, tuple[str, str]]:
+def places_of_stores(store: Database, peers: Iterable[Peer] = ()) -> dict[int, tuple[str, str]]:
     """Region and name of the node of each store that is known. One that has gone on under another name has that alone.
 
     Who is connected knows best, then the log.
@@ -124,13 +124,13 @@ def places_of_stores(store: ReplicatedStore, peers: Iterable[Peer] = ()) -> dict
     return {origin >> 16: place for origin, place in sorted((away | origin_names(store) | there).items())}
 
 
-def stores_of(store: ReplicatedStore, region: str, peers: Iterable[Peer] = ()) -> dict[int, str]:
+def stores_of(store: Database, region: str, peers: Iterable[Peer] = ()) -> dict[int, str]:
     """All stores that nodes of a region have ever written with, as far as is known, each with its node's name; see
     `places_of_stores`."""
     return {store_id: node for store_id, (where, node) in places_of_stores(store, peers).items() if where == region}
 
 
-def expel(store: ReplicatedStore, region: str, stores: Mapping[int, str]) -> None:
+def expel(store: Database, region: str, stores: Mapping[int, str]) -> None:
     """Expel stores of a region, by id, each with its node's name. One that was expelled before stays so since then."""
     for store_id, node in sorted(stores.items()):
         if _is_expelled(store, store_id):
@@ -139,7 +139,7 @@ def expel(store: ReplicatedStore, region: str, stores: Mapping[int, str]) -> Non
         store.system_set(_PREFIX + b"%012x" % store_id, msgspec.msgpack.encode(entry))
 
 
-def check_expelled(hello: Hello, store: ReplicatedStore) -> None:
+def check_expelled(hello: Hello, store: Database) -> None:
     """Raise `PeerError` when the peer's store was expelled, or has got its content from such stores since.
 
     One that has replaced a node of a region that went on by itself isn't known to the others, and has all that is old
@@ -171,7 +171,7 @@ def consequences(goodbye: Goodbye) -> list[Effect]:
     return [Fail(ExpelledError(goodbye.message))] if goodbye.cause == EXPELLED else []
 
 
-def nodes_out(store: ReplicatedStore, region: str, there: Mapping[int, str]) -> frozenset[str]:
+def nodes_out(store: Database, region: str, there: Mapping[int, str]) -> frozenset[str]:
     """The nodes of a region of which nothing but expelled stores is known. `there`: who is connected, by origin."""
     expelled = expelled_stores(store)
     if not expelled:

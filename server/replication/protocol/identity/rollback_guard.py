@@ -17,12 +17,13 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.crdt.clock import merge
 from everwrite.errors import PeerError, ReadOnlyError, RolledBackError, StaleStoreError
 from everwrite.replica.identity import INCARNATION_MAX, PeerAnswers, renaming_name, rollback_name, start_slot
 from everwrite.replica.store import take_timestamp
 from everwrite.server.replication.protocol.effects import Effect, Fail
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore, has_kept_log, rolled_back_origin
+from everwrite.server.replication.protocol.replicated_store import has_kept_log, rolled_back_origin
 from everwrite.server.replication.protocol.system_entries import RunEntry
 from everwrite.server.replication.protocol.wire.messages import Hello, Message, Refetch, Refetched
 
@@ -104,7 +105,7 @@ class SoleProcesses:
         self._contested_at.pop(name, None)
 
 
-def check_folder(store: ReplicatedStore) -> None:
+def check_folder(store: Database) -> None:
     """Raise `StaleStoreError` if the store is known to have reused an origin."""
     noted = store.system_get(_PREFIX + b"%012x" % store.store_id)
     if noted is not None:
@@ -125,7 +126,7 @@ class OwnLog:
         closed_since: All runs from this origin on have stopped cleanly, apart from the present one.
     """
 
-    def __init__(self, store: ReplicatedStore, database: Database | None, emit: Callable[[Effect], None]) -> None:
+    def __init__(self, store: Database, database: Database | None, emit: Callable[[Effect], None]) -> None:
         self.store: Final = store
         self._emit = emit
         self._held = store.applied.get(store.origin, 0)

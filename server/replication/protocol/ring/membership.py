@@ -22,7 +22,7 @@ from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import PeerError, ProtocolError, ReadOnlyError
 from everwrite.replica.log.ordered_writes import has_ledger
 from everwrite.server.common.placement.driver import MOVES_AT_ONCE, Driver, Request
-from everwrite.server.common.placement.file import RingStorage, decode_rings, encode_rings
+from everwrite.server.common.placement.file import RingFile, decode_rings, encode_rings
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.placement.register import Register
@@ -71,12 +71,12 @@ class RingSetup:
 
     initial: Ring | None
     partitions: int = PARTITIONS
-    storage: RingStorage | None = None
-    votes: RingStorage | None = None
+    storage: RingFile | None = None
+    votes: RingFile | None = None
     database: Database | None = None
     moves_at_once: int = MOVES_AT_ONCE
     lost: RingTraces | None = None
-    version: RingStorage | None = None
+    version: RingFile | None = None
     founding: Ring | None = None
     joins: bool = False
 

@@ -14,12 +14,12 @@ from typing import Final
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.crdt.stability import report_name
 from everwrite.errors import ConfigError
 from everwrite.server.common.placement.file import RingFile, decode_rings, encode_rings
 from everwrite.server.common.placement.replica_groups import grouped_ring
 from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring, partitions_in
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.system_entries import FilledEntry, ReportEntry
 
@@ -62,7 +62,7 @@ class RingTraces:
         return not self.contradictions(ring) and set(ring.data_nodes()) <= self.nodes.keys()
 
 
-def ring_traces(store: ReplicatedStore, region: str, store_ids: Collection[int] | None = None) -> RingTraces:
+def ring_traces(store: Database, region: str, store_ids: Collection[int] | None = None) -> RingTraces:
     """Read the traces of the ring of `region` that its stores have left, or only those in `store_ids`."""
     found = [
         (epoch, node, held)
@@ -79,7 +79,7 @@ def ring_traces(store: ReplicatedStore, region: str, store_ids: Collection[int] 
     return RingTraces(latest, {node: held for node, held in nodes.items() if held is None or any(held)})
 
 
-def _entries(store: ReplicatedStore, store_id: int, region: str) -> Iterator[tuple[int, bytes | None]]:
+def _entries(store: Database, store_id: int, region: str) -> Iterator[tuple[int, bytes | None]]:
     # An entry may be absent, cleared, or of a later release.
     with suppress(msgspec.DecodeError):
         filled = msgspec.msgpack.decode(store.system_get(b"filled/%012x" % store_id) or b"", type=FilledEntry)
@@ -91,7 +91,7 @@ def _entries(store: ReplicatedStore, store_id: int, region: str) -> Iterator[tup
 
 
 def recover_ring(
-    store: ReplicatedStore,
+    store: Database,
     directory: Path,
     region: str,
     nodes: Iterable[RingNode],

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.replication.protocol.effects import Effect, Save
 
 __all__ = ["VoteSaves"]
@@ -19,7 +19,7 @@ class VoteSaves:
     Invariant: an action runs only when the votes that preceded it, or later ones, are durable.
     """
 
-    def __init__(self, storage: RingStorage | None, emit: Callable[[Effect], None]) -> None:
+    def __init__(self, storage: RingFile | None, emit: Callable[[Effect], None]) -> None:
         self._storage, self._emit = storage, emit
         self._unsaved: bytes | None = None
         self._waiting: list[Callable[[float], object]] = []

@@ -36,7 +36,6 @@ from everwrite.server.common.placement.residency import Phase, restricted_keys
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.catchup.saved_resyncs import SavedResyncs
 from everwrite.server.replication.protocol.peer import PeerTable
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import durable_vector, origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.replicator.cleanup.durable_reports import DurableReports
@@ -83,7 +82,7 @@ class Collection:
     """See the module. It looks every `interval` seconds, and does nothing for a node without a database of its own."""
 
     def __init__(
-        self, store: ReplicatedStore, membership: Membership, peers: PeerTable, interval: float, resyncs: SavedResyncs
+        self, store: Database, membership: Membership, peers: PeerTable, interval: float, resyncs: SavedResyncs
     ) -> None:
         self._resyncs = resyncs
         self._store = store

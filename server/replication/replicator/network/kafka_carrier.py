@@ -62,7 +62,10 @@ def kafka_tunnel(config: NodeConfig) -> Tunnel | None:
 
 
 class KafkaCarrier:
-    """A `Carrier` for the node `own`. Raises `ConfigError` without confluent-kafka, or for invalid properties."""
+    """Delivers the records of the node `own` to other nodes, usually once and in order.
+
+    Raises `ConfigError` without confluent-kafka, or for invalid properties.
+    """
 
     def __init__(self, config: Kafka, cluster: str, own: NodeName) -> None:
         self._kafka = kafka_library()
@@ -83,7 +86,7 @@ class KafkaCarrier:
             raise ConfigError(f"kafka.properties: {_text(error)}") from None
 
     async def run(self, on_record: Callable[[bytes], None], on_undelivered: Callable[[bytes, str], None]) -> None:
-        """See `Carrier`."""
+        """Until cancelled, report each record for this node, and each of its own that failed, with the reason."""
         self._on_undelivered = on_undelivered
         try:
             async with trio.open_nursery() as nursery:
@@ -99,13 +102,13 @@ class KafkaCarrier:
             self._producer.purge(blocking=False)
 
     async def wait_ready(self) -> None:
-        """See `Carrier`."""
+        """Wait until records for this node are received. Raises `ConnectionError` if that takes too long."""
         with trio.move_on_after(READY_SECONDS):
             return await self._ready.wait()
         raise ConnectionError(self._problem)
 
     async def send(self, to: NodeName, record: bytes) -> None:
-        """See `Carrier`."""
+        """Queue a record, waiting while the queue is full. Raises `ConnectionError`."""
         while True:
             try:
                 self._producer.produce(self._topic_of(to), record, partition=0)
@@ -118,7 +121,10 @@ class KafkaCarrier:
                 return
 
     def forget_recipients(self) -> None:
-        """See `Carrier`. A producer never forgets a topic, so it is replaced."""
+        """Release what is kept for each node that was sent to. Queued records may be reported as failed.
+
+        A producer never forgets a topic, so it is replaced.
+        """
         try:
             fresh = self._new_producer()
         except self._kafka.KafkaException as error:

@@ -16,7 +16,7 @@ import os
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -32,7 +32,10 @@ from everwrite.server.replication.protocol.wire.tunnel_records import (
     decode_record,
 )
 
-__all__ = ["Carrier", "Tunnel", "TunnelConnection"]
+if TYPE_CHECKING:
+    from everwrite.server.replication.replicator.network.kafka_carrier import KafkaCarrier
+
+__all__ = ["Tunnel", "TunnelConnection"]
 
 logger = logging.getLogger("everwrite.replication")
 
@@ -41,22 +44,6 @@ UNVERIFIED_MAX: Final = 64
 CALLERS_MAX: Final = 1024  # the Kafka client keeps state for each topic that it has written to
 FORGET_SECONDS: Final = 10.0  # dropping that state is costly, so it happens at most this often
 LOG_SECONDS: Final = 60.0
-
-
-class Carrier(Protocol):
-    """Delivers records to nodes, usually once and in order."""
-
-    async def run(self, on_record: Callable[[bytes], None], on_undelivered: Callable[[bytes, str], None]) -> None:
-        """Until cancelled, report each record for this node, and each of its own that failed, with the reason."""
-
-    async def wait_ready(self) -> None:
-        """Wait until records for this node are received. Raises `ConnectionError` if that takes too long."""
-
-    async def send(self, to: NodeName, record: bytes) -> None:
-        """Queue a record, waiting while the queue is full. Raises `ConnectionError`."""
-
-    def forget_recipients(self) -> None:
-        """Release what is kept for each node that was sent to. Queued records may be reported as failed."""
 
 
 class TunnelConnection:
@@ -98,7 +85,7 @@ class TunnelConnection:
         self.failure = self.failure or f"Kafka: {reason}"
         self._scope.cancel()
 
-    async def run(self, carrier: Carrier, caller: NodeName | None) -> None:
+    async def run(self, carrier: KafkaCarrier, caller: NodeName | None) -> None:
         """Move bytes both ways until either side closes. `caller` is this node's name if it dials."""
         with self._inner.socket, self._scope:
             async with trio.open_nursery() as nursery:
@@ -136,7 +123,7 @@ class TunnelConnection:
 class Tunnel:
     """The connections of the node `own` with the nodes of `regions`; without any, with all other regions."""
 
-    def __init__(self, own: NodeName, regions: Collection[str], carrier: Carrier) -> None:
+    def __init__(self, own: NodeName, regions: Collection[str], carrier: KafkaCarrier) -> None:
         self._own = own
         self._regions = regions
         self._carrier = carrier

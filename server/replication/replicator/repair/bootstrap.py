@@ -15,12 +15,13 @@ from typing import Any, Final
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.errors import ReadOnlyError
 from everwrite.server.common.placement.ring import Assignment, Phase, Ring, bitmap_of, partitions_in
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore, has_kept_log
+from everwrite.server.replication.protocol.replicated_store import has_kept_log
 from everwrite.server.replication.protocol.reports import Reporter, origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.sender import Sender
@@ -47,7 +48,7 @@ PURGE_INTERVAL: Final = 0.02
 LOOK_INTERVAL: Final = 1.0
 
 
-def filled_partitions(store: ReplicatedStore) -> bytes:
+def filled_partitions(store: Database) -> bytes:
     """The partitions that a store, taken from its node, was held to have when that last wrote it down (a bitmap; empty:
     all)."""
     noted = store.system_get(filled_name(store.store_id))
@@ -59,7 +60,7 @@ class Filling:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         membership: Membership,
         region: Region,
         reporter: Reporter,

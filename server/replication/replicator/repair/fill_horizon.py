@@ -12,9 +12,9 @@ from collections.abc import Mapping
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.crdt.horizons import Horizon, as_horizon
 from everwrite.crdt.selection import drop_covered
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.stable_positions import fill_horizon_name
 
 __all__ = ["FillHorizon"]
@@ -26,7 +26,7 @@ class FillHorizon:
     `highest` is the maximum of those that this process has seen, ahead or not.
     """
 
-    def __init__(self, store: ReplicatedStore) -> None:
+    def __init__(self, store: Database) -> None:
         self._store = store
         self.highest = Horizon()
         self._name = fill_horizon_name(store.store_id)

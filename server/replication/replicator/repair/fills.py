@@ -23,10 +23,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from everwrite.api.database import Database
 from everwrite.api.reconciled import Reconciled
 from everwrite.server.common.placement.ring import Assignment, Ring, quorum_of
 from everwrite.server.replication.protocol.identity.expulsions import nodes_out
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership, NodeState
 from everwrite.server.replication.replicator.repair.fill_horizon import FillHorizon
@@ -95,9 +95,7 @@ class Fills:
     `request_timeout`: the seconds for which a write waits for its quorum.
     """
 
-    def __init__(
-        self, store: ReplicatedStore, membership: Membership, horizon: FillHorizon, request_timeout: float
-    ) -> None:
+    def __init__(self, store: Database, membership: Membership, horizon: FillHorizon, request_timeout: float) -> None:
         self._store = store
         self._membership = membership
         self._own = membership.identity

@@ -15,12 +15,12 @@ from typing import Final
 
 import msgspec
 
+from everwrite.api.database import Database
 from everwrite.api.reconciled import Reconciled
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.stability import report_name
 from everwrite.server.common.placement.ring import bitmap_of, quorum_of
 from everwrite.server.replication.protocol.peer import Peer
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import Reporter
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.system_entries import ReportEntry
@@ -34,7 +34,7 @@ PURGE_KEYS: Final = 1000
 class HandOff:
     """See the module. `patience`: seconds for which those are waited for who hold a partition now and are away."""
 
-    def __init__(self, store: ReplicatedStore, membership: Membership, reporter: Reporter, patience: float) -> None:
+    def __init__(self, store: Database, membership: Membership, reporter: Reporter, patience: float) -> None:
         self.handed_off = 0
         self.purged = 0
         self._store = store

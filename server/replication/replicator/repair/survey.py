@@ -14,11 +14,11 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
+from everwrite.api.database import Database
 from everwrite.api.reconciled import Reconciled
 from everwrite.errors import StorageError
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.peer import Peer
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.replicator.repair.scheduler import (
@@ -45,7 +45,7 @@ class Survey:
     Invariant: `queue` and `_repeats` have what a node has yet to be asked about since the rings are as they are.
     """
 
-    def __init__(self, store: ReplicatedStore, membership: Membership, patience: float) -> None:
+    def __init__(self, store: Database, membership: Membership, patience: float) -> None:
         self.patched = self.is_overdue = False
         self.claims: Mapping[int, int] = {}
         self.entry_watchers: list[Callable[[], object]] = []

@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from everwrite.api.database import Database
 from everwrite.errors import PeerError
 from everwrite.server.common.placement.region_paths import MESH, Paths, Topology
 from everwrite.server.common.placement.ring import Ring, bitmap_of, partitions_in
@@ -24,7 +25,6 @@ from everwrite.server.replication.protocol.identity.expulsions import (
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import Reporter, origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.sender import Sender
@@ -53,7 +53,7 @@ class Gateways:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         identity: Identity,
         peers: PeerTable,
         reporter: Reporter,

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from everwrite.api.database import Database
 from everwrite.crdt.need import Damaged
 from everwrite.server.replication.protocol.effects import Effect, Resume
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.wire.messages import Backfilling
 from everwrite.server.replication.replicator.topology.backfills import Backfills
 
@@ -71,7 +71,7 @@ class LogOrder:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         backfills: Backfills,
         emit: Callable[[Effect], None],
         on_blocked: Callable[[], None],

@@ -22,11 +22,11 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from everwrite.api.database import Database
 from everwrite.errors import PeerError, StorageError
 from everwrite.server.replication.protocol.causes import awaits_repair
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.receiver import REFUSALS, Receiver, wanted_part
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -92,7 +92,7 @@ class Relays:
 
     def __init__(
         self,
-        store: ReplicatedStore,
+        store: Database,
         membership: Membership,
         gateways: Gateways,
         settings: ReplicationSettings,

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from everwrite.api.database import Database
 from everwrite.crdt.clock import covers
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.sender import Sender
 
 __all__ = ["Rests"]
@@ -20,7 +20,7 @@ __all__ = ["Rests"]
 class Rests:
     """The rests of all links of one node in `region`."""
 
-    def __init__(self, store: ReplicatedStore, region: str) -> None:
+    def __init__(self, store: Database, region: str) -> None:
         # An allowance has changed or a rest has become shorter: call `shortened`, and recompute the timers.
         self.changed = False
         # The agreed rest in seconds, by connection. Invariant: the minimum of `_ours` and `_theirs`.

@@ -20,21 +20,15 @@ from everwrite.server.common.placement.view import (
     plan_shown,
     ring_shown,
 )
-from everwrite.server.control.rings.ring_changes import (
-    APPLY_SECONDS_MAX,
-    Pin,
-    RingHost,
-    Traffic,
-    carry_out,
-    with_groups,
-)
+from everwrite.server.control.rings.ring_changes import APPLY_SECONDS_MAX, Pin, Traffic, carry_out, with_groups
+from everwrite.server.control.rings.ring_host import LocalRing
 from everwrite.server.services.web.bodies import error_response, json_response, small_body
 from everwrite.server.services.web.specs import describe
 
 __all__ = ["ring_routes"]
 
 
-def ring_routes(host: RingHost, traffic: Traffic, pin: Pin) -> list[Route]:
+def ring_routes(host: LocalRing, traffic: Traffic, pin: Pin) -> list[Route]:
     """The routes below /v1/ring."""
     handlers = _Handlers(host, traffic, pin)
     return [
@@ -46,7 +40,7 @@ def ring_routes(host: RingHost, traffic: Traffic, pin: Pin) -> list[Route]:
 
 
 class _Handlers:
-    def __init__(self, host: RingHost, traffic: Traffic, pin: Pin) -> None:
+    def __init__(self, host: LocalRing, traffic: Traffic, pin: Pin) -> None:
         self._host, self._traffic, self._pin = host, traffic, pin
 
     def _shown(self, ring: Ring) -> dict[str, Any]:

@@ -16,7 +16,7 @@ import everwrite
 from everwrite.api.database import Database
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionError, WriteTimeout
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.plan import retarget
 from everwrite.server.common.placement.register import Ballot, Prepare
 from everwrite.server.common.placement.ring import RingNode, initial_ring
@@ -47,7 +47,7 @@ class World:
         """What makes the agent of a node."""
         return ConfigAgent
 
-    def make(self, place: str, store: Database, storage: RingStorage) -> ConfigAgent:
+    def make(self, place: str, store: Database, storage: RingFile) -> ConfigAgent:
         region, node = place.split("/")
 
         def regions() -> dict[str, list[str]]:
