@@ -186,11 +186,15 @@ class Node:
 
     def ready_reasons(self) -> list[str]:
         """Why the node can't serve now; empty when it can."""
+        return self.data_ready_reasons() or self.search.warm_up.ready_reasons()
+
+    def data_ready_reasons(self) -> list[str]:
+        """As `ready_reasons`, for services that need no search indexes."""
         failure = self.store.failed_with
         if failure is not None:
             return [f"the store has failed: {failure}"]
         reasons = {"starting": ["the node is starting"], "draining": ["the node is draining: it is shutting down"]}
-        return reasons.get(self.state) or self.failover.readiness.reasons() or self.search.warm_up.ready_reasons()
+        return reasons.get(self.state) or self.failover.readiness.reasons()
 
     def notify_write(self) -> None:
         """Tell replication that the store has local changes that are committed."""

@@ -12,8 +12,8 @@ __all__ = ["Answer", "Context", "Hit", "Partial"]
 class Context(msgspec.Struct, array_like=True):
     """How to run a command. `partitions` is a bitmap of those to search; empty for all, which gives the final reply.
 
-    `positions` are those of a causal session. Without a `user`, the sender has checked the key ACLs.
-    `may_scan` is for FT.DROPINDEX DD: if the index is incomplete, the reply may be a page of keys from the store.
+    `positions` are those of a causal session. Only FT.DROPINDEX DD sends no `user`. It has checked the key ACLs, and
+    takes a short page for the last one, so the reply must not omit documents that are yet to be indexed.
     """
 
     user: bytes | None
@@ -21,7 +21,6 @@ class Context(msgspec.Struct, array_like=True):
     seconds: Annotated[float, msgspec.Meta(ge=0, le=3600)]
     partitions: bytes = b""
     positions: dict[int, int] | None = None
-    may_scan: bool = False
 
 
 class Hit(msgspec.Struct, array_like=True, gc=False):

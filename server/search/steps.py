@@ -34,7 +34,7 @@ class Allowance:
     """Counts the bytes that a query holds. Its `pool` counts those of all queries, up to `most`."""
 
     def __init__(self, pool: Allowance | None = None, most: int = QUERY_MEMORY_BYTES) -> None:
-        self._pool, self._most, self.used = pool, most, 0
+        self._pool, self.most, self.used = pool, most, 0
 
     def add(self, size: int) -> None:
         """Count more bytes, or fewer. Raises `CommandError` beyond a limit."""
@@ -42,9 +42,9 @@ class Allowance:
         if (pool := self._pool) is not None:
             pool.used += size
         if size > 0 and self.used > SMALL_BYTES:
-            if self.used > (most := min(self._most, (pool or self)._most)):
+            if self.used > (most := min(self.most, (pool or self).most)):
                 raise CommandError(f"ERR the query needs more than {most >> 20} MiB: ask for fewer results or fields")
-            if pool is not None and pool.used > pool._most:
+            if pool is not None and pool.used > pool.most:
                 raise CommandError("OVERLOADED the node's memory for large queries is used up; try again later")
 
 

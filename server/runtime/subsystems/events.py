@@ -26,7 +26,7 @@ class Events:
             routing.remote,
             redis.access.directory,
             neighbours=routing.coordination.living_neighbours,
-            ready_reasons=node.ready_reasons,
+            ready_reasons=node.data_ready_reasons,
             key_map=lambda: redis.frontend.key_map,
             timeout_seconds=core.config.request_timeout_ms / 1000,
             on_overuse=core.overuse.note,

@@ -267,11 +267,12 @@ class Indexes:
         token: Mapping[int, int] | None = None,
         *,
         whole_schema: bool = False,
+        all_changes: bool = False,
     ) -> Steps[bool]:
         """Index what a query must see by the `deadline`, and then other regions' changes until the `soft_deadline`.
 
-        A query must see this region's writes, expired keys, the updates of its `token`, and with `whole_schema` the
-        added fields. Returns False if it would not, or if the index is unloaded.
+        A query must see this region's writes, expired keys, the updates of its `token`, with `whole_schema` the added
+        fields, and with `all_changes` those of all regions. Returns False if it would not, or if the index is unloaded.
         """
         while self.read_changes():
             yield None
@@ -283,6 +284,8 @@ class Indexes:
         awaited, recent, backlog = indexer.queues
         recent_count, backlog_count, needs_scan = indexer.needs_of(token or {}, self.foreign_stores)
         needs_scan |= whole_schema and bool(indexer.missing_fields)
+        if all_changes:
+            recent_count, backlog_count, needs_scan = recent.added, backlog.added, True
         own_count, all_recent = awaited.added, recent.added
         all_backlog = backlog.added if len(backlog.order) <= SMALL_BACKLOG else 0
         while entry.indexer is indexer:

@@ -65,7 +65,8 @@ class CatalogCommand:
         """FT.ALTER."""
         while True:
             name, record = await self._resolve(self.command[1], "Unknown index name")
-            self._check_keys(record, READ)
+            # A field that the documents do not fit takes them out of the index for all users.
+            self._check_keys(record, READ | WRITE)
             arguments = arguments_in(record)
             if await self._put(name, record, record_of(arguments + added_fields(arguments, self.command[2:]))) is None:
                 return encode(OK)
@@ -113,7 +114,7 @@ class CatalogCommand:
         alias, name = _checked_name(self.command[1], "an alias"), self.command[2]
         if not (record := await self._get(name)) or alias_target(record) is not None:
             raise CommandError("Unknown index name (or name is an alias itself)")
-        self._check_keys(record, READ, name)
+        self._check_keys(record, READ | WRITE, name)
         expected = b""
         while (present := await self._put(alias, expected, alias_record(name))) is not None:
             if (target := alias_target(expected := present)) is None and present:
@@ -155,7 +156,7 @@ class CatalogCommand:
         """Delete some documents. Returns whether there may be more."""
         search = [b"FT.SEARCH", name, b"*", b"NOCONTENT", b"LIMIT", b"0", b"%d" % DELETED_PER_PAGE]
         reader = hiredis.Reader(replyError=CommandError)
-        context = Context(None, 3, TIMEOUT_MS_MAX / 1000, may_scan=True)
+        context = Context(None, 3, TIMEOUT_MS_MAX / 1000)
         reader.feed(await self.router.gather(self.client, search, context, at_leaders=True))
         if isinstance(page := reader.gets(), CommandError):
             raise page

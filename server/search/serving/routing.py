@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 import trio
 
-from everwrite.server.commands.auth.rules import DEFAULT
+from everwrite.server.commands.auth.rules import DEFAULT, READ
 from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.resp.arguments import OK, CommandError
 from everwrite.server.commands.resp.resp import encode
@@ -22,9 +22,9 @@ from everwrite.server.search.messages import Answer, Context, Hit, Partial
 from everwrite.server.search.querying.options import Options, parse_options
 from everwrite.server.search.schema.words import Words, unsupported
 from everwrite.server.search.serving.cursors import Cursors
-from everwrite.server.search.serving.permissions import KeysDenied
+from everwrite.server.search.serving.permissions import KeysDenied, check_keys
 from everwrite.server.search.serving.scheduler import UNCOMMITTED, Scheduler, Work
-from everwrite.server.search.serving.shard import Shard, ShardsDisagree, merged_reply, merged_results
+from everwrite.server.search.serving.shard import Shard, ShardsDisagree, common_definition, merged_reply, merged_results
 from everwrite.server.search.steps import WAIT, Allowance, Steps
 
 if TYPE_CHECKING:
@@ -88,9 +88,10 @@ class Router:
         if verb == "DEL":
             self.cursors.delete(owner, number)
             return encode(OK)
+        definition, users = self.cursors.definition_of(owner, number), self._host.directory.users
         try:
             # The user's rights may have changed since the query.
-            self._shard.check_access(client.database, [b"FT.AGGREGATE", owner[2]], client.user)
+            check_keys(users, client.user, [b"FT.AGGREGATE", owner[2]], client.database, definition, READ)
         except KeysDenied as denial:
             self._host.note_denial(client, denial.user, denial.pattern)
             raise
@@ -146,14 +147,21 @@ class Router:
         for attempt in range(GATHER_ATTEMPTS):
             if attempt:
                 await trio.sleep(GATHER_RETRY_SECONDS)
+            generation = self.cursors.generation
             replies = await host.listings.gather(request, seconds, at_leaders=at_leaders, database=database)
-            merge = partial(self._merge, client, command, context, replies)
+            merge = partial(self._merge, client, command, context, replies, generation)
             if (reply := await self._scheduler.result(merge, seconds)) is not _DISAGREED:
                 break
         return reply
 
     def _merge(
-        self, client: Client, command: list[bytes], context: Context, replies: list[bytes], memory: Allowance
+        self,
+        client: Client,
+        command: list[bytes],
+        context: Context,
+        replies: list[bytes],
+        generation: int,
+        memory: Allowance,
     ) -> Steps[bytes]:
         host, partials = self._host, []
         for reply in replies:
@@ -173,7 +181,8 @@ class Router:
             results = yield from merged_results(options, partials, memory)
             memory.add(-memory.used)  # the cursor counts its rows
             owner = context.user or DEFAULT, client.database, command[1]
-            return (yield from self.cursors.open(owner, options, results, context.protocol))
+            definition = common_definition(partials)
+            return (yield from self.cursors.open(owner, definition, options, results, context.protocol, generation))
         except ShardsDisagree:
             return _DISAGREED
 

@@ -26,13 +26,15 @@ from everwrite.server.search.steps import WAIT, Allowance, Steps
 if TYPE_CHECKING:
     from everwrite.crdt.key_filter import KeyFilter
 
-__all__ = ["Gate", "Shard", "ShardsDisagree", "merged_reply", "merged_results"]
+__all__ = ["Gate", "Shard", "ShardsDisagree", "common_definition", "merged_reply", "merged_results"]
 
 # Of a query's time, the part that it waits for its index. FT.INFO reports the progress instead.
 CATCH_UP_PART: Final = 0.8
 INFO_CATCH_UP_PART: Final = 0.25
 # The part that it waits for what it need not see.
 SOFT_CATCH_UP_PART: Final = 0.1
+# The part that FT.DROPINDEX DD waits, which leaves time for a scan.
+DRAIN_PART: Final = 0.5
 # A query with few results is repeated if one of them has changed meanwhile, so that its page is in order.
 ATTEMPTS: Final = 3
 REPEATED_HITS_MAX: Final = 100
@@ -80,7 +82,7 @@ class Shard:
             return (yield from self._describe(entry, context, subset)), []
         warnings, definition, record = self._check_residency(entry), entry.definition, entry.record
         plan = plan_of(options, definition, indexes.plans)
-        if context.may_scan and (entry.indexer is None or entry.indexer.is_scanning or entry.indexer.queued):
+        if context.user is None and not (yield from self._drain(entry, context.seconds)):
             found = yield from self._scan(entry, options.count, subset)
         else:
             found = yield from self._search(entry, options, plan, context, subset, memory)
@@ -96,11 +98,6 @@ class Shard:
             return found, found.hits
         results = yield from results_of(options, plan, [found], memory, whole=True)
         return (yield from encoded(results, options, context.protocol)), found.hits
-
-    def check_access(self, database: int, command: list[bytes], user: bytes) -> None:
-        """Raise `KeysDenied` if the user may not run a command that reads. Without the index there is no rule."""
-        if (entry := self._indexes.find(database, command[1])) is not None:
-            check_keys(self._users(), user, command, database, entry.definition, READ)
 
     def _describe(self, entry: Entry, context: Context, subset: Subset | None) -> Steps[bytes | Partial]:
         indexes, began = self._indexes, self._indexes.clock()
@@ -142,6 +139,13 @@ class Shard:
                 entry.error or f"LOADING the index '{shown(entry.name)}' is being built; try again, or see FT.INFO"
             )
         return found
+
+    def _drain(self, entry: Entry, seconds: float) -> Steps[bool]:
+        """Index all queued keys. Returns False if the index is unloaded or scanning, or if that takes too long."""
+        if entry.indexer is None or entry.indexer.is_scanning:
+            return False
+        deadline = self._indexes.clock() + seconds * DRAIN_PART
+        return (yield from self._indexes.catch_up(entry, deadline, deadline, all_changes=True))
 
     def _scan(self, entry: Entry, count: int, subset: Subset | None) -> Steps[Partial]:
         """The first keys that `*` would find, without the index."""
@@ -199,17 +203,18 @@ def merged_reply(
 ) -> Steps[bytes]:
     """The reply from the parts of all shards. Raises `CommandError`."""
     if options is None:
-        return info_reply(command[1], _common_definition(partials), partials, protocol)
+        return info_reply(command[1], common_definition(partials), partials, protocol)
     return (yield from encoded((yield from merged_results(options, partials, memory)), options, protocol))
 
 
 def merged_results(options: Options, partials: Sequence[Partial], memory: Allowance) -> Steps[Results]:
     """As `merged_reply` for a query, but not encoded."""
-    plan = plan_of(options, _common_definition(partials), {})
+    plan = plan_of(options, common_definition(partials), {})
     return (yield from results_of(options, plan, partials, memory, whole=False))
 
 
-def _common_definition(partials: Sequence[Partial]) -> Definition:
+def common_definition(partials: Sequence[Partial]) -> Definition:
+    """The definition by which all shards have answered. Raises `ShardsDisagree`."""
     if len({each.record for each in partials}) > 1:
         raise ShardsDisagree("LOADING the index is being replaced; try again")
     return parse_definition(arguments_in(partials[0].record))

@@ -121,6 +121,21 @@ def test_a_node_serves_and_keeps_its_data(tmp_path: Path) -> None:
     run(main)
 
 
+def test_the_change_feed_does_not_wait_for_search_indexes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        async with serving(config(tmp_path)) as [node]:
+            cursor, _, _ = await execute(node, "EW.CHANGES")
+            await execute(node, "SET", "key", "value")
+            monkeypatch.setattr(node.search.warm_up, "ready_reasons", lambda: ["building indexes"])
+            assert node.ready_reasons() == ["building indexes"]
+            events: list[bytes] = []
+            while not events:
+                cursor, events, _ = await execute(node, "EW.CHANGES", "CURSOR", cursor)
+            assert [msgspec.json.decode(each)["key"] for each in events] == ["key"]
+
+    run(main)
+
+
 def test_two_nodes_replicate_and_wait_counts_the_other_region(tmp_path: Path, certificates: Path) -> None:
     async def main() -> None:
         async with serving(*pair(tmp_path, certificates)) as [us, eu]:

@@ -5,7 +5,7 @@ import pytest
 from everwrite.bindings import access
 from everwrite.server.commands.handlers.index_catalog import index_records
 from everwrite.server.commands.resp.arguments import CommandError
-from everwrite.server.search.indexing import indexer, indexes
+from everwrite.server.search.indexing import indexer, indexes, source
 from tests.server.search.test_indexing import fill
 from tests.support.search import Searcher, keys_in
 from tests.support.stores import open_store, send_changes
@@ -48,6 +48,29 @@ def test_a_query_waits_for_its_own_region_but_not_for_a_backlog(searcher, remote
     assert searcher.hurried("FT.INFO", "i")["indexing"] == 1
     searcher.settle()
     assert len(searcher.keys()) == 603
+
+
+@pytest.mark.parametrize("overflows", [False, True])
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_the_listing_for_deletion_includes_a_backlog(searcher, remote, monkeypatch, overflows, is_slow):
+    """FT.DROPINDEX DD of every release sends no user, and takes a short page for the last one."""
+    if overflows:
+        monkeypatch.setattr(indexer, "QUEUE_BYTES_MAX", 10_000)
+    fill(remote, 600)
+    send_changes(remote.store, searcher.store)
+    run = searcher.hurried if is_slow else searcher.run
+    reply = run("FT.SEARCH", "i", "*", "NOCONTENT", "LIMIT", 0, 2000, user=None)
+    assert (len(keys_in(reply)), reply["warning"]) == (601, [])
+
+
+def test_the_listing_for_deletion_does_not_scan_for_queued_keys(searcher, remote, monkeypatch):
+    fill(remote, 600)
+    send_changes(remote.store, searcher.store)
+    searcher.hset("old", n="rejected")
+    while searcher.indexes.read_changes():
+        pass
+    monkeypatch.setattr(source.Source, "page", lambda *_: pytest.fail("it has scanned the store"))
+    assert searcher.keys(user=None) == [f"k{number:04}" for number in range(600)]
 
 
 def test_a_query_waits_for_the_part_of_a_backlog_that_its_token_has(searcher, remote):

@@ -45,7 +45,7 @@ def test_the_documents_of_an_unloaded_index_can_be_listed_for_deletion(searcher)
     with pytest.raises(CommandError, match="OOM"):
         searcher.keys()
     for sharded in (False, True):
-        assert searcher.keys(may_scan=True, sharded=sharded) == [f"k{number:04}" for number in range(300)]
+        assert searcher.keys(user=None, sharded=sharded) == [f"k{number:04}" for number in range(300)]
 
 
 @pytest.mark.parametrize(

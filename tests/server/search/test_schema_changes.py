@@ -90,3 +90,12 @@ def test_an_alias_needs_the_keys_of_both_indexes(ask):
     ):
         assert ask(command).startswith(b"NOPERM"), command
     assert ask("FT.ALIASADD y b") == b"OK"
+
+
+@pytest.mark.slow
+def test_a_reader_cannot_change_an_index_or_its_aliases(ask):
+    for command in ("FT.ALIASADD x a", "ACL SETUSER reader on nopass +@all %R~*", "AUTH reader any"):
+        assert ask(command) == b"OK"
+    assert ask("FT.SEARCH x * NOCONTENT") == [1, b"a:1"]
+    for command in ("ALTER a SCHEMA ADD n NUMERIC", "ALIASADD y a", "ALIASUPDATE y a", "ALIASUPDATE x b", "ALIASDEL x"):
+        assert ask(f"FT.{command}").startswith(b"NOPERM"), command
