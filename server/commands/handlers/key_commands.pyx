@@ -43,8 +43,9 @@ from everwrite.types.table import KINDS, REDIS_NAMES
 _TYPE_NAMES = [(name.encode(), (kind.alias or name).encode()) for name, kind in zip(REDIS_NAMES, KINDS)]
 cdef const char* type_names[KIND_LAST + 1]
 cdef const char* type_aliases[KIND_LAST + 1]
-for _kind, (_name, _alias) in enumerate(_TYPE_NAMES):
-    type_names[_kind], type_aliases[_kind] = PyBytes_AS_STRING(_name), PyBytes_AS_STRING(_alias)
+for _kind in range(len(_TYPE_NAMES)):
+    type_names[_kind] = PyBytes_AS_STRING(_TYPE_NAMES[_kind][0])
+    type_aliases[_kind] = PyBytes_AS_STRING(_TYPE_NAMES[_kind][1])
 
 cdef enum:
     DEADLINE_MS_MAX = 3600000
