@@ -92,7 +92,8 @@ class Indexer:
     @property
     def queued(self) -> int:
         """How many changes wait."""
-        return sum(each.added - each.handled for each in self.queues)
+        awaited, recent, backlog = self.queues
+        return awaited.added + recent.added + backlog.added - awaited.handled - recent.handled - backlog.handled
 
     def stale_keys(self) -> Iterator[bytes]:
         """Unless it `is_scanning`, the only keys that may differ from their documents."""

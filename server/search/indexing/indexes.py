@@ -37,6 +37,7 @@ STEPS_PER_MEASUREMENT: Final = 64
 CHANGES_PER_STEP: Final = 512
 # A dropped index of this many documents is kept up to date for so long, in case it is created again.
 REUSED_DOCUMENTS_MIN: Final = 1000
+PLANS_SECONDS: Final = 10.0
 REUSE_SECONDS: Final = 30.0
 # A query works off other regions' older changes if there are at most this many.
 SMALL_BACKLOG: Final = 256
@@ -108,6 +109,7 @@ class Indexes:
         self.foreign_stores: frozenset[int] = frozenset()
         self.is_warm = False
         self.plans: dict[Any, Any] = {}
+        self._plans_until = 0.0
         self._subscriptions = Subscriptions[Entry]()
         # Ordered sets of the entries that may have keys to index, or something to optimize.
         self._busy: dict[Entry, None] = {}
@@ -154,7 +156,9 @@ class Indexes:
     def review(self) -> None:
         """Free the dropped indexes that were not reused, and retry the unloaded ones. The node calls it regularly."""
         now = self.clock()
-        self.plans.clear()  # so that searched terms do not outlive an erasure
+        if now >= self._plans_until:
+            self.plans.clear()  # so that searched terms do not stay in memory
+            self._plans_until = now + PLANS_SECONDS
         for entry in [each for each in self.dropped.values() if now >= each.kept_until]:
             self._discard(entry)
         for entry in [each for each in self._suspended if now >= each.retry_at]:

@@ -181,9 +181,10 @@ class Search:
                 await host.put_index(client, number, name, record, b"")
 
     async def forget(self, _chosen: Callable[[bytes], bool]) -> None:
-        """Drop the checkpoints and cursors, which may have keys that the store has erased. Raises `StorageError`."""
+        """Drop the checkpoints, cursors and parsed queries, which may have erased data. Raises `StorageError`."""
         if self._commands is not None:
             self._commands.cursors.expire(everything=True)
+            self._commands.indexes.plans.clear()
         await self._checkpointer.forget()
 
     # -- background work
