@@ -137,6 +137,7 @@ class Serving:
         self.config = NodeConfig(durability=store.durability)  # type: ignore[arg-type]
         self.control = Control(self)
         self.control.info_fields["server"].append(lambda: {"hyperloglog_hashes": "redis,everwrite"})
+        self.control.info_fields["modules"].append(lambda: {"search_indexes": 0})  # it runs no search service
         self.peers = Outbound(SimpleNamespace(local_write=lambda *_: None))
         self.reply_log = ReplyLog(store, 60.0) if records else None
         self.frontend = Frontend(store, self.control, peers=self.peers, host=self, reply_log=self.reply_log, **options)

@@ -177,14 +177,14 @@ def duration(name: str, description: str, unit: str, most: int) -> Parameter:
 
 
 def moment(name: str, description: str, *, required: bool = False) -> Parameter:
-    """A point in time, as a whole number."""
+    """A point in time, as a whole number. One of over 15 digits stands for the far future."""
 
     def parse(text: str) -> int:
-        if not text.isascii() or not text.isdigit() or len(text) > 15:
+        if not text.isascii() or not text.isdigit():
             raise ValueError(f"must be a whole number, not {text[:40]!r}")
-        return int(text)
+        return int(text) if len(text) <= 15 else 10**15 - 1
 
-    return Parameter(name, description, {"type": "integer", "minimum": 0, "maximum": 10**15 - 1}, parse, required)
+    return Parameter(name, description, {"type": "integer", "minimum": 0}, parse, required)
 
 
 def choice(name: str, description: str, words: Sequence[str]) -> Parameter:
