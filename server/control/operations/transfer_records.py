@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import msgspec
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from everwrite.api.database import Database
 
 __all__ = ["Activity", "Kind", "Lease", "Progress", "State", "Survey", "Transfer", "TransferRecords"]
@@ -123,14 +125,14 @@ class _Claim(msgspec.Struct, frozen=True):
 
 
 class TransferRecords:
-    """Methods raise `StorageError`.
+    """`written` is called after each change, to replicate it. Methods raise `StorageError`.
 
     The claim, which names the one run that may write, is an entry of its own: the last writer of an entry wins, and a
     concurrent report must not undo a cancellation.
     """
 
-    def __init__(self, store: Database) -> None:
-        self._store = store
+    def __init__(self, store: Database, written: Callable[[], object]) -> None:
+        self._store, self._written = store, written
 
     def all(self) -> list[Transfer]:
         """The transfers of all regions, oldest report first."""
@@ -144,16 +146,16 @@ class TransferRecords:
 
     def put(self, transfer: Transfer) -> None:
         """Store a record."""
-        self._store.system_set(_RECORD + transfer.id.encode(), msgspec.msgpack.encode(transfer))
+        self._set(_RECORD + transfer.id.encode(), msgspec.msgpack.encode(transfer))
 
     def forget(self, transfer: Transfer) -> None:
         """Drop a record. Its claim stays."""
-        self._store.system_set(_RECORD + transfer.id.encode(), b"")
+        self._set(_RECORD + transfer.id.encode(), b"")
 
     def claim(self, transfer: Transfer) -> None:
         """Fence all earlier runs, and this one too unless it is unfinished."""
         claim = _Claim(transfer.run, transfer.is_unfinished)
-        self._store.system_set(_CLAIM + transfer.id.encode(), msgspec.msgpack.encode(claim))
+        self._set(_CLAIM + transfer.id.encode(), msgspec.msgpack.encode(claim))
 
     def refusal(self, name: str, run: int) -> str:
         """Why a run is fenced; empty if it is not. The claim of a new run may not have arrived yet."""
@@ -161,6 +163,10 @@ class TransferRecords:
         if claim.run > run:
             return f"another {name.partition(':')[0]} has taken over"
         return f"{name} was closed or cancelled" if claim.run == run and not claim.is_open else ""
+
+    def _set(self, name: bytes, entry: bytes) -> None:
+        self._store.system_set(name, entry)
+        self._written()
 
     def _claim(self, name: str) -> _Claim:
         entry = self._store.system_get(_CLAIM + name.encode())

@@ -52,6 +52,7 @@ class TransferHost(NamedTuple):
         close_client: Closes a connection, given its id.
         delete_key: Deletes a key of database 0.
         has_regional_keys: Tells whether a database or a prefix is regional.
+        written: Tells replication that the log has grown.
     """
 
     region: str
@@ -60,6 +61,7 @@ class TransferHost(NamedTuple):
     close_client: Callable[[int], object]
     delete_key: Callable[[bytes], Awaitable[object]]
     has_regional_keys: Callable[[], bool] = bool
+    written: Callable[[], object] = tuple
 
 
 class Transfers:
@@ -67,7 +69,7 @@ class Transfers:
 
     def __init__(self, store: Database, host: TransferHost) -> None:
         self._store, self.host = store, host
-        self.records = TransferRecords(store)
+        self.records = TransferRecords(store, host.written)
         self.forgotten = ForgottenDeletes(store)
         self._attached: dict[int, tuple[Client, str, int]] = {}
         self.runners = _Imports(self), _Exports(self), _Restores(self)

@@ -380,6 +380,8 @@ class Replicator:
         beat, self.path.review_wanted = self._is_beat_near(now), False
         if beat:
             self._beat_at = now
+            # A system entry whose writer has not called `local_write` would otherwise wait for the next write.
+            self.path.wake_senders(now)
         if self._idleness.skips_review(now) and self._is_undisturbed() and self._timers.only_beat_due(now):
             return self._idle_beat(now, beat=beat)
         self._idleness.note_review(now)

@@ -175,6 +175,7 @@ class Web:
                 self.frontend.close_client,
                 self._delete,
                 lambda: bool(scopes_in(self.configuration.document.settings)),
+                messaging.transport.local_write,
             ),
         )
         self.inspector.topics["transfers"] = self.transfers.state

@@ -41,6 +41,16 @@ def test_a_changed_part_ends_idleness_but_a_write_does_not() -> None:
     assert len(written) <= 3 < len(changed)
 
 
+@pytest.mark.parametrize("writer", range(3))
+def test_a_write_that_was_not_announced_leaves_with_the_next_heartbeat(writer: int) -> None:
+    network, nodes = one_region(3)
+    network.run(IDLE_AFTER_SECONDS + 60)
+    store = nodes[writer].store
+    store.system_set(b"entry", b"value")
+    network.run(0.4)
+    assert [each.store.system_get(b"entry") for each in nodes] == [b"value"] * 3
+
+
 def test_an_idle_node_suspects_a_silent_peer_as_soon_as_a_busy_one() -> None:
     def seconds_to_suspicion(*, busy: bool) -> float:
         network, [a, b, _] = one_region(3)
