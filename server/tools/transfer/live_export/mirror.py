@@ -61,7 +61,8 @@ class Mirror:
         # While an earlier run is still writing, the counts have to be read before its checkpoint.
         counts = self._target.watch.ask(self._target.servers())
         if (found := self._target.load()) or next(self._copy.key_batches(), None):
-            self._target.watch.resume(found.writes if found else left)
+            if not found:  # otherwise `load` has resumed it, from the newest checkpoint of each primary
+                self._target.watch.resume(left)
             self._target.watch.check(counts, before_flush=flush)
         if flush:
             # A source that cannot be followed must not cost the target its keys.
