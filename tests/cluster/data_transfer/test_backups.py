@@ -189,7 +189,7 @@ def test_a_node_waits_for_regions_that_only_its_neighbours_are_connected_to(tmp_
 
         def missing(name):
             status, body = http_get(ports[name], f"/v1/backup/position?node={name}", seconds=30)
-            return msgpack.unpackb(body)["missing"] if status == 200 else body
+            return msgpack.unpackb(body, strict_map_key=False)["missing"] if status == 200 else body
 
         eventually(lambda: all(map(on_standby, ports.values())), seconds=60, what="the gateways are chosen")
         eventually(lambda: not any(map(missing, ports)), what="every node hears from every region")
