@@ -43,6 +43,7 @@ GROUP_TITLES = {
     "hyperloglog": "HyperLogLog",
     "stream": "Streams",
     "json": "JSON",
+    "bf": "Bloom filters",
     "blocking": "Blocking commands",
     "pubsub": "Pub/sub",
     "acl": "Access control",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from everwrite import _extensions as _extensions  # first: it makes the Cython modules importable
 from everwrite import _moved
+from everwrite.api.bloom_view import BloomFilter
 from everwrite.api.database import Counter, Database, MapView, SetView
 from everwrite.api.database import open_database as open
 from everwrite.api.json_views import Document
@@ -66,6 +67,7 @@ __all__ = [
     "BackupError",
     "BackupInfo",
     "Behind",
+    "BloomFilter",
     "BoundedCounter",
     "Client",
     "ClockDriftError",

@@ -34,6 +34,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex
 
 from everwrite.api import expiry, garbage_collection
+from everwrite.api.bloom_view import BloomFilter
 from everwrite.api.json_views import Document
 from everwrite.api.ordered_views import BoundedCounter, SequenceView, SortedSet
 from everwrite.api.register_views import Flag, HyperLogLog, MaxRegister, MinRegister, MultiRegister
@@ -378,6 +379,10 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
     def hyperloglog(self, key: bytes) -> HyperLogLog:
         """The HyperLogLog at `key`; it exists from its first item on."""
         return HyperLogLog(self, _key(key))
+
+    def bloom(self, key: bytes) -> BloomFilter:
+        """The Bloom filter at `key`; it exists once it is reserved or has an item."""
+        return BloomFilter(self, _key(key))
 
     def sorted_set(self, key: bytes) -> SortedSet:
         """The sorted set at `key`; it exists while it has members."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
 from typing import Any, Self, TypeVar, overload
 
+from everwrite.api.bloom_view import BloomFilter
 from everwrite.api.database import Counter, Database, MapView, SetView
 from everwrite.api.json_views import Document
 from everwrite.api.ordered_views import BoundedCounter, SequenceView, SortedSet
@@ -160,6 +161,10 @@ class Snapshot(Mapping[bytes, bytes]):
     def hyperloglog(self, key: bytes) -> HyperLogLog:
         """The HyperLogLog at `key`."""
         return self._frozen.hyperloglog(key)
+
+    def bloom(self, key: bytes) -> BloomFilter:
+        """The Bloom filter at `key`."""
+        return self._frozen.bloom(key)
 
     def sorted_set(self, key: bytes) -> SortedSet:
         """The sorted set at `key`."""

@@ -64,11 +64,12 @@ def set_policies(Store store not None, policies):
     store.unlock()
 
 
-def set_peers(Store store not None, *, bint other_regions):
-    """Tell the store whether other regions write its keys."""
+def set_peers(Store store not None, *, bint other_regions, unsigned int region_count=0):
+    """Tell the store whether other regions write its keys, and how many regions there are (0: unknown)."""
     with nogil:
         store.lock()
     store.keyspace.has_other_regions = other_regions
+    store.keyspace.region_count = region_count
     store.unlock()
 
 

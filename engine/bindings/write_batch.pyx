@@ -147,6 +147,10 @@ cdef class WriteBatch:
         """The writing methods of `Database.hyperloglog`."""
         return Recorder(self, self.store.hyperloglog(key))
 
+    def bloom(self, key, /):
+        """The writing methods of `Database.bloom`."""
+        return Recorder(self, self.store.bloom(key))
+
     def sorted_set(self, key, /):
         """The writing methods of `Database.sorted_set`."""
         return Recorder(self, self.store.sorted_set(key))

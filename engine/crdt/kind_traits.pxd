@@ -3,7 +3,7 @@
 `types/table.pyx` fills it when the engine is imported. It is constant afterwards.
 """
 
-from everwrite.crdt.state cimport KIND_LAST, MAX_KEY, MAX_VALUE
+from everwrite.crdt.state cimport KIND_LAST, MAX_KEY, MAX_VALUE, Element, Tally
 from everwrite.util.coding cimport Slice
 
 
@@ -30,6 +30,8 @@ cdef struct KindTraits:
     bint nested             # the events of the feed give the edited parts of one value; see `edited_values`
     bint raw                # the feed of a live export has its elements as they are stored
     bint computed           # `value` applies the TTL, so the feed restates it when that changes
+    bint tallied            # the head keeps the sum of its elements' `tally`
+    bint recent             # the previous release cannot read it; see `Keyspace.writes_recent_kinds`
     # From the type's attributes of the same name.
     int value_bytes         # of an element's write; -1: any number
     int packed_max          # live elements up to which it is packed; below `ranks.RANKED_FROM`
@@ -44,6 +46,7 @@ cdef class KindFormat:
     cdef bint value_fits(self, Slice value) noexcept nogil
     cdef bint counts(self, Slice name) noexcept nogil       # whether the key exists while this element is alive
     cdef bint is_item(self, Slice name) noexcept nogil      # whether it is a user's data, and not bookkeeping
+    cdef Tally tally(self, Slice name, const Element* element) noexcept nogil   # if `tallied`; zero without writes
 
 
 cdef KindTraits TRAITS[256]                 # any byte is a valid index
@@ -75,6 +78,16 @@ cdef inline bint element_value_fits(int kind, Slice value) noexcept nogil:
     if TRAITS[kind].named and (value.size <= MAX_VALUE if size < 0 else value.size == <size_t>size):
         return True
     return (<KindFormat>DATA_TYPES[kind]).value_fits(value)
+
+
+cdef inline Tally element_tally(int kind, Slice name, const Element* element) noexcept nogil:
+    return (<KindFormat>DATA_TYPES[kind]).tally(name, element) if TRAITS[kind].tallied else Tally(0, 0, 0)
+
+
+cdef inline void tally_replace(Tally* total, Tally before, Tally after) noexcept nogil:
+    total.items += after.items - before.items
+    total.size += after.size - before.size
+    total.marks |= after.marks
 
 
 cdef inline bint element_counts(int kind, Slice name) noexcept nogil:

@@ -1,6 +1,6 @@
 """The table of kinds; see kind_traits.pxd."""
 
-from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, KIND_LAST, KINDS_MAX, MAX_KEY, MAX_VALUE
+from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, KIND_LAST, KINDS_MAX, MAX_KEY, MAX_VALUE, Element, Tally
 from everwrite.util.coding cimport Slice
 
 
@@ -21,6 +21,9 @@ cdef class KindFormat:
 
     cdef bint is_item(self, Slice name) noexcept nogil:
         return True
+
+    cdef Tally tally(self, Slice name, const Element* element) noexcept nogil:
+        return Tally(0, 0, 0)
 
 
 cdef int install_kinds(tuple kinds) except -1:

@@ -46,7 +46,8 @@ cdef enum Kind:
     KIND_FIELD_TTL = 13       # no type: TTLs of a map's fields; see field_expiry.pxd
     KIND_JSON = 14
     KIND_BITS = 15            # no type: bit writes of the string; see types/strings/bit_writes.pxd
-    KIND_LAST = 15
+    KIND_BLOOM = 16
+    KIND_LAST = 16
 
 cdef enum KindMask:
     # Bit k of an int stands for kind k.
@@ -120,10 +121,18 @@ cdef struct Sum:
     uint64_t high
 
 
+cdef struct Tally:
+    # What the live elements of a `tallied` kind add up to. Its type gives the fields their meaning.
+    uint64_t items
+    uint64_t size
+    uint64_t marks          # a union of bits; those of removed elements may stay until the collection is empty
+
+
 cdef struct Collection:
     # What a head says of its elements of one kind.
     Dot newest              # newest dot ever added; 0, 0 when only floors came
     uint64_t count          # live elements (derived, local)
+    Tally tally             # (derived, local)
     int kind
     int levels              # of the index of ranks, 0: there is none (derived, local)
 

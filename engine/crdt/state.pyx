@@ -337,6 +337,14 @@ cdef int head_live_kinds(const Head* head) noexcept nogil:
     return mask
 
 
+cdef Tally _get_tally(Reader* r) noexcept nogil:
+    cdef Tally tally
+    tally.items = get_varint(r)
+    tally.size = get_varint(r)
+    tally.marks = get_varint(r)
+    return tally
+
+
 cdef int _decode_collections(Head* head, Reader* r) noexcept nogil:
     cdef int count = get_u8(r)
     cdef int previous = 0
@@ -360,6 +368,7 @@ cdef int _decode_collections(Head* head, Reader* r) noexcept nogil:
         head.collections[i].levels = get_u8(r) if flags & HeadFlag.HAS_RANKS else 0
         if head.collections[i].kind == Kind.KIND_FIELD_TTL:
             head.field_deadline = <int64_t>get_u64(r)
+        head.collections[i].tally = _get_tally(r) if TRAITS[head.collections[i].kind].tallied else Tally(0, 0, 0)
         if head.collections[i].kind <= previous or not is_element_kind(head.collections[i].kind):
             return Status.ERR_DECODE
         if flags & HeadFlag.HAS_RANKS and not (
@@ -395,6 +404,9 @@ cdef int _encode_collections(const Head* head, Buffer* into) noexcept nogil:
             failed |= put_u8(into, <uint8_t>held.levels)
         if held.kind == Kind.KIND_FIELD_TTL:
             failed |= put_u64(into, <uint64_t>head.field_deadline)
+        if TRAITS[held.kind].tallied:
+            failed |= put_varint(into, held.tally.items) or put_varint(into, held.tally.size)
+            failed |= put_varint(into, held.tally.marks)
         if packed:
             failed |= put_slice(into, head.pack.bytes)
     return failed | put_u64(into, head.sum.low) | put_u64(into, head.sum.high)

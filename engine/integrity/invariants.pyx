@@ -10,13 +10,13 @@ from everwrite.bindings.frozen cimport FrozenStore
 from everwrite.crdt.change cimport Change, change_check
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport LEAF_BITS
-from everwrite.crdt.kind_traits cimport TRAITS, element_counts
+from everwrite.crdt.kind_traits cimport TRAITS, element_counts, element_tally, tally_replace
 from everwrite.crdt.packs cimport pack_decode, pack_may_have_rows
 from everwrite.crdt.scores cimport element_score, sortable
 from everwrite.crdt.state cimport (
     CREATION_NAME, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_SORTED_SET, KIND_STREAM, PACK_HEADER, SPACE_ELEMENT,
     SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_ORDER, SPACE_RANK, SPACE_SYSTEM, SPACE_USER, Collection,
-    Element, Head, collection_key, element_decode, element_free, element_init, element_key, element_live,
+    Element, Head, Tally, collection_key, element_decode, element_free, element_init, element_key, element_live,
     encoded_element_live, head_count, head_deadline, head_decode, head_find, head_free, head_init, head_is_cleared,
     head_kind, is_element_kind,
 )
@@ -81,6 +81,10 @@ _FAULTS = {
 cdef inline bint _tells_of_pending_index(const Head* head) noexcept nogil:
     cdef const Collection* held = head_find(head, KIND_STREAM)
     return held != NULL and held.levels != 0 and not head_is_cleared(head, KIND_STREAM)
+
+
+cdef inline bint _tally_fits(Tally declared, Tally found) noexcept nogil:
+    return declared.items == found.items and declared.size == found.size and not found.marks & ~declared.marks
 
 
 cdef class _Level:
@@ -215,6 +219,7 @@ cdef class _Census:
     cdef Buffer group                 # prefix of the elements that are being counted; empty: of none
     cdef size_t group_key             # bytes of the key in it
     cdef uint64_t group_live
+    cdef Tally group_tally
     cdef Buffer creation              # of a bounded counter: the newest in the group
     cdef uint64_t entries
     cdef uint64_t keys
@@ -352,6 +357,8 @@ cdef class _Census:
             self.members -= self.group_live if TRAITS[kind].scored else 0
         elif status == 1 and head_count(&self.store.keyspace.head, kind) != self.group_live:
             self.blame(key, Fault.WRONG_COUNT)
+        elif status == 1 and not _tally_fits(head_find(&self.store.keyspace.head, kind).tally, self.group_tally):
+            self.blame(key, Fault.WRONG_COUNT)
         return status if status < 0 else Status.OK
 
     cdef int check_element(self, Slice key, Slice value) noexcept nogil:
@@ -372,7 +379,7 @@ cdef class _Census:
                 return status
             if put_bytes(&self.group, key.data, prefix) < 0:
                 return Status.ERR_MEMORY
-            self.group_live = 0
+            self.group_live, self.group_tally = 0, Tally(0, 0, 0)
             self.creation.size = 0
             self.group_key = size
         if element_decode(&self.element, value) < 0:
@@ -382,6 +389,10 @@ cdef class _Census:
                 self.group_live += 1
                 self.live += 1
             self.members += TRAITS[key.data[prefix - 1]].scored
+            tally_replace(
+                &self.group_tally, Tally(0, 0, 0),
+                element_tally(key.data[prefix - 1], slice_of(key.data + prefix, key.size - prefix), &self.element),
+            )
         if key.data[prefix - 1] == KIND_BOUNDED:
             return self.check_amount(slice_of(key.data + 5, size), slice_of(key.data + prefix, key.size - prefix))
         return Status.OK

@@ -7,10 +7,10 @@ from everwrite.crdt.clock cimport Dot, Vector, vector_covers
 from everwrite.crdt.digest cimport element_item, no_sum, sum_add, sum_subtract
 from everwrite.crdt.element_cursor cimport aim_at_elements, walk_element
 from everwrite.crdt.join cimport CHANGED, CONFLICT, Seen, join_element
-from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, element_counts
+from everwrite.crdt.kind_traits cimport DATA_TYPES, TRAITS, element_counts, element_tally, tally_replace
 from everwrite.crdt.state cimport (
-    ELEMENT_KIND_COUNT, MAX_STATE, Collection, Element, Kind, Row, Sum, element_clear, element_decode, element_encode,
-    element_key, element_live, head_collection, head_encode, head_find, head_is_cleared, head_row,
+    ELEMENT_KIND_COUNT, MAX_STATE, Collection, Element, Kind, Row, Sum, Tally, element_clear, element_decode,
+    element_encode, element_key, element_live, head_collection, head_encode, head_find, head_is_cleared, head_row,
 )
 from everwrite.crdt.ttl.expired_fields cimport FieldUpdate, after_field_update, before_field_update
 from everwrite.crdt.visibility cimport live_elements_view
@@ -238,6 +238,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     cdef void* data_type = DATA_TYPES[kind]
     cdef Sum item = element_item(&keys.element, kind, name) if live_before else no_sum()
     cdef int64_t size = (<DataType>data_type).footprint(&keys.element, name) if keys.sizes.wanted and live_before else 0
+    cdef Tally tally = element_tally(kind, name, &keys.element)
     cdef int status = (<DataType>data_type).before_join(keys, live_before, seen) if TRAITS[kind].indexed else 0
     keys.order.listed_before = live_before
     status = status or join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
@@ -257,6 +258,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     live = element_live(&keys.element)
     # Storing the element may move its values.
     cdef int64_t size_now = (<DataType>data_type).footprint(&keys.element, name) if keys.sizes.wanted and live else 0
+    cdef Tally tally_now = element_tally(kind, name, &keys.element)
     cdef FieldUpdate update = FieldUpdate(NULL, 0)
     if keys.head.field_deadline and TRAITS[TRAITS[kind].type_kind].expiring:
         # Recovery merges without the lock, so this must not freeze `field_time`.
@@ -282,6 +284,9 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
         return Status.ERR_MEMORY
     if live != live_before and element_counts(kind, keys.name):
         held.count += 1 if live else -1
+    tally_replace(&held.tally, tally, tally_now)
+    if held.count == 0:
+        held.tally = Tally(0, 0, 0)
     return (<DataType>data_type).reindex(keys, live) if TRAITS[kind].indexed and kind != keys.head.pack.kind else 0
 
 

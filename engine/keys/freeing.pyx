@@ -91,6 +91,7 @@ cdef int _covers_elements(Keyspace keys, int kind, const Seen* seen, Slice reset
 cdef int _mark_cleared(Keyspace keys, int kind) noexcept nogil:
     cdef Collection* held = head_collection(&keys.head, kind)
     held.count, held.levels = 0, LEVELS_CLEARED
+    held.tally.items = held.tally.size = held.tally.marks = 0
     if TRAITS[kind].ttls:
         keys.head.field_deadline = 0
     keys.all_freed = False

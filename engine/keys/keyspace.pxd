@@ -164,12 +164,14 @@ cdef class Keyspace:
     cdef uint32_t evicting_databases    # bit n: database n has an eviction policy
     cdef uint32_t volatile_databases    # ... which evicts only keys with a TTL
     cdef bint has_other_regions
+    cdef uint32_t region_count          # of the cluster; 0: unknown
     cdef uint64_t policies_since        # the timestamp at which they were first set after opening
     cdef bint is_serial                 # consensus has ordered this command after all older writes, seen or not
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region
     cdef bint defers_clears             # the store's user calls `op_free`; see freeing.pxd
     cdef bint writes_json_runs          # every replica can read them; see json_runs.pxd
     cdef bint writes_lifetimes          # every replica can read them; see crdt/ttl/lifetimes.pxd
+    cdef bint writes_recent_kinds       # every replica can read the kinds with the trait `recent`
     cdef size_t pack_bytes              # of the largest pack; 0: nothing is packed. See packing.pxd.
     cdef bint all_freed                 # it is known to have no work
     cdef Buffer increment_hints         # see increment_hints.pxd

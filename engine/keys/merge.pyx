@@ -59,6 +59,7 @@ cdef enum:
         | 1 << PART_LIFETIMES
     )
     LIFETIMES_MANIFEST_VERSION = 4
+    RECENT_KINDS_MANIFEST_VERSION = 4
     PREFETCHED_BYTES_MIN = 128  # of a change's parts: a few elements have no cache misses to overlap
 
 
@@ -161,6 +162,8 @@ cdef int _merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if keys.head.has_lifetimes:
         collect_lifetimes(&keys.head, keys.background())
         keys.lsm.format_version = max(keys.lsm.format_version, <int>LIFETIMES_MANIFEST_VERSION)
+    if keys.head.collection_count and TRAITS[keys.head.collections[keys.head.collection_count - 1].kind].recent:
+        keys.lsm.format_version = max(keys.lsm.format_version, <int>RECENT_KINDS_MANIFEST_VERSION)
     if status >= 0 and keys.notes.losers.size:
         status = (<DataType>DATA_TYPES[keys.notes.losers_kind]).note_losers(keys, change)
     if status >= 0 and keys.head.collection_count:

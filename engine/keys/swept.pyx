@@ -1,7 +1,7 @@
 """Adopting a sweep that was done ahead; see swept.pxd."""
 
 from everwrite.crdt.clock cimport dot_compare
-from everwrite.crdt.state cimport Collection, Head, head_collection
+from everwrite.crdt.state cimport Collection, Head, Tally, head_collection
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.packing cimport own_pack
 from everwrite.storage.lsm cimport Lsm
@@ -51,11 +51,12 @@ cdef int _copy_derived(Head* head, const Head* source) noexcept nogil:
     cdef int i
     for i in range(head.collection_count):
         head.collections[i].count = head.collections[i].levels = 0
+        head.collections[i].tally = Tally(0, 0, 0)
     for i in range(source.collection_count):
         each = source.collections[i]
         if (held := head_collection(head, each.kind)) == NULL:
             return Status.ERR_MEMORY
-        held.count, held.levels = each.count, each.levels
+        held.count, held.tally, held.levels = each.count, each.tally, each.levels
         if dot_compare(each.newest, held.newest) > 0:
             held.newest = each.newest
     head.sum, head.field_deadline, head.pack = source.sum, source.field_deadline, source.pack

@@ -78,7 +78,7 @@ cdef object recover(
         version = manifests.VERSION_UNSPLIT
     keys.lsm = WatchedLsm(files, os.path.join(path, "tables"), format_version=version, **tables)
     keys.lsm.format_version = max(keys.lsm.format_version, version)
-    keys.writes_json_runs = keys.writes_lifetimes = version == manifests.VERSION
+    keys.writes_json_runs = keys.writes_lifetimes = keys.writes_recent_kinds = version == manifests.VERSION
     if pack_bytes != 0:
         start_packing(keys, pack_bytes or PACK_BYTES_MAX)
     keys.lsm.dead_ranges.filter = Visibility(keys.lsm.dead_ranges.memory_max)

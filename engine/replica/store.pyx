@@ -418,6 +418,10 @@ cdef class Store:
         """Record in a key's state what its deletes had seen of its TTL. Releases before 0.6 cannot read that."""
         self.keyspace.writes_lifetimes = True
 
+    def enable_recent_kinds(self):
+        """Allow keys of the types that the previous release cannot read."""
+        self.keyspace.writes_recent_kinds = True
+
     # ---- large deletes ----
 
     def defer_freeing(self):

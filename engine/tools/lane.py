@@ -247,6 +247,7 @@ _DISPLAY: Final[dict[str, Callable[[Database, bytes], Any]]] = {
     "max": lambda store, key: store.max(key).value,
     "min": lambda store, key: store.min(key).value,
     "hyperloglog": lambda store, key: store.hyperloglog(key).count(),
+    "bloom": lambda store, key: store.bloom(key).count(),
     "bounded counter": lambda store, key: Bounded(store.bounded_counter(key).value, store.bounded_counter(key).minimum),
     "sorted set": lambda store, key: dict(store.sorted_set(key).items()),
     "json": json_access.read_text,
@@ -276,6 +277,8 @@ def _by_hand(now: Shown, then: Shown) -> str:
         return "it is a stream, whose IDs only rise: add the missing entries with XADD"
     if then.kind == "hyperloglog":
         return "it is a HyperLogLog, whose items are unknown: add them again"
+    if then.kind == "bloom":
+        return "it is a Bloom filter, whose items are unknown: add them again"
     if then.kind == "bounded counter" and now.kind == "bounded counter":
         if then.value.minimum != now.value.minimum:
             return "it was created with another minimum"

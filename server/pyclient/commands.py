@@ -67,6 +67,7 @@ _TABLE: Final = {
         hget hmget hgetall hexists hlen ping echo info time command config ew.why ew.changes
         llen lindex lrange zcard zcount zrange zrank zrevrank zscore pfcount ew.getflag ew.getmax ew.getmin ew.getmulti
         json.get json.mget json.type json.strlen json.arrlen json.arrindex json.objkeys json.objlen
+        bf.exists bf.mexists bf.card bf.info
     """,
     Safety.REPEATABLE: """
         set mset del sadd srem hset hmset hdel expire pexpire expireat pexpireat persist
@@ -76,7 +77,7 @@ _TABLE: Final = {
         getdel delifeq incr decr incrby decrby hincrby
         lpush rpush lpop rpop lset ltrim lrem zincrby zpopmin zpopmax zremrangebyrank
         json.set json.merge json.del json.clear json.numincrby json.nummultby json.toggle json.strappend
-        json.arrappend json.arrinsert json.arrpop json.arrtrim
+        json.arrappend json.arrinsert json.arrpop json.arrtrim bf.reserve bf.add bf.madd bf.insert
     """,
 }
 _SAFETY: Final = {name: safety for safety, names in _TABLE.items() for name in names.split()}

@@ -9,6 +9,7 @@ from everwrite.client import commands, json_commands, type_commands
 from everwrite.client.modes import Modal, Mode, key_operation, operation
 
 __all__ = [
+    "BloomFilter",
     "Counter",
     "Document",
     "Flag",
@@ -56,6 +57,10 @@ class Operations(Modal[Mode]):
     def hyperloglog(self, key: bytes) -> HyperLogLog[Mode]:
         """The HyperLogLog at `key`."""
         return HyperLogLog(self, key)
+
+    def bloom(self, key: bytes) -> BloomFilter[Mode]:
+        """The Bloom filter at `key`."""
+        return BloomFilter(self, key)
 
     def flag(self, key: bytes) -> Flag[Mode]:
         """The flag at `key`; it exists while it is enabled."""
@@ -163,6 +168,16 @@ class SortedSet(View[Mode]):
     pop_first = key_operation(type_commands.sorted_set_pop_first)
     pop_last = key_operation(type_commands.sorted_set_pop_last)
     size = key_operation(type_commands.sorted_set_size)
+    clear = key_operation(commands.clear)
+
+
+class BloomFilter(View[Mode]):
+    """Tells whether an item was added, with a small rate of false positives."""
+
+    reserve = key_operation(type_commands.bloom_reserve)
+    add = key_operation(type_commands.bloom_add)
+    contains = key_operation(type_commands.bloom_contains)
+    count = key_operation(type_commands.bloom_count)
     clear = key_operation(commands.clear)
 
 

@@ -1,4 +1,4 @@
-"""The commands on lists, sorted sets, HyperLogLogs, flags, and max, min and multi-value registers."""
+"""The commands on lists, sorted sets, HyperLogLogs, Bloom filters, flags, and max, min and multi-value registers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Literal, TypeVar, Unpack
 
 from everwrite.client.commands import Arg, Command, Options, answered, bytes_only, make_command, nothing
-from everwrite.errors import OverflowError
+from everwrite.client.replies import ErrorReply
+from everwrite.errors import OverflowError, TooLargeError
 
 T = TypeVar("T")
 Scored = tuple[bytes, float]
@@ -293,6 +294,44 @@ def hyperloglog_count(key: bytes, /, *others: bytes, **options: Unpack[Options])
     """The estimated number of distinct items in this HyperLogLog and those at the keys `others`."""
     bytes_only(*others)
     return _on(key, "PFCOUNT", others, int, options)
+
+
+# -- Bloom filters --------------------------------------------------------------------------------
+
+
+def bloom_reserve(
+    key: bytes, /, error_rate: float, capacity: int, *, scaling: bool = True, **options: Unpack[Options]
+) -> Command[None]:
+    """Create an empty filter for `capacity` items. Raises ServerError if the key has one."""
+    args = (repr(float(error_rate)), operator.index(capacity), *["NONSCALING"] * (not scaling))
+    return _on(key, "BF.RESERVE", args, nothing, options)
+
+
+def bloom_add(key: bytes, /, *items: bytes, **options: Unpack[Options]) -> Command[list[bool]]:
+    """Add items atomically, and return for each whether it was new in this region.
+
+    A filter that does not scale takes the items that fit, and then raises TooLargeError.
+    """
+    bytes_only(key, *items)
+    return _on(key, "BF.MADD", items, _truths, options) if items else answered([], options)
+
+
+def bloom_contains(key: bytes, /, *items: bytes, **options: Unpack[Options]) -> Command[list[bool]]:
+    """For each item, False if it was certainly not added."""
+    bytes_only(key, *items)
+    return _on(key, "BF.MEXISTS", items, _truths, options) if items else answered([], options)
+
+
+def bloom_count(key: bytes, /, **options: Unpack[Options]) -> Command[int]:
+    """The number of distinct items, estimated if regions have added concurrently."""
+    return _on(key, "BF.CARD", (), int, options)
+
+
+def _truths(reply: list[Any]) -> list[bool]:
+    if isinstance(reply[-1], ErrorReply):
+        taken = len(reply) - 1
+        raise TooLargeError(f"the filter does not scale, and is full: it has taken only the first {taken} of the items")
+    return [*map(bool, reply)]
 
 
 # -- flags and registers --------------------------------------------------------------------------

@@ -95,6 +95,14 @@ def test_sorted_sets_answer_as_the_embedded_store(call: Call) -> None:
         call("sorted_set.at", 0)
 
 
+def test_bloom_filters(call: Call) -> None:
+    assert call("bloom.reserve", 1e-6, 3, scaling=False) is None
+    assert [call("bloom.add", b"a", b"b", b"a"), call("bloom.add")] == [[True, True, False], []]
+    with pytest.raises(everwrite.errors.TooLargeError, match="only the first 1 of"):
+        call("bloom.add", b"c", b"d")
+    assert [call("bloom.contains", b"c", b"d"), call("bloom.count")] == [[True, False], 3]
+
+
 def test_hyperloglogs(call: Call, host: Serving) -> None:
     host.store.hyperloglog(b"other").add(b"b", b"c")
     assert [call("hyperloglog.add", b"a", b"b"), call("hyperloglog.add", b"a"), call("hyperloglog.add")] == [

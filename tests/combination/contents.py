@@ -51,6 +51,7 @@ READERS = {
     "stream": ("stream", ("XRANGE KEY - +", dict), ("XINFO GROUPS KEY", _groups)),
     "json": ("json", ("JSON.GET KEY", json.loads)),
     "hyperloglog": ("hyperloglog", ("PFCOUNT KEY", int)),
+    "bloom": ("bloom", ("BF.CARD KEY", int)),
     "flag": ("flag", ("EW.GETFLAG KEY", bool)),
     "max": ("max", ("EW.GETMAX KEY", int)),
     "min": ("min", ("EW.GETMIN KEY", int)),

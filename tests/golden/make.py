@@ -61,6 +61,7 @@ SHOW: dict[str, Callable[[Any, bytes], Any]] = {
     "max": lambda db, key: db.max(key).value,
     "min": lambda db, key: db.min(key).value,
     "hyperloglog": lambda db, key: db.hyperloglog(key).count(),
+    "bloom": lambda db, key: [db.bloom(key).count(), db.bloom(key).contains(*(b"%d" % i for i in range(0, 2000, 40)))],
     "bounded counter": lambda db, key: [db.bounded_counter(key).value, db.bounded_counter(key).minimum],
     "sorted set": lambda db, key: [[text(member), score] for member, score in db.sorted_set(key).items()],
     "sequence": lambda db, key: [text(each) for each in db.sequence(key)],
@@ -125,6 +126,7 @@ def fill(db: everwrite.Database, name: bytes) -> None:
     db.max(b"max").update(len(name) * 1000)
     db.min(b"min").update(-len(name) * 1000)
     db.hyperloglog(b"hyperloglog").add(*(b"%s/%d" % (name, i) for i in range(300)))
+    db.bloom(b"bloom").add(name, *(b"%d" % i for i in range(1500)))
     db.bounded_counter(b"bounded " + name, 3).increment(10)
     db.bounded_counter(b"bounded " + name).decrement(4)
     db.sorted_set(b"sorted set").update({b"low": -1.5, name: float(len(name)), b"inf": float("inf")})

@@ -53,13 +53,14 @@ SIMPLE_VERBS = (
     *("put", "put", "put", "put_ttl", "delete", "increment", "increment", "add", "add", "discard"),
     *("set_fields", "set_fields", "remove_field", "increment_field", "put_many"),
     *("multi_set", "enable", "disable", "update_max", "update_min"),
-    *("set_scores", "set_scores", "increment_score", "discard_members", "sketch_add"),
+    *("set_scores", "set_scores", "increment_score", "discard_members", "sketch_add", "filter_add"),
     *("insert_items", "insert_items", "remove_items", "grant", "grant_and_spend"),
 )
 
 # The letter of a key says what it holds: string, number, set, map, multi-value register, flag, maximum, minimum,
-# sorted set (z), HyperLogLog, bounded counter, sequence (q), stream (t), JSON document (j).
-LETTERS = "snemrfxyzhbqtj"
+# sorted set (z), HyperLogLog, bounded counter, sequence (q), stream (t), JSON document (j), Bloom filter (o).
+LETTERS = "snemrfxyzhbqtjo"
+NAMES = tuple(b"e%d" % number for number in range(20))
 KEYS_PER_KIND = 8
 FAR_SECONDS = 1e6
 BOUNDED_MINIMUM = -5
@@ -92,7 +93,7 @@ class Source:
         return self.random.randbytes(size // 2) + b"v" * (size - size // 2)
 
     def _names(self) -> tuple[bytes, ...]:
-        return tuple({b"e%d" % self.random.randrange(20): None for _ in range(self.random.choice((1, 1, 3, 6)))})
+        return tuple({self.random.choice(NAMES): None for _ in range(self.random.choice((1, 1, 3, 6)))})
 
     def draw(self, *, for_batch: bool = False) -> Operation:
         """The next operation that changes one key, or several by one batch. A batch has no streams or documents."""
@@ -142,6 +143,8 @@ class Source:
                 return Operation(verb, self._key("z"), self._names()[:1], self.random.randrange(-50, 50))
             case "sketch_add":
                 return Operation(verb, self._key("h"), self._names())
+            case "filter_add":
+                return Operation(verb, self._key("o"), self._names())
             case "insert_items":
                 items = tuple(self._value() for _ in range(self.random.choice((1, 1, 3))))
                 return Operation(verb, self._key("q"), items, self.random.randrange(8))
@@ -200,6 +203,8 @@ def apply(db: everwrite.Database, operation: Operation) -> None:
             db.sorted_set(key).discard(*parts)
         case "sketch_add":
             db.hyperloglog(key).add(*parts)
+        case "filter_add":
+            db.bloom(key).add(*parts)
         case "insert_items":
             db.sequence(key).insert_all(operation.amount, parts)
         case "remove_items":
@@ -294,6 +299,8 @@ def apply_to(state: State, operation: Operation) -> None:
             for name, group in groups_of(parts).items():
                 groups[name] = union(groups.get(name, group), group)
             state[key] = ("hyperloglog", tuple(sorted(groups.items())))
+        case "filter_add":
+            state[key] = ("bloom", tuple(sorted({*_content(old), *parts})))
         case "insert_items" | "remove_items":
             items = list(_content(old))
             if operation.verb == "insert_items":
@@ -365,6 +372,9 @@ def read(db: everwrite.Database, keys: Iterable[bytes]) -> State:
                 groups = access.elements(sketch._store, key, "hyperloglog")
                 state[key] = ("hyperloglog", tuple(groups))
                 assert sketch.count() == estimate(dict(groups))
+            case "bloom":
+                state[key] = ("bloom", tuple(sorted(name for name in NAMES if name in db.bloom(key))))
+                assert db.bloom(key).count() == len(_content(state[key]))
             case "sequence":
                 state[key] = ("sequence", tuple(db.sequence(key)))
                 assert len(db.sequence(key)) == len(_content(state[key]))

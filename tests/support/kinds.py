@@ -47,6 +47,10 @@ SAMPLES = {
         lambda db, key, n: db.hyperloglog(key).add(*(b"%d/%d" % (n, i) for i in range(300))),
         lambda db, key: db.hyperloglog(key).count(),
     ),
+    "bloom": Sample(
+        lambda db, key, n: db.bloom(key).add(*(b"%d/%d" % (n, i) for i in range(300))),
+        lambda db, key: (db.bloom(key).count(), db.bloom(key).contains(*(b"%d/7" % n for n in range(20)))),
+    ),
     "bounded counter": Sample(
         lambda db, key, n: db.bounded_counter(key, -5).increment(n),
         lambda db, key: (db.bounded_counter(key).value, db.bounded_counter(key).minimum),

@@ -41,6 +41,7 @@ FAMILIES: Final = {
     "types.hyperloglog.rows": "hyperloglog",
     "types.streams.rows": "stream",
     "types.json.rows": "json",
+    "types.bloom.rows": "bf",
     "table.search": "search",
     "handlers.transaction_rows": "transactions",
     "handlers.blocking_rows": "blocking",

@@ -72,6 +72,7 @@ class Core:
         self.replicator.version.once_at(Release(0, 5), store.enable_splitting)
         self.replicator.version.once_at(Release(0, 5), store.enable_json_runs)
         self.replicator.version.once_at(Release(0, 6), store.enable_lifetime_records)
+        self.replicator.version.once_at(Release(0, 6), store.enable_recent_kinds)
         self.membership = self.replicator.membership
         self.healer = Healer(config, store, self.replicator, damage, healing or HealingRecord())
 

@@ -105,7 +105,7 @@ class RedisServer:
     def _follow_regions(self, core: Core) -> None:
         several_regions = len(core.membership.regions()) > 1
         stream_access.set_region(self.store, self.config.region if several_regions else None)
-        siblings.set_peers(self.store, other_regions=several_regions)
+        siblings.set_peers(self.store, other_regions=several_regions, region_count=len(core.membership.regions()))
 
     def _follow_version(self, core: Core) -> None:
         version = core.replicator.version.current

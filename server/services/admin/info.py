@@ -265,9 +265,10 @@ SECTIONS: dict[str, Callable[[Host], Mapping[str, object]]] = {
     "keyspace": _no_fields,
     "everwrite": _everwrite,
 }
-# Libraries look for these before they use JSON or search.
+# Libraries look for these before they use JSON, search or Bloom filters.
 BUILT_IN_MODULES = [
-    {"name": name, "ver": version, "path": "", "args": []} for name, version in (("ReJSON", 20803), ("search", 21005))
+    {"name": name, "ver": version, "path": "", "args": []}
+    for name, version in (("ReJSON", 20803), ("search", 21005), ("bf", 20802))
 ]
 _MODULE_LINES = [
     ("module", f"name={each['name']},ver={each['ver']},api=1,filters=0,usedby=[],using=[],options=[]")

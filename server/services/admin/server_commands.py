@@ -30,6 +30,7 @@ _UNSUPPORTED: Final = {
     "shutdown": "send SIGTERM to the node's process, which hands over its work first",
     "debug": "it exposes Redis's internals; EW.WHY explains a key",
     "pfdebug pfselftest": "they examine Redis's encoding of HyperLogLogs, which is not used here",
+    "bf.scandump bf.loadchunk": "Bloom filters have another format than in Redis; COPY and backups keep them",
     "module|load module|loadex module|unload": "Redis modules cannot be loaded",
     "acl|load": "users are stored in the database; ACL SETUSER changes them in all regions",
 }

@@ -64,6 +64,10 @@ TYPES = {
         f"JSON.SET A $.a {NUMBERS}; JSON.NUMINCRBY A $.a[9] 2; JSON.ARRPOP A $.a 1; JSON.ARRTRIM A $.a 2 99",
     ]),
     "hyperloglog": ("PFADD A x M", ["PFADD B y; PFMERGE B A"]),
+    "bloom": ("BF.MADD A x M", [
+        "BF.ADD A y; BF.ADD A x; BF.MEXISTS A x y z", "BF.RESERVE B 0.001 100000000; BF.INSERT B NOCREATE ITEMS x y",
+        f"BF.MADD A {many('#', 1200)}; RENAME A B; BF.MEXISTS B x 0 1199",
+    ]),
     "multi": ("EW.SETMULTI A x", ["EW.SETMULTI A M"]),
     "flag": ("EW.SETFLAG A 1", ["EW.SETFLAG A 0"]),
     "max": ("EW.SETMAX A 5", ["EW.SETMAX A 7; EW.SETMAX A 6"]),
@@ -124,7 +128,7 @@ CASES = [
 ]
 CASES += [Case(name, (TYPES[name][0], *rest.split("; "))) for name in LARGE for rest in LARGE[name]]
 # Nodes of the previous release refuse these as unknown.
-NEW_IN_THIS_RELEASE = set()
+NEW_IN_THIS_RELEASE = {"BF.ADD", "BF.INSERT", "BF.MADD", "BF.MEXISTS", "BF.RESERVE"}
 
 
 def cases_of(lane):

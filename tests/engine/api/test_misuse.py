@@ -34,6 +34,7 @@ READERS = {
     "sequence": lambda db: db.sequence(b"k")[0],
     "sorted set": lambda db: db.sorted_set(b"k").first(),
     "bounded counter": lambda db: db.bounded_counter(b"k").value,
+    "bloom": lambda db: db.bloom(b"k").count(),
     "hyperloglog": lambda db: db.hyperloglog(b"k").count(),
     "multi": lambda db: db.multi(b"k").values,
     "flag": lambda db: db.flag(b"k").enabled,

@@ -45,6 +45,7 @@ WRITERS: dict[str, Callable[[Database], object]] = {
     "flag": lambda store: store.flag(KEY).enable(),
     "max": lambda store: store.max(KEY).update(7),
     "min": lambda store: store.min(KEY).update(7),
+    "bloom": lambda store: store.bloom(KEY).add(*(b"%d" % number for number in range(100))),
     "hyperloglog": lambda store: store.hyperloglog(KEY).add(*(b"%d" % number for number in range(100))),
 }
 

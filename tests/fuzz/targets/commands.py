@@ -30,6 +30,7 @@ sadd s a b c
 zadd z 1 a 2 b 3 c
 rpush l a b c
 pfadd p a b
+bf.madd filter a b
 xadd x 1-1 a b
 xgroup create x g 0
 xreadgroup group g c streams x >

@@ -1,4 +1,4 @@
-"""The routes of counters, hashes, sets, sorted sets, lists, streams and HyperLogLogs."""
+"""The routes of counters, hashes, sets, sorted sets, lists, streams, HyperLogLogs and Bloom filters."""
 
 from __future__ import annotations
 
@@ -67,6 +67,20 @@ class Added(msgspec.Struct):
     """How many were not there before."""
 
     added: int
+
+
+class Reservation(_Body):
+    """The parameters of a Bloom filter. Without `scaling`, it takes at most `capacity` members."""
+
+    error_rate: float
+    capacity: int
+    scaling: bool = True
+
+
+class NewMembers(msgspec.Struct):
+    """For each member, whether it was new in this region."""
+
+    new: list[bool]
 
 
 class ScoredMember(_Body):
@@ -359,6 +373,37 @@ def add_distinct(call: Call) -> Steps:
     return no_content()
 
 
+@operation("GET /v1/keys/{key}/bloom", "BF.CARD {}", response=Count)
+def count_filtered(call: Call) -> Steps:
+    """Count the members of a Bloom filter."""
+    return json_reply(Count((yield b"BF.CARD", call.key)))
+
+
+@operation("PUT /v1/keys/{key}/bloom", "BF.RESERVE {} 0.01 100", body=Reservation)
+def reserve_filter(call: Call) -> Steps:
+    """Create an empty Bloom filter."""
+    body = call.body
+    yield b"BF.RESERVE", call.key, b"%r" % body.error_rate, b"%d" % body.capacity, *[b"NONSCALING"] * (not body.scaling)
+    return no_content()
+
+
+@operation("POST /v1/keys/{key}/bloom", "BF.MADD {} member", body=Members, response=NewMembers)
+def add_filtered(call: Call) -> Steps:
+    """Add members to a Bloom filter. One that does not scale takes those that fit, and then answers 409."""
+    replies = yield b"BF.MADD", call.key, *map(raw, call.body.members)
+    if not isinstance(replies[-1], int):
+        raise ApiError(409, "filter_full", f"the filter is full: it has taken the first {len(replies) - 1} members")
+    return json_reply(NewMembers([*map(bool, replies)]))
+
+
+@operation("GET /v1/keys/{key}/bloom/{member}", "BF.EXISTS {} member")
+def has_filtered(call: Call) -> Steps:
+    """Test for a member of a Bloom filter: 204 if it may have been added, or 404."""
+    if not (yield b"BF.EXISTS", call.key, call.name):
+        raise _missing("member")
+    return no_content()
+
+
 OPERATIONS: Final = (
     increment,
     list_fields, set_fields, get_field, put_field, delete_field,
@@ -367,4 +412,5 @@ OPERATIONS: Final = (
     list_values, push, pop,
     list_entries, add_entry,
     count_distinct, add_distinct,
+    count_filtered, reserve_filter, add_filtered, has_filtered,
 )  # fmt: skip

@@ -50,7 +50,7 @@ def join_parts(db, parts):
     assert db.join_states(list(parts)) == 1
 
 
-@pytest.mark.parametrize("kind", ["set", "map", "hyperloglog", "sorted set", "sequence", "stream", "json"])
+@pytest.mark.parametrize("kind", ["set", "map", "hyperloglog", "sorted set", "sequence", "stream", "json", "bloom"])
 def test_parts_join_as_the_whole_state_does_and_ignore_later_writes(kind):
     write, sender = SAMPLES[kind].write, open_store(1)
     # Another type at the same key, so that parts cross from one kind to the next.

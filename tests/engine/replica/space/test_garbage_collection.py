@@ -72,6 +72,7 @@ FILLS: dict[str, Fill] = {
     "multi": lambda db, key: db.multi(key).set(b"v"),
     "flag": lambda db, key: db.flag(key).enable(),
     "max": lambda db, key: db.max(key).update(3),
+    "bloom": lambda db, key: db.bloom(key).add(b"x"),
     "hyperloglog": lambda db, key: db.hyperloglog(key).add(b"x"),
     "sorted set": lambda db, key: db.sorted_set(key).add(b"m", 1.0),
     "sequence": lambda db, key: db.sequence(key).append(b"i"),

@@ -36,6 +36,7 @@ TYPES = {
     "sequence": (lambda db, n: db.sequence(KEY).append(b"%d" % n), lambda db: sorted(db.sequence(KEY))),
     "max": (lambda db, n: db.max(KEY).update(-n), lambda db: db.max(KEY).value),
     "min": (lambda db, n: db.min(KEY).update(n), lambda db: db.min(KEY).value),
+    "bloom": (lambda db, n: db.bloom(KEY).add(b"%d" % n), lambda db: db.bloom(KEY).count()),
     "hyperloglog": (lambda db, n: db.hyperloglog(KEY).add(b"%d" % n), lambda db: db.hyperloglog(KEY).count()),
 }
 every_type = pytest.mark.parametrize(("update", "read"), TYPES.values(), ids=TYPES)

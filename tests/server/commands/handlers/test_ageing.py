@@ -71,6 +71,7 @@ WORKLOADS = {
     "bitmap": repeated("setbit k 20000 1", "setrange k 5 text", "setbit k 20000 0", "bitcount k"),
     "counter": repeated("incr k", "incrbyfloat k 0.5", "del k", "incr k"),
     "hyperloglog": repeated("del k", "pfadd k a b c", "pfadd k d", "pfcount k"),
+    "bloom": repeated("del k", "bf.madd k a b c", "bf.add k d", "bf.exists k a", "bf.card k"),
     "keys": window("set NAME v ex 9999", "del NAME", "scan 0 count 100", setup=["set k v"]),
     "set": window("sadd k NAME", "srem k NAME", "srandmember k"),
     "popped set": window("sadd k NAME", "spop k"),

@@ -137,7 +137,7 @@ def test_a_small_payload_cannot_claim_much_memory() -> None:
 
 
 def test_every_type_has_a_redis_type_or_is_known_to_have_none() -> None:
-    without = {"flag", "max", "min", "bounded counter"}
+    without = {"flag", "max", "min", "bounded counter", "bloom"}
     assert set(form_table.BY_KIND) == set(TYPE_NAMES) - without
     assert {each.holder for each in form_table.TYPES} == set(get_args(Value))
 

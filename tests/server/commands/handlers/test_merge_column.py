@@ -31,7 +31,8 @@ CASES = {
     "ping": f"""
         set k a|b NX / setnx k a|b / msetnx k a|b j c|d / msetex 1 k a|b NX / json.set k $ 1|2 NX / setbit k 1|70 1
         pfadd k a|b / ew.setflag k 1 / ew.setmax k 1|2 / ew.setmin k 1|2 / ew.setmulti k a|b
-        ew.bcounter k min 0 add 1|2
+        ew.bcounter k min 0 add 1|2 / bf.reserve k 0.1|0.01 5|9 / bf.add k a|b / bf.madd k a|b c
+        bf.insert k items a|b
         script load "return 1|return 2" / function load replace {library("f", 1)[:-1]}|{library("f", 2)[1:]}
     """,
     f'script load "return 1" / function load {library("f")} / function load {library("g")}': """
@@ -145,6 +146,8 @@ def value_of(region, key):
         elements = [item for _, item in elements]
     elif content.kind == "hyperloglog":
         elements = region("pfcount", key)
+    elif content.kind == "bloom":
+        elements = region("bf.card", key), region("bf.mexists", key, "a", "b", "c"), region("bf.info", key, "capacity")
     elif content.kind in ("max", "min"):
         elements = region(f"ew.get{content.kind}", key)
     elif content.kind == "stream":

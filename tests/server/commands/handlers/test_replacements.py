@@ -22,6 +22,7 @@ WRITERS = {
     "hash": f"hset {{key}} shared {{n}} f{{n}} v / hincrby {{key}} c 1 / hpexpireat {{key}} {FAR_MS} fields 1 f{{n}}",
     "zset": "zadd {key} {n} shared 1 m{n}",
     "stream": "xadd {key} * f {n} / xadd {key} * g {n}",
+    "bloom": "bf.madd {key} shared i{n}",
     "hyperloglog": "pfadd {key} shared i{n}",
     "bounded counter": "ew.bcounter {key} min 0 add {n}",
     "max": lambda store, key, n: register_access.extreme_update(store, key, "max", -n),

@@ -52,6 +52,7 @@ def test_every_write_keeps_the_count_exact(node: Region) -> None:
         if number % 25 == 0:
             assert used(node) == measured(node), command
     node.run("xadd x * f v / xadd x * f v / xgroup create x g 0 / xreadgroup group g c streams x > / pfadd p a b")
+    node.run("bf.madd filter a b c / bf.add filter d")
     node.run("hset h a 1 b 2 / hexpire h 1000 fields 1 a / hincrby h c 3 / incr n / xtrim x maxlen 1")
     assert used(node) == recounted(node)
     node("flushall")

@@ -33,6 +33,7 @@ COMMANDS = {
     "xreadgroup group g N count 9 streams K >; xpending K g; xautoclaim K g N 0 0; xtrim K maxlen 9; xinfo groups K",
     "json": 'json.set K $ {"a":[1,{"b":2}],"n":1}; json.arrappend K $.a * I; json.get K; json.arrinsert K $.a I I;'
     "json.arrpop K $.a I; json.numincrby K $.n I; json.get K $.a[-40]",
+    "filter": "bf.add K N; bf.madd K * N; bf.exists K N; bf.mexists K * N; bf.card K",
     "sketch": "pfadd K * N; pfcount K; pfcount K K; pfmerge K K",
 }
 GENERIC = "del K; pexpire K 300; persist K; copy K K replace; rename K K; type K; exists * K; pttl K; dbsize"

@@ -48,6 +48,8 @@ LPUSH list b a
 ZADD zset 0.1 a -inf b 1e300 c
 ZINCRBY zset 0.2 a
 PFADD sketch a b c d e
+BF.MADD filter a b c d e
+BF.ADD filter f
 XADD stream 1-1 a 1
 XADD stream 2-1 b 2
 XADD stream 3-1 c 3
@@ -78,6 +80,8 @@ def everything(server):
             continue
         if kind == "bounded counter":
             value = ordered_access.bounded_state(store, key)[:2]
+        elif kind == "bloom":  # the order of a block's runs means nothing
+            value = sorted(contents.held_content(store, key, kind))
         else:
             value = store[key] if kind == "string" else contents.held_content(store, key, kind)
         expiries = [access.field_deadline(store, key, name) for name, _ in value] if kind == "map" else None
@@ -122,7 +126,7 @@ def test_every_kind_comes_back(ew, server, monkeypatch, elements):
     server.redis.execute_command("EW.ONCE", "0123456789abcdef", "DEL", "absent")
     ew.backup(server)
     server.redis.flushall()
-    assert ew.restore(server)["restored"] == len(before) == 21
+    assert ew.restore(server)["restored"] == len(before) == 22
     assert everything(server) == before
     assert server.redis.xinfo_stream("stream", full=True) == stream
     assert server.redis.incr("counter") == 9007199254740994

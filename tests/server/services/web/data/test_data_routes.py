@@ -35,6 +35,15 @@ def test_hashes(api):
     assert api.error("GET", "h/set") == api.error("GET", "h") == (409, "wrong_type")
 
 
+def test_bloom_filters(api):
+    assert api("PUT", "f/bloom", {"error_rate": 1e-6, "capacity": 3, "scaling": False})[0] == 204
+    assert api.error("PUT", "f/bloom", {"error_rate": 0.1, "capacity": 3}) == (409, "command_failed")
+    assert api("POST", "f/bloom", {"members": ["a", BINARY, "a"]}) == (200, {"new": [True, True, False]})
+    assert api.error("POST", "f/bloom", {"members": ["b", "c"]}) == (409, "filter_full")
+    assert [api("GET", f"f/bloom/{name}")[0] for name in ("a", "%FF", "b", "c")] == [204, 204, 204, 404]
+    assert api("GET", "f/bloom") == (200, {"count": 3})
+
+
 def test_sets_and_hyperloglogs(api):
     members = [f"m{number:03}" for number in range(300)]
     assert api("POST", "s/set", {"members": members}) == (200, {"added": 300})

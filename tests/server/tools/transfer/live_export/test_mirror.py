@@ -403,7 +403,7 @@ def test_each_type_of_the_table_is_exported_or_named(pair):
     report = pair.export()
     named = {each["key"].encode() for each in report.problems}
     assert report.different == 0
-    assert named - {b"json"} == {b"flag", b"max", b"min"}  # the target may lack the JSON module
+    assert named - {b"json"} == {b"flag", b"max", b"min", b"bloom"}  # the target may lack the JSON module
     assert set(decode(pair.theirs.ask("keys", "*"))) == keys - named
 
 
