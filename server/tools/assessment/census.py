@@ -15,6 +15,7 @@ from typing import Any, Final
 from everwrite.client.replies import ErrorReply
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.errors import AuthenticationError, ServerError
+from everwrite.server.commands.rdb import redis_bloom
 from everwrite.server.commands.rdb.files import describe
 from everwrite.server.commands.rdb.key_reader import KeyReader
 from everwrite.server.commands.rdb.values import Entry, RdbError, Value
@@ -27,6 +28,7 @@ from everwrite.server.tools.transfer.scanner import PAGE_ITEMS, Scanner
 
 __all__ = ["Census", "Piece", "Stratum"]
 
+_FILTERS_MAX: Final = 10_000
 STRATUM_BYTES: Final = 2 << 20
 # Of a larger value only a part is read.
 PIECE_BYTES: Final = 256 << 10
@@ -74,6 +76,7 @@ class Census:
     Attributes:
         types, databases: The keys by type and by database, without those that are `skipped` or `unread`.
         skipped: By reason, the number of keys that an import would leave out, and an example.
+        filters: The Bloom filters among them, up to 10,000.
         unread: The keys whose type or size the server would not tell.
         memory_bytes: The sum of MEMORY USAGE.
     """
@@ -83,6 +86,7 @@ class Census:
         self.types: dict[str, float] = {}
         self.databases: dict[int, float] = {}
         self.skipped: dict[str, tuple[float, str]] = {}
+        self.filters: dict[str, None] = {}
         self.unread = self.memory_bytes = 0.0
         self._report = report
         self._random = random.Random(0)
@@ -92,6 +96,13 @@ class Census:
         """Count a key that an import would leave out."""
         count, example = self.skipped.get(reason) or (0, describe(entry._replace(offset=None)))
         self.skipped[reason] = count + weight, example
+        if reason == redis_bloom.NOT_CONVERTIBLE:
+            self.name_filter(entry)
+
+    def name_filter(self, entry: Entry) -> None:
+        """Note a Bloom filter, whether or not it is counted."""
+        if len(self.filters) < _FILTERS_MAX:
+            self.filters[describe(entry._replace(offset=None))] = None
 
     def warn(self, text: str) -> None:
         """Report metadata that an import would leave out."""
@@ -118,6 +129,8 @@ class Census:
                 known[key] = kind
             elif not kind:
                 self.unread += weight
+            elif kind == redis_bloom.TYPE_NAME.encode():
+                self.skip(Entry(database, key, None), redis_bloom.NOT_CONVERTIBLE, weight)
             elif kind != b"none":
                 self.skip(Entry(database, key, None), f"the type {kind.decode(errors='replace')} is missing", weight)
         usages = self._numbers(scanner, database, [(b"MEMORY", b"USAGE", key) for key in known])

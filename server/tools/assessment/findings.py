@@ -22,7 +22,7 @@ __all__ = ["Finding", "Prefix", "of_commands", "of_indexes", "of_keys", "of_sett
 CLIENTS_MAX: Final = 10_000
 # Redis's replicas and Sentinels send these, and Everwrite replaces both.
 _OWN_REPLICATION: Final = ("psync", "sync", "replconf", "replicaof", "slaveof")
-_BUILT_IN_MODULES: Final = ("ReJSON", "json", "search", "searchlight")
+_BUILT_IN_MODULES: Final = ("ReJSON", "json", "search", "searchlight", "bf")
 # The shards of RediSearch send these to each other, and its primaries to their replicas.
 _SEARCH_INTERNALS: Final = ("_ft.", "search.cluster", "ft._create", "ft._drop")
 # The command table's texts are Markdown, for the reference.
@@ -92,7 +92,10 @@ def of_commands(usage: Usage) -> Iterator[Finding]:
     for module in usage.modules:
         if module not in _BUILT_IN_MODULES:
             yield Finding(
-                "command", "missing", f"module {module}", "Modules cannot be loaded; JSON and search are built in."
+                "command",
+                "missing",
+                f"module {module}",
+                "Modules cannot be loaded; JSON, search and Bloom filters are built in.",
             )
 
 
@@ -110,6 +113,8 @@ def of_keys(census: Census) -> Iterator[Finding]:
     for reason, (count, example) in census.skipped.items():
         text = f"{plural(round(count), 'key')} would be left out, such as {example}: {reason}."
         yield Finding("data", "missing", "keys", text)
+    for name in census.filters:
+        yield Finding("data", "missing", "Bloom filter", f"The {name} would be left out.")
     values = (piece.entry.value for each in census.strata.values() for piece in each.pieces if piece.entry)
     if any(isinstance(value, bytes) and value.startswith(b"HYLL") for value in values):
         yield Finding("data", "differs", "HyperLogLog", "It is a type of its own: TYPE answers hyperloglog.")

@@ -9,11 +9,11 @@ from typing import Any, Final
 
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import AuthenticationError, ServerError
-from everwrite.server.commands.rdb import hyperloglog, payloads
+from everwrite.server.commands.rdb import hyperloglog, payloads, redis_bloom
 from everwrite.server.commands.rdb.key_reader import KeyReader, as_map
 from everwrite.server.commands.rdb.reader import UNLIMITED
 from everwrite.server.commands.rdb.values import Entry, Group, RdbError, Value
-from everwrite.server.commands.types.form_table import BY_NAME, WITHOUT_FORMAT
+from everwrite.server.commands.types.form_table import BY_NAME, WITHOUT_FORMAT, why_without_format
 from everwrite.server.commands.types.forms import Form
 from everwrite.server.commands.types.streams.form import read_groups
 from everwrite.server.tools.transfer.checkpoint import CHECKPOINT_PREFIX, OWN_KEYS
@@ -62,6 +62,18 @@ class Scanner:
         for database in self.connection.databases:
             for keys in self._scan(database, b"TYPE", b"stream", count=PAGE_ITEMS):
                 yield from ((database, key) for key in keys)
+
+    def filters(self) -> Iterator[Entry]:
+        """The Bloom filters, without their values. A server without that module is not scanned."""
+        [modules] = self.connection.pipeline([(b"INFO", b"modules")])
+        for database in self.connection.databases if isinstance(modules, bytes) and b"name=bf," in modules else ():
+            for keys in self._scan(database, b"TYPE", redis_bloom.TYPE_NAME.encode(), count=PAGE_ITEMS):
+                yield from (Entry(database, key, None) for key in keys)
+
+    def skip_filters(self) -> None:
+        """Report all Bloom filters as left out, ahead of a copy that would meet them one by one."""
+        for entry in self.filters():
+            self._report.skip(entry, redis_bloom.NOT_CONVERTIBLE)
 
     def groups(self, database: int, key: bytes) -> list[Group]:
         """The consumer groups of a stream; none if it or one of them is gone."""
@@ -230,7 +242,7 @@ class Scanner:
         small = []
         for key, size in sizes.items():
             if (kind := kinds[key]) in WITHOUT_FORMAT:
-                self._report.skip(Entry(database, key, None), f"Redis has no format for a {kind.decode()}")
+                self._report.skip(Entry(database, key, None), why_without_format(kind.decode()))
             elif isinstance(size, int) and size > PAGE_ITEMS:
                 values[key] = self.read_without_dump(database, key, kind)
             elif size or kind != b"none":

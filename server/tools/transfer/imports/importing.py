@@ -16,6 +16,7 @@ from typing import BinaryIO, Final
 
 from everwrite.errors import ConfigError, ConnectionLostError, ProtocolError, ServerError
 from everwrite.server.commands.rdb.files import FileReader, check_file, write_file
+from everwrite.server.commands.rdb.redis_bloom import may_have_filters
 from everwrite.server.commands.rdb.values import Entry, RdbError
 from everwrite.server.control.operations.transfer_records import Activity
 from everwrite.server.services.backup.capacity import Capacity
@@ -187,7 +188,7 @@ def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Re
     ImportLimits(target.connection, report, options.allow_eviction).check(
         lambda: open_reader(file, "checking", report).entries(), file.seek(0, os.SEEK_END), flush=options.flush
     )
-    if not (options.flush or options.dry_run):
+    if not (options.flush or options.dry_run or may_have_filters(file)):
         return 0
     reader, now_ms = open_reader(file, "checking", report), time.time() * 1000
     keys = expired = 0
@@ -546,6 +547,7 @@ class _ServerImport:
     def _copy_by_scan(self, position: Position) -> None:
         source, options, report = self._source, self._options, self._report
         total = source.size()
+        source.skip_filters()
         if not (options.flush or options.dry_run):
             report.begin("checking")
             self._limits.check(source.entries, source.size_bytes(), flush=False)

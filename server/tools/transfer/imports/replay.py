@@ -83,6 +83,8 @@ def step_of(words: Words, database: int, received_ms: int, keys_of: Callable[[Wo
     keys = [(database, words[at]) for at in positions]
     if not keys and row_of(words) is None:
         return Step([(database, key) for key in keys_of(words)], [])
+    if name.startswith(b"BF."):
+        return Step(keys, [])  # the target lacks the filter's earlier items
     if name == b"SET":
         return Step(keys, _set(words, received_ms))
     if name == b"SETEX" or name == b"PSETEX":

@@ -14,7 +14,7 @@ import msgspec
 from everwrite.client.replies import ErrorReply
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError
 from everwrite.server.commands.rdb.commands import Command
-from everwrite.server.commands.types.form_table import BY_EVENT, TYPES
+from everwrite.server.commands.types.form_table import BY_EVENT, TYPES, why_without_format
 from everwrite.server.common.util.versioned_json import decode_versioned
 from everwrite.server.tools.transfer.checkpoint import EXPORT_CHECKPOINT
 from everwrite.server.tools.transfer.connection import Connection, Words, is_transient, is_unknown_command, pack
@@ -102,7 +102,7 @@ class MirrorTarget:
         if database not in self.databases:
             return f"the target has no database {database}"
         if (form := BY_EVENT[kind]) is None:
-            return f"Redis has no format for a {kind}"
+            return why_without_format(kind)
         return f"the target has no {form.module} module" if form.module and form.module not in self._modules else ""
 
     def ask(self, database: int, commands: Sequence[Words]) -> list[Any]:

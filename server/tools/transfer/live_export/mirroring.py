@@ -115,6 +115,7 @@ class _ServerExport:
         # Once the target has the checkpoint, it is the import that refuses to form a loop.
         if options.flush or self._target.ask(0, [(b"EXISTS", EXPORT_CHECKPOINT)]) != [1]:
             check_no_import(self._source)
+            self._source.skip_filters()
         mirror = Mirror(self._source, self._target, index, report)
         if not self._target.watch.probe and "everwrite_version" not in self._target.connection.server_info:
             report.warn("the target does not count its commands, so the export cannot notice another writer there")

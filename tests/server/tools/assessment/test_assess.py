@@ -158,14 +158,14 @@ def test_a_node_s_memory_holds_its_cache_and_its_other_shares(gibibytes):
 
 def test_commands_settings_and_users_are_compared():
     usage = Usage(
-        Counter(["bf.add", "migrate", "lpop", "incr", "set", "get", "bgsave", "psync", "sadd"]),
+        Counter(["cf.add", "bf.add", "migrate", "lpop", "incr", "set", "get", "bgsave", "psync", "sadd"]),
         parameters={"maxmemory": "100", "maxmemory-policy": "allkeys-lru", "notify-keyspace-events": "KEo"},
-        users=[b"user app on #%b ~* -@all +bf.add (~a +@bloom)" % (b"5" * 64)],
-        modules=["bf", "ReJSON", "search"],
+        users=[b"user app on #%b ~* -@all +cf.add +bf.add (~a +@cuckoo +@bloom)" % (b"5" * 64)],
+        modules=["timeseries", "bf", "ReJSON", "search"],
         shards=3,
     )
     assert statuses(findings.of_commands(usage)) == {
-        *(("missing", name) for name in ("BF.ADD", "MIGRATE", "module bf")),
+        *(("missing", name) for name in ("CF.ADD", "MIGRATE", "module timeseries")),
         *(("race", name) for name in ("LPOP", "INCR", "SET")),
         ("differs", "BGSAVE"),
     }
@@ -175,7 +175,7 @@ def test_commands_settings_and_users_are_compared():
         {},
     )
     assert "memory.maxmemory=300 memory.maxmemory-policy=allkeys-lru" in found[1].text
-    assert next(findings.of_users(usage)).text == "These rules do not exist: +bf.add +@bloom"
+    assert next(findings.of_users(usage)).text == "These rules do not exist: +cf.add +@cuckoo"
 
 
 @pytest.mark.slow
