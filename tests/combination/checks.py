@@ -145,13 +145,18 @@ def purges_end(run, rng):
 
 
 def restart(run, rng):
-    """Every node restarts, some after a crash, and has the same data."""
+    """Every node restarts, some after a crash, and has the same data and its history."""
     cluster = run.cluster
     crashing = [node for node in cluster.nodes if rng.random() < 0.5]
     cluster.kill(crashing)
     cluster.stop(cluster.up())
     cluster.start(cluster.nodes)
     checkpoint(run)
+    if cluster.get(cluster.first_up(), "/v1/cluster")["upgrade"]["cluster_version"] != "0.5":
+        titles = [event["title"] for event in cluster.get(cluster.first_up(), "/v1/cluster/history")["events"]]
+        for node in cluster.nodes:
+            if titles.count(f"{node.region}/{node.name} started") < 2:
+                run.report("the history survives a restart", node.name, str(titles[-20:]))
 
 
 def final_backup(run, rng):

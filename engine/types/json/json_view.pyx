@@ -439,6 +439,13 @@ cdef class JsonView:
             children.sort(key=_node_order)
         return children
 
+    def members(self, JsonNode node not None, str first not None, Py_ssize_t count):
+        """Up to `count` members of an object in the order of their names, from the name `first` on."""
+        self.reload()
+        if node.container != JSON_OBJECT:
+            return []
+        return self.load_stored(node, count, False, node.below(b"{" + first.encode("utf-8", "surrogatepass")))
+
     def length(self, JsonNode node not None):
         """The number of children of a container."""
         self.reload()

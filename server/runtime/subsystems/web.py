@@ -44,6 +44,7 @@ from everwrite.server.services.conflicts.unsafe_sharing import UnsafeSharing
 from everwrite.server.services.inspection.address_lookup import AddressLookup
 from everwrite.server.services.inspection.backup_records import BackupRecords
 from everwrite.server.services.inspection.big_keys import BigKeys
+from everwrite.server.services.inspection.history.service import History
 from everwrite.server.services.inspection.inspector import Inspector
 from everwrite.server.services.inspection.margin_monitor import MarginMonitor
 from everwrite.server.services.inspection.memory_watch import MemoryWatch
@@ -184,6 +185,7 @@ class Web:
             transfer_commands(self.transfers, store, self.access, lambda: version.current.release >= Release(0, 6))
         )
         self.operations = Operations(*regions.operations.runners, self.pinning, *self.transfers.runners)
+        self.history = History(self, self.inspector, self.homes.table)
         self.address_lookup = AddressLookup(core.replicator.peers, self.inspector)
         self.key_pages = key_pages
         self.backups = BackupSource(

@@ -16,7 +16,7 @@ import trio
 
 from everwrite.crdt.database_keys import database_number, database_of, database_prefix
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, WriteTimeout
-from everwrite.server.commands.resp.decoding import decode
+from everwrite.server.commands.resp.decoding import decode, error_text
 from everwrite.server.common.placement.residency import recovery_lag
 from everwrite.server.common.placement.view import ring_shown
 from everwrite.server.common.settings.consistency import Level
@@ -27,10 +27,10 @@ from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.wire.request_kinds import INSPECT
 from everwrite.server.requests.rpc.remote import request_of
-from everwrite.server.requests.rpc.rpc import InTurn, Outcome, call_peers, everybody
+from everwrite.server.requests.rpc.rpc import InTurn, Outcome, Replies, call_peers, everybody
 from everwrite.server.services.inspection.cluster_checks import backup_age_seconds
 from everwrite.server.services.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
-from everwrite.server.services.inspection.key_report import key_report
+from everwrite.server.services.inspection.key_report import key_page, key_report
 from everwrite.server.services.inspection.node_checks import EXPECTED_CODES
 from everwrite.server.services.inspection.problems import Occurrence, find_problems, problem_fields
 from everwrite.server.services.inspection.upgrade_status import UpgradeStatus, upgrade_status
@@ -117,6 +117,8 @@ class _Query(msgspec.Struct, frozen=True, omit_defaults=True):
     topic: str = ""
     via: tuple[str, ...] = ()  # the regions that the answer passes through
     cancel: str = ""  # the id of an operation to cancel instead
+    cursor: bytes | None = None  # asks only for this page of `key`
+    argument: int | None = None  # of `topic`
 
 
 class Inspector:
@@ -130,7 +132,7 @@ class Inspector:
     def __init__(self, node: InspectedNode) -> None:
         self._node = node
         self._name = f"{node.config.region}/{node.config.node}"
-        self.topics: dict[str, Callable[[], object]] = {}
+        self.topics: dict[str, Callable[..., object]] = {}
         self.redactions: dict[str, Callable[[Any, Callable[[bytes], bool]], object]] = {}
         self._residency = node.replicator.membership.residency
         self._lock = trio.Lock()
@@ -244,6 +246,32 @@ class Inspector:
         found = (await call_peers(ask, everybody(sorted(nodes & routes.keys())))).answers
         return found, sorted(nodes - found.keys())
 
+    async def poll(
+        self, topic: str, argument_for: Callable[[str], int], kind: type[T], *, relayed: bool
+    ) -> dict[str, T | NodeReport]:
+        """The other nodes' answers about a topic, or their reports if their release does not know it.
+
+        Unless `relayed`, only connected nodes are asked, which needs no search for routes.
+        """
+        routes: dict[str, tuple[str, ...]] = {}
+        if relayed:
+            await self._refresh(ROUTES_SECONDS)
+            routes = {name: route for name, route in self._routes.items() if route}
+        routes |= {name: (name,) for name in self.connected()}
+
+        async def ask(name: str, _seconds: float) -> T | NodeReport | Outcome:
+            answer = await self._send(routes[name], _Query(topic=topic, argument=argument_for(name)), CALL_SECONDS)
+            if isinstance(answer, Outcome):
+                return answer
+            try:
+                found = msgspec.msgpack.decode(answer, type=bytes | NodeReport)
+                return found if isinstance(found, NodeReport) else msgspec.msgpack.decode(found, type=kind)
+            except msgspec.DecodeError as error:
+                return Outcome(None, f"its answer is malformed: {error}")
+
+        replies: Replies[T | NodeReport] = await call_peers(ask, everybody(sorted(routes)))
+        return replies.answers
+
     async def _ask_topic(self, route: Sequence[str], topic: str, kind: type[T]) -> T | Outcome:
         answer = await self._send(route, _Query(topic=topic), CALL_SECONDS)
         if isinstance(answer, Outcome):
@@ -254,11 +282,17 @@ class Inspector:
             return Outcome(None, "its release does not know this query")
 
     async def key(
-        self, stored: Callable[[str], bytes], previews: Sequence[str], region: str | None = None
+        self,
+        stored: Callable[[str], bytes],
+        previews: Sequence[str],
+        region: str | None = None,
+        cursor: bytes | None = None,
+        node: str = "",
     ) -> list[dict[str, Any]]:
         """The state of a key at one replica of each region, or only of `region`. `stored(region)` names it there.
 
-        `previews`: the collection types whose elements to include. A region that does not answer has an `error`.
+        `previews`: the result of `readable`. A region that does not answer has an `error`. With a `cursor`, there is
+        only its `page`; the `node` that has issued the cursor is asked first.
         """
         if region != self._node.config.region:
             await self._refresh(ROUTES_SECONDS)
@@ -267,11 +301,12 @@ class Inspector:
         regions = sorted(known if region is None else known & {region})
 
         async def ask(name: str, seconds: float) -> bytes | Outcome:
-            query = _Query(key=stored(name.partition("/")[0]), previews=tuple(previews))
+            query = _Query(key=stored(name.partition("/")[0]), previews=tuple(previews), cursor=cursor)
             return await self._send(routes[name], query, min(seconds, CALL_SECONDS))
 
         async def ask_region(each: str, seconds: float) -> dict[str, Any]:
             nodes = [name for name in routes if name.partition("/")[0] == each]
+            nodes.sort(key=lambda name: name != f"{each}/{node}")
             replies = await call_peers(ask, InTurn(lambda: nodes), trio.current_time() + 2 * CALL_SECONDS)
             if replies.first is not None:
                 return {"region": each, "error": None, **msgspec.msgpack.decode(replies.first)}
@@ -356,7 +391,7 @@ class Inspector:
                 return msgspec.msgpack.encode((isinstance(error, ConfigError), str(error)))
             return msgspec.msgpack.encode((False, ""))
         if query.topic in self.topics:
-            result = self.topics[query.topic]()
+            result = self.topics[query.topic](*(() if query.argument is None else (query.argument,)))
             for region in {*query.via} - {self._node.config.region} if query.topic in self.redactions else ():
                 if withheld := self._residency.withheld(region):
                     result = self.redactions[query.topic](result, withheld.__contains__)
@@ -366,20 +401,27 @@ class Inspector:
             return msgspec.msgpack.encode(self._report())
         node = self._node
         if node.coordination.executes(query.key, Level.ONE):
-            return msgspec.msgpack.encode(await self._key_report(query.key, query.previews, seconds))
+            return msgspec.msgpack.encode(await self._key_report(query.key, query, seconds))
         if query.passed_on:
             raise Unavailable("this node does not serve the key", required=1, alive=0)
         payload = msgspec.msgpack.encode(msgspec.structs.replace(query, passed_on=True))
         return await node.remote.route(query.key, INSPECT, payload, writes=False, seconds=seconds)
 
-    async def _key_report(self, key: bytes, previews: Sequence[str], seconds: float) -> dict[str, Any]:
+    async def _key_report(self, key: bytes, query: _Query, seconds: float) -> dict[str, Any]:
         node = self._node
 
         async def run(words: list[bytes]) -> Any:
             reply = await node.remote.run_here(request_of(words), Level.ONE, 2, seconds)
-            return None if not reply or reply.startswith(b"-") else decode(reply)
+            if not reply or reply.startswith(b"-"):
+                raise ConfigError(error_text(reply) if reply else "this node no longer serves the key")
+            return decode(reply)
 
-        report = await key_report(node.store.why(key), origin_names(node.store), previews, run)
+        if query.cursor is not None:
+            try:
+                return {"node": node.config.node, **await key_page(node.store, key, query.cursor, query.previews, run)}
+            except EverwriteError as error:
+                return {"node": node.config.node, "error": str(error)}
+        report = await key_report(node.store, node.store.why(key), origin_names(node.store), query.previews, run)
         return {"node": node.config.node, "policy": node.policies.policy_of(key).name, **report}
 
     def _report(self) -> NodeReport:

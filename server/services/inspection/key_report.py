@@ -4,42 +4,60 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from everwrite.errors import ConfigError
 from everwrite.server.commands.types.form_table import BY_KIND
-from everwrite.server.commands.types.forms import PREVIEW_ELEMENTS
+from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader, whole_characters
 from everwrite.types.table import KIND_NUMBERS, KINDS, types_with
-from everwrite.util.json_bytes import shown_bytes
+from everwrite.util.json_bytes import SHOWN_VALUE_BYTES_MAX, shown_bytes
 
-__all__ = ["PREVIEWS", "key_report", "preview_command"]
+if TYPE_CHECKING:
+    from everwrite.replica.store import Store
+    from everwrite.server.commands.types.forms import Form
 
-# A JSON document is shown whole, or only by its number of values.
-_PREVIEW_JSON_VALUES: Final = 1000
-# By type, the command that reads the first elements of a collection, without its key.
-PREVIEWS: Final = {kind: form.preview for kind, form in BY_KIND.items() if form.preview}
+__all__ = ["key_page", "key_report", "readable"]
+
+# A larger JSON document is shown in pages.
+_WHOLE_VALUES_MAX: Final = 1000
+_CELL_BYTES_MAX: Final = 1024
+_CELLS_MAX: Final = 1 + 2 * PAGE_ROWS
+
+# Runs a command at this replica and returns its RESP2 reply. Raises `ConfigError` if it fails.
+Run = Callable[[list[bytes]], Awaitable[Any]]
 
 
-def preview_command(kind: str, key: bytes) -> list[bytes]:
-    """The command that previews `key`, a collection of a type in `PREVIEWS`."""
-    name, *arguments = PREVIEWS[kind]
-    return [name, key, *arguments]
+def readable(key: bytes, allows: Callable[[list[bytes]], bool]) -> list[str]:
+    """The types whose pages a user may see, and the further commands for these that the user may run."""
+    found = []
+    for kind, form in BY_KIND.items():
+        allowed = [each for each in form.page_commands if allows([key if word is None else word for word in each])]
+        if allowed and allowed[0] == form.page_commands[0]:
+            found += [kind, *(name.decode() for name, *_ in allowed[1:] if name)]
+    return [*dict.fromkeys(found)]
+
+
+async def key_page(store: Store, key: bytes, cursor: bytes, rights: Sequence[str], run: Run) -> dict[str, Any]:
+    """The `page` of a key at a cursor, which is TYPE:POSITION. Raises `ConfigError`."""
+    name, _, position = cursor.partition(b":")
+    if (kind := name.decode(errors="replace")) not in BY_KIND or kind not in rights:
+        raise ConfigError("the cursor is not one of this key, or the user may not read its type")
+    form = BY_KIND[kind]
+    return {"page": _shown_page(kind, await form.page(_reader(store, key, form, rights, run), position))}
 
 
 async def key_report(
-    why: Mapping[str, Any],
-    names: Mapping[int, tuple[str, str]],
-    previews: Sequence[str],
-    run: Callable[[list[bytes]], Awaitable[Any]],
+    store: Store, why: Mapping[str, Any], names: Mapping[int, tuple[str, str]], rights: Sequence[str], run: Run
 ) -> dict[str, Any]:
     """The JSON form of a key's state. Replicas that show the same value have the same `fingerprint`.
 
     Args:
         why: The result of `Database.why`.
         names: The region and node of each origin.
-        previews: The collection types whose elements the user may read.
-        run: Runs a command at this replica and returns its RESP2 reply, or None if it failed.
+        rights: The result of `readable`.
     """
 
     def author(origin: int, timestamp: int) -> dict[str, Any]:
@@ -47,27 +65,36 @@ async def key_report(
         return {"region": region, "node": node, "origin": f"{origin:016x}", "at_ms": timestamp >> 16}
 
     kind, visible, substates = why["type"], why["visible"], why["substates"]
-    size, value = None, why.get("value")
-    elements: list[list[bytes]] | None = None
-    if kind in PREVIEWS:
-        size, is_whole = substates[kind][KINDS[KIND_NUMBERS[kind]].unit], kind in types_with("whole")
-        if kind in types_with("summary"):  # which counts as an element
-            size = await run([BY_KIND[kind].size_command, why["key"]]) or 0
-        if kind in previews and is_whole and size > _PREVIEW_JSON_VALUES:
-            elements = []
-        elif kind in previews and (reply := await run(preview_command(kind, why["key"]))) is not None:
-            if is_whole:
-                size, value = None, reply
-            else:
-                elements = BY_KIND[kind].previewed(reply)[:PREVIEW_ELEMENTS]
+    form = BY_KIND.get(kind)
+    size, value, page = None, why.get("value"), None
+    elements: list[Sequence[bytes]] | None = None
+    if form is not None and "value" not in why:
+        size = substates[kind][KINDS[KIND_NUMBERS[kind]].unit]
+    # The key may change its type between these reads.
+    with suppress(ConfigError):
+        if form is not None and kind in types_with("summary"):  # which counts as an element
+            size = await run([form.size_command, why["key"]])
+        if form is not None and kind in rights:
+            is_whole = kind in types_with("whole")
+            if is_whole and size is not None and size <= _WHOLE_VALUES_MAX:
+                size, value = None, await run([why["key"] if word is None else word for word in form.whole])
+            if _is_long(value) or not isinstance(value, bytes | list):
+                page = await form.page(_reader(store, why["key"], form, rights, run), b"")
+            if size is not None and page is not None:
+                elements = [] if is_whole else [row[:_CELLS_MAX] for row in page.rows[:PAGE_ROWS]]
+    if page is None and isinstance(value, dict):
+        page = Page(facts=[(str(name), _text(each)) for name, each in value.items()])
+    elif page is None and form is not None and isinstance(value, bytes | int) and not _is_long(value):
+        page = form.layout(_text(value))
     values = [] if value is None else value if isinstance(value, list) else [value]
     # A partial preview proves nothing, so the newest write stands in for the elements.
     content = visible if size is not None and size > len(elements or ()) else elements
     return {
         "type": kind,
-        "values": [shown_bytes(each if isinstance(each, bytes) else str(each).encode()) for each in values],
+        "values": [shown_bytes(_text(each)) for each in values],
         "size": size,
         "elements": elements and [[shown_bytes(part) for part in element] for element in elements],
+        "page": page and _shown_page(kind, page),
         "rule": why["rule"],
         "written": visible and author(visible["origin"], visible["timestamp"]),
         "lost": [author(dot["origin"], dot["timestamp"]) for dot in why["lost"]],
@@ -76,6 +103,51 @@ async def key_report(
         ],
         "expires_at_ms": why["expires_at_ms"],
         "fingerprint": _fingerprint([kind, values, size, content]),
+    }
+
+
+def _is_long(value: object) -> bool:
+    return isinstance(value, bytes) and len(value) > SHOWN_VALUE_BYTES_MAX
+
+
+def _text(value: object) -> bytes:
+    return value if isinstance(value, bytes) else str(value).encode()
+
+
+def _reader(store: Store, key: bytes, form: Form[Any], rights: Sequence[str], run: Run) -> PageReader:
+    denied = {name for name, *_ in form.page_commands[1:] if name and name.decode() not in rights}
+
+    async def run_allowed(name: bytes, *arguments: object) -> Any:
+        words = [name, *(key if each is None else _text(each) for each in arguments)]
+        return None if name in denied else await run(words)
+
+    return PageReader(store, key, run_allowed)
+
+
+def _cell(data: bytes) -> dict[str, object]:
+    """As `shown_bytes`. A long one has its beginning, and its length as `bytes`."""
+    if len(data) <= _CELL_BYTES_MAX:
+        return shown_bytes(data)
+    return shown_bytes(whole_characters(data[:_CELL_BYTES_MAX])) | {"bytes": len(data)}
+
+
+def _shown_page(kind: str, page: Page) -> dict[str, Any]:
+    def cursor(position: bytes | None) -> str | None:
+        return None if position is None else f"{kind}:{position.decode()}"
+
+    return {
+        "facts": [(name, _cell(value)) for name, value in page.facts],
+        "lines": [shown_bytes(line, whole=True) for line in page.lines],
+        "columns": page.columns,
+        "rows": [[_cell(cell) for cell in row[:_CELLS_MAX]] for row in page.rows],
+        "cells_left_out": [max(len(row) - _CELLS_MAX, 0) for row in page.rows],
+        "has_pairs": page.has_pairs,
+        "is_escaped": page.is_escaped,
+        "numbering": page.numbering,
+        "times": page.times,
+        "links": [*map(cursor, page.links)],
+        "next": cursor(page.next),
+        "last": cursor(page.last),
     }
 
 

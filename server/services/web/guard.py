@@ -63,7 +63,7 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
     ("GET", "/v1/regions/missed"): (b"EW.CONFLICTS",),
     ("GET", "/v1/changes"): (b"EW.CHANGES",),  # its handler also checks each key
     ("GET", "/metrics"): STATUS,
-    **{("GET", path): STATUS for path in ("/", "/dashboard/{}", "/v1/cluster", "/v1/lab")},
+    **{("GET", path): STATUS for path in ("/", "/dashboard/{}", "/v1/cluster", "/v1/cluster/history", "/v1/lab")},
     ("GET", "/v1/cluster/key"): STATUS,  # its handler also checks EW.WHY of the key
     ("GET", "/v1/cluster/slow-log"): (b"SLOWLOG", b"GET"),
     ("GET", "/v1/cluster/stalls"): (b"LATENCY", b"LATEST"),

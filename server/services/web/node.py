@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from everwrite.server.services.backup.source import BackupSource
     from everwrite.server.services.conflicts.journal import Journal
     from everwrite.server.services.feed.service import Feed
+    from everwrite.server.services.inspection.history.service import History
     from everwrite.server.services.inspection.inspector import Inspector
     from everwrite.server.services.inspection.workload import Workload
     from everwrite.server.services.web.routes.lab_routes import LabHost
@@ -39,6 +40,7 @@ class HttpNode(InspectedNode, Protocol):
     failing: Failing
     feed: Feed
     forwarder: HomeForwarder
+    history: History
     homes: Homes
     http: HttpServer
     http_buffers: ByteBudget

@@ -18,7 +18,7 @@ from tests.support import eventually
 
 KEYS = {b"key:%d" % number for number in range(200)}
 STORE_FILES = {"IDENTITY", "tables", "wal", "BACKUP"}
-NOT_STATE = {"LOCK", "health-probe", "resyncs"}
+NOT_STATE = {"LOCK", "health-probe", "history", "resyncs"}
 
 
 @pytest.fixture

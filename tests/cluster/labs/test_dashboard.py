@@ -24,6 +24,10 @@ def press(page, name):
     page.get_by_role("button", name=name).click()
 
 
+def legend(page, figure):
+    return page.locator(f'[data-figure="{figure}"] .legend b')
+
+
 def test_a_newcomer_sees_divergence_convergence_and_failover(tmp_path):
     with running_lab(tmp_path, wan=True) as lab, browser_page() as page:
         printed = eventually(lambda: re.search(r"Dashboard: (\S+)", lab.background.output()))
@@ -31,8 +35,9 @@ def test_a_newcomer_sees_divergence_convergence_and_failover(tmp_path):
         verdict, cut = page.locator("#lab-keys .pill"), page.locator('[data-link="eu-west us-east"]')
         press(page, "Start demo load")
         expect(verdict).to_have_text("converged")
-        expect(page.locator("#throughput .legend b")).to_have_text([re.compile(r"^[1-9]\d+$")] * 3)
-        expect(page.locator("#latency .legend b")).to_have_text([re.compile(r"^[\d.]+ .?s$")] * 4)
+        expect(legend(page, "commands_per_second")).to_have_text([re.compile(r"^[1-9]\d+$")] * 3)
+        for figure in ("write_p99_seconds", "read_p99_seconds"):
+            expect(legend(page, figure)).to_have_text([re.compile(r"^[\d.]+ .?s$")] * 3)
         press(page, "Cut link")
         expect(cut).to_contain_class("bad")
         expect(verdict).to_have_text("diverged")
@@ -46,7 +51,11 @@ def test_a_newcomer_sees_divergence_convergence_and_failover(tmp_path):
         expect(page).to_have_url(address(lab, "eu-west"))
         killed = page.locator('#map [data-region="us-east"]')
         expect(killed.locator(".state")).to_have_text("unhealthy")
-        expect(page.locator("#events")).to_contain_text("us-east")
+        expect(page.locator("#events")).to_contain_text("us-east is unhealthy")
+        expect(page.locator('[data-lane="health"] .marker.bad')).to_have_count(1)
+        # This page is new, and its node has the history of the killed region.
+        expect(page.locator("#history-notes")).to_contain_text("us-east-0")
+        expect(page.locator('[data-figure="commands_per_second"] .series').last).to_have_attribute("d", re.compile("M"))
         press(page, "Heal all")
         expect(killed.locator(".state")).to_have_text("healthy")
         press(page, "Stop demo load")
@@ -149,3 +158,22 @@ def test_a_sharded_region_shows_leaders_keys_and_rebalancing(tmp_path):
         everwrite("ring", "apply", node, f"--add={absent}", cwd=tmp_path)
         expect(region).to_contain_text("Rebalancing")
         expect(region.locator("td .pill")).to_have_text(["ready"] * 4 + ["unreachable"])
+
+        page.goto(address(lab) + "#overview?region=eu-west")
+        expect(page.locator('[data-figure="memory_bytes"] .legend span')).to_have_text(
+            [f"eu-west-{n}" for n in range(4)]
+        )
+        expect(page.locator('[data-lane="election"] .marker').first).to_be_visible()
+        operation = page.locator("#operations tr").filter(has_text="ring:eu-west")
+        expect(operation).to_contain_text("eu-west/eu-west-4: unreachable")
+        expect(page.locator("#events")).to_contain_text("ring operation for eu-west began")
+        page.on("dialog", lambda dialog: dialog.accept())
+        admin = lab.client("us-east")
+        admin.execute_command("ACL", "SETUSER", "default", "-ew.admin")
+        operation.get_by_role("button", name="Cancel").click()
+        expect(page.locator("#toast")).to_contain_text("no permissions")
+        admin.execute_command("ACL", "SETUSER", "default", "+ew.admin")
+        operation.get_by_role("button", name="Cancel").click()
+        expect(page.locator("#toast")).to_have_text("Cancelled ring:eu-west.")
+        expect(page.locator("#operations")).to_be_hidden()
+        expect(page.locator("#events")).to_contain_text("ring operation for eu-west was cancelled")

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from everwrite.errors import ServerError
 from everwrite.server.commands.rdb.commands import Command, in_parts
 from everwrite.server.commands.rdb.key_reader import KeyReader, as_map
 from everwrite.server.commands.rdb.values import Hash
 from everwrite.server.commands.types.forms import (
-    PREVIEW_ELEMENTS,
     Export,
     Form,
     edit_members,
     texts_footprint,
 )
+from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader
 
 NO_FIELD_TTLS: Final = "its fields are copied without their TTLs, which need Redis 7.4 or Valkey 9"
 
@@ -25,7 +25,7 @@ class HashForm(Form[Hash]):
     """With the TTLs of its fields."""
 
     name, kinds, holder, whole, size_command = b"hash", ("map",), Hash, (b"HGETALL", None), b"HLEN"
-    preview = b"HSCAN", b"0", b"COUNT", b"%d" % PREVIEW_ELEMENTS
+    page_commands = (b"HSCAN", None, b"0"), (b"HPEXPIRETIME", None, b"FIELDS", b"1", b"")
 
     def parse(self, reader: KeyReader, reply: list[bytes]) -> Hash | None:
         """The TTLs of the fields are read now."""
@@ -75,8 +75,17 @@ class HashForm(Form[Hash]):
         found = zip(page.fields, reader.look_up(b"HMGET", [*page.fields]), strict=True)
         return self.parse(reader, [word for pair in found if pair[1] is not None for word in pair]) or Hash({})
 
-    def previewed(self, reply: Any) -> list[list[bytes]]:
-        return [[*pair] for pair in as_map(reply[1]).items()]
+    async def page(self, reader: PageReader, position: bytes) -> Page:
+        cursor, flat = await reader.run(b"HSCAN", None, position or b"0", b"COUNT", PAGE_ROWS)
+        fields = as_map(flat)
+        expiries = await reader.run(b"HPEXPIRETIME", None, b"FIELDS", len(fields), *fields) if fields else None
+        times = [at_ms if at_ms > 0 else None for at_ms in expiries or ()]
+        return Page(
+            columns=("Field", "Value"),
+            rows=[*fields.items()],
+            times=("Expires", times) if any(times) else None,
+            next=None if cursor == b"0" else cursor,
+        )
 
     def edits(self, export: Export) -> list[Command]:
         def value_of(live: dict[bytes, bytes]) -> Hash:

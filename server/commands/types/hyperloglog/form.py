@@ -13,6 +13,7 @@ from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.types.forms import (
     Export,
 )
+from everwrite.server.commands.types.pages import Page
 from everwrite.server.commands.types.strings.form import StringForm
 from everwrite.types.content import KeyContent
 
@@ -31,6 +32,10 @@ class SketchForm(StringForm):
     """As a value, it has the form of a string."""
 
     kinds, compares_copies = ("hyperloglog",), True
+    page_commands = ()
+
+    def layout(self, value: bytes) -> Page:
+        return Page(facts=[("Distinct elements", f"about {int(value):,}".encode())])
 
     def dump(self, call: StoreCall, key: bytes) -> bytes:
         return hyperloglog.string_of(contents.read_content(call.store, call.stored(key)).elements)

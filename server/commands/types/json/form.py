@@ -18,7 +18,9 @@ from everwrite.server.commands.types.forms import (
     Form,
     NeedsWholeKey,
 )
+from everwrite.server.commands.types.json.browsing import browse
 from everwrite.server.commands.types.json.export import can_address, changes_to, edit_document
+from everwrite.server.commands.types.pages import Page, PageReader
 from everwrite.types.json.json_text import decode_json
 
 _TOKEN: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"(?:\s*:)?|[\[{]|[-+.\w]+')
@@ -30,13 +32,19 @@ class JsonForm(Form[Document]):
     """A document is read whole."""
 
     name, kinds, holder, whole = redis_json.TYPE_NAME.encode(), ("json",), Document, (b"JSON.GET", None)
-    preview, module, probe = (b"JSON.GET",), "JSON", b"JSON.TYPE"
+    page_commands, module, probe = ((b"JSON.GET", None),), "JSON", b"JSON.TYPE"
 
     def parse(self, reader: KeyReader, reply: bytes | None) -> Document | None:
         return None if reply is None else Document(reply)
 
     def write(self, key: bytes, value: Document) -> list[Command]:
         return [(b"JSON.SET", key, b"$", value.text)]
+
+    async def page(self, reader: PageReader, position: bytes) -> Page:
+        return browse(reader, position)
+
+    def layout(self, value: bytes) -> Page:
+        return Page(lines=msgspec.json.format(value, indent=2).split(b"\n"), is_escaped=True)
 
     def footprint(self, value: Document) -> int:
         return sum(16 + len(token[0]) for token in _TOKEN.finditer(value.text) if not token[0].endswith(b":"))

@@ -9,20 +9,20 @@ from everwrite.server.commands.rdb.commands import Command, in_parts
 from everwrite.server.commands.rdb.key_reader import KeyReader
 from everwrite.server.commands.rdb.values import List
 from everwrite.server.commands.types.forms import (
-    PREVIEW_ELEMENTS,
     Ask,
     Export,
     Form,
     texts_footprint,
 )
 from everwrite.server.commands.types.lists.export import edit_list
+from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader, offset_of, ranked_page
 
 
 class ListForm(Form[List]):
     """From head to tail."""
 
     name, kinds, holder, whole, size_command = b"list", ("sequence",), List, (b"LRANGE", None, b"0", b"-1"), b"LLEN"
-    preview = b"LRANGE", b"0", b"%d" % (PREVIEW_ELEMENTS - 1)
+    page_commands = (b"LRANGE", None, b"0", b"0"), (b"LLEN", None)
 
     def parse(self, reader: KeyReader, reply: list[bytes]) -> List | None:
         return List(reply) if reply else None
@@ -53,6 +53,11 @@ class ListForm(Form[List]):
 
     def read_state(self, key: bytes, ask: Ask) -> None:
         """The target does not know the positions."""
+
+    async def page(self, reader: PageReader, position: bytes) -> Page:
+        start = offset_of(position)
+        items = await reader.run(b"LRANGE", None, start, start + PAGE_ROWS)
+        return ranked_page("Index", ("Item",), [(each,) for each in items], start, await reader.run(b"LLEN", None))
 
     def edits(self, export: Export) -> Iterator[Command]:
         return edit_list(export.key, export.event.elements or {}, export.items(), export.ask)

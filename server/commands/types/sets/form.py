@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 from everwrite.server.commands.rdb.commands import Command, in_parts
 from everwrite.server.commands.rdb.key_reader import KeyReader
 from everwrite.server.commands.rdb.values import Set
 from everwrite.server.commands.types.forms import (
-    PREVIEW_ELEMENTS,
     Export,
     Form,
     edit_members,
     texts_footprint,
 )
+from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader
 
 
 class SetForm(Form[Set]):
     """In no order."""
 
     name, kinds, holder, whole, size_command = b"set", ("set",), Set, (b"SMEMBERS", None), b"SCARD"
-    preview = b"SSCAN", b"0", b"COUNT", b"%d" % PREVIEW_ELEMENTS
+    page_commands = ((b"SSCAN", None, b"0"),)
 
     def parse(self, reader: KeyReader, reply: list[bytes]) -> Set | None:
         return Set(reply) if reply else None
@@ -51,8 +50,9 @@ class SetForm(Form[Set]):
         found = zip(page.members, reader.look_up(b"SMISMEMBER", page.members), strict=True)
         return Set([name for name, exists in found if exists])
 
-    def previewed(self, reply: Any) -> list[list[bytes]]:
-        return [[member] for member in reply[1]]
+    async def page(self, reader: PageReader, position: bytes) -> Page:
+        cursor, members = await reader.run(b"SSCAN", None, position or b"0", b"COUNT", PAGE_ROWS)
+        return Page(columns=("Member",), rows=[(each,) for each in members], next=None if cursor == b"0" else cursor)
 
     def edits(self, export: Export) -> list[Command]:
         return edit_members(export, self, lambda live: Set([*live]), b"SREM")

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any
 
 from everwrite.server.commands.rdb.commands import Command, in_parts
 from everwrite.server.commands.rdb.key_reader import KeyReader, as_map
 from everwrite.server.commands.rdb.values import SortedSet
 from everwrite.server.commands.types.forms import (
-    PREVIEW_ELEMENTS,
     Export,
     Form,
     edit_members,
     integer_footprint,
     texts_footprint,
 )
+from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader, offset_of, ranked_page
 
 
 class SortedSetForm(Form[SortedSet]):
@@ -24,7 +23,7 @@ class SortedSetForm(Form[SortedSet]):
 
     name, kinds, holder, size_command = b"zset", ("sorted set",), SortedSet, b"ZCARD"
     whole = b"ZRANGE", None, b"0", b"-1", b"WITHSCORES"
-    preview = b"ZRANGE", b"0", b"%d" % (PREVIEW_ELEMENTS - 1), b"WITHSCORES"
+    page_commands = (b"ZRANGE", None, b"0", b"0"), (b"ZCARD", None)
 
     def parse(self, reader: KeyReader, reply: list[bytes]) -> SortedSet | None:
         return SortedSet(dict(zip(reply[::2], map(float, reply[1::2]), strict=True))) if reply else None
@@ -53,8 +52,10 @@ class SortedSetForm(Form[SortedSet]):
         found = zip(page.scores, reader.look_up(b"ZMSCORE", [*page.scores]), strict=True)
         return SortedSet({name: float(score) for name, score in found if score is not None})
 
-    def previewed(self, reply: Any) -> list[list[bytes]]:
-        return [[*pair] for pair in as_map(reply).items()]
+    async def page(self, reader: PageReader, position: bytes) -> Page:
+        start = offset_of(position)
+        scores = as_map(await reader.run(b"ZRANGE", None, start, start + PAGE_ROWS, b"WITHSCORES"))
+        return ranked_page("Rank", ("Member", "Score"), [*scores.items()], start, await reader.run(b"ZCARD", None))
 
     def edits(self, export: Export) -> list[Command]:
         return edit_members(export, self, SortedSet, b"ZREM")

@@ -22,13 +22,13 @@ from everwrite.server.commands.rdb.values import (
     parse_id,
 )
 from everwrite.server.commands.types.forms import (
-    PREVIEW_ELEMENTS,
     Ask,
     Export,
     Form,
     NeedsWholeKey,
     texts_footprint,
 )
+from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader
 from everwrite.server.commands.types.streams.export import StreamEdit, StreamState, read_stream_state
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class StreamForm(Form[Stream]):
 
     name, kinds, holder, size_command = b"stream", ("stream",), Stream, b"XLEN"
     whole = b"XINFO", b"STREAM", None, b"FULL", b"COUNT", b"0"
-    preview = b"XRANGE", b"-", b"+", b"COUNT", b"%d" % PREVIEW_ELEMENTS
+    page_commands = (b"XRANGE", None, b"-", b"+"), (b"XREVRANGE", None, b"+", b"-"), (b"XINFO", b"GROUPS", None)
 
     def parse(self, reader: KeyReader, reply: list[Any]) -> Stream:
         info = as_map(reply)
@@ -111,8 +111,20 @@ class StreamForm(Form[Stream]):
         yield from zip_longest(self.pages(source), self.pages(target), fillvalue=Stream([], (0, 0), (0, 0), 0, []))
         yield _read_stream(source, []), _read_stream(target, [])
 
-    def previewed(self, reply: Any) -> list[list[bytes]]:
-        return [[entry_id, *fields[: 2 * PREVIEW_ELEMENTS]] for entry_id, fields in reply]
+    async def page(self, reader: PageReader, position: bytes) -> Page:
+        entries = await reader.run(b"XRANGE", None, position or b"-", b"+", b"COUNT", PAGE_ROWS + 1)
+        following = entries.pop()[0] if len(entries) > PAGE_ROWS else None
+        newest = await reader.run(b"XREVRANGE", None, b"+", b"-", b"COUNT", PAGE_ROWS) if following else None
+        groups = [as_map(group) for group in (await reader.run(b"XINFO", b"GROUPS", None) or ())[:PAGE_ROWS]]
+        described = b"%(name)s: %(consumers)d consumers, %(pending)d pending, delivered up to %(last-delivered-id)s"
+        return Page(
+            facts=[("Group", described % group) for group in groups],
+            columns=("ID", "Fields"),
+            rows=[(entry_id, *fields) for entry_id, fields in entries],
+            has_pairs=True,
+            next=following,
+            last=newest[-1][0] if newest else None,
+        )
 
     def read_state(self, key: bytes, ask: Ask) -> object:
         return read_stream_state(key, ask)

@@ -11,6 +11,7 @@ from everwrite.server.commands.types.forms import (
     Export,
     Form,
 )
+from everwrite.server.commands.types.pages import PAGE_BYTES, Page, PageReader, offset_of, text_page
 
 
 class StringForm(Form[bytes]):
@@ -18,12 +19,18 @@ class StringForm(Form[bytes]):
 
     name, holder, whole = b"string", bytes, (b"GET", None)
     kinds: tuple[str, ...] = "string", "multi"
+    page_commands: tuple[tuple[bytes | None, ...], ...] = (b"GETRANGE", None, b"0", b"0"), (b"STRLEN", None)
 
     def parse(self, reader: KeyReader, reply: bytes | None) -> bytes | None:
         return reply
 
     def write(self, key: bytes, value: bytes) -> list[Command]:
         return [(b"SET", key, value)]
+
+    async def page(self, reader: PageReader, position: bytes) -> Page:
+        start = offset_of(position)
+        text = await reader.run(b"GETRANGE", None, start, start + PAGE_BYTES - 1)
+        return text_page(text, start, await reader.run(b"STRLEN", None) or start + len(text))
 
     def footprint(self, value: bytes) -> int:
         if (registers := hyperloglog.registers_of(value)) is None:

@@ -36,6 +36,9 @@ export function time(ms, { precise = false } = {}) {
   return date.toDateString() === new Date().toDateString() ? clock : `${date.toLocaleDateString("sv")} ${clock}`;
 }
 
+/** The local time of day, for an axis. */
+export const clock = (ms, withSeconds) => new Date(ms).toLocaleTimeString("en-GB").slice(0, withSeconds ? 8 : 5);
+
 /** The region of a write, or its origin if that has no name. */
 export const author = (write) => write.region ?? write.origin;
 

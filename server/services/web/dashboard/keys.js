@@ -3,14 +3,17 @@
 import { request } from "./api.js";
 import { fromJson, fromUrl, label, parse, toUrl } from "./bytes.js";
 import { byId, empty, facts, failure, h, onAction, render } from "./dom.js";
-import { agreement, fetchKey, keyLink, replicaCards } from "./replicas.js";
+import { agreement, fetchKey, fetchPage, keyLink, replicaCards } from "./replicas.js";
 
 const PAGE = 50;
 const LABEL_CHARACTERS_MAX = 200;
+// The nodes read and hash all of a string for each comparison, so that of a large one is repeated less often.
+const POLL_BYTES_PER_MS = 1024;
 
 let listing = null; // {prefix, keys, cursor, error, loading}
 let selected = null; // the key as it is in the URL
 let database = 0; // of the selected key
+let detail = {}; // of the selected key: {found, error, dueAt}, and by region the pages that were `turned`
 
 const name = (key) => (key.length ? label(key) : "(the empty key)");
 
@@ -58,25 +61,49 @@ byId("key-search").addEventListener("submit", (event) => {
 });
 onAction("more-keys", loadPage);
 
+function renderDetail() {
+  const { found, error, turned } = detail;
+  const heading = (...more) =>
+    h("h2", {}, h("code", {}, name(fromUrl(selected))), database > 0 && h("small", {}, `database ${database}`), more);
+  render(byId("key-detail"), error ? [heading(), failure(error)] : [
+    heading(agreement(found.regions)), facts(found.rules.map((line) => line.split(/: (.*)/s))),
+    replicaCards(found.regions, turned),
+  ]);
+}
+
+function showPages(region, pages, error) {
+  detail.turned.set(region, { pages, error });
+  renderDetail();
+  document.querySelector(`#key-detail [data-region="${CSS.escape(region)}"] .value`)?.scrollTo(0, 0);
+}
+
+const turnedIn = (region) => detail.turned.get(region)?.pages ?? [];
+
+onAction("turn-page", async (target) => {
+  const [current, pages] = [detail, turnedIn(target.region)];
+  const result = await fetchPage(fromUrl(selected), database, target).then((page) => [[...pages, page]], (error) => [pages, error]);
+  if (current === detail) showPages(target.region, ...result);
+});
+// From memory, since a scan's cursor leads only forward.
+onAction("page-back", ({ region }) => showPages(region, turnedIn(region).slice(0, -1)));
+
 export const keys = {
   open(parameters) {
     const key = parameters.has("key") ? fromUrl(parameters.get("key")) : null;
     selected = key && toUrl(key);
     database = Number(parameters.get("database") ?? 0);
+    detail = { turned: new Map(), dueAt: 0 };
     if (listing && key) renderList();
     else search(listing?.prefix ?? new Uint8Array());
     render(byId("key-detail"), empty(key ? "Loading\u2026" : "Select a key to compare it across regions."));
     if (key) byId("key-detail").scrollIntoView({ block: "nearest" });
   },
   async refresh() {
-    const [asked, number] = [selected, database];
-    if (asked === null) return;
-    const key = fromUrl(asked);
-    const heading = (...more) => h("h2", {}, h("code", {}, name(key)), number > 0 && h("small", {}, `database ${number}`), more);
-    const content = await fetchKey(key, number).then(
-      ({ rules, regions }) =>
-        [heading(agreement(regions)), facts(rules.map((line) => line.split(/: (.*)/s))), replicaCards(regions)],
-      (error) => [heading(), failure(error)]);
-    if (asked === selected && number === database) render(byId("key-detail"), content);
+    const current = detail;
+    if (selected === null || performance.now() < current.dueAt) return;
+    Object.assign(current, await fetchKey(fromUrl(selected), database).then((found) => ({ found, error: null }), (error) => ({ error })));
+    const sizes = current.found?.regions.flatMap(({ values = [] }) => values.map(({ bytes = 0 }) => bytes)) ?? [];
+    current.dueAt = performance.now() + Math.max(0, ...sizes) / POLL_BYTES_PER_MS;
+    if (current === detail) renderDetail();
   },
 };

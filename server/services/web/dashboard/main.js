@@ -4,7 +4,7 @@ import { request } from "./api.js";
 import { conflicts } from "./conflicts.js";
 import { byId, h, render } from "./dom.js";
 import { time } from "./format.js";
-import { History } from "./history.js";
+import { fetchLatest } from "./history.js";
 import { keys } from "./keys.js";
 import { dashboardOf } from "./lab.js";
 import { nodes } from "./nodes.js";
@@ -13,11 +13,13 @@ import { ownership } from "./ownership.js";
 import { workload } from "./workload.js";
 
 const POLL_MS = 1000;
+const LATEST_POLL_MS = 2500;
 // A view may have open(parameters), render(state) for new cluster status, and refresh(state) for its own requests.
+// With `showsRates`, it needs `state.latest`.
 const VIEWS = new Map(Object.entries({ overview, nodes, ownership, workload, keys, conflicts }));
 
-// `lab` is undefined until the node has answered, and null outside a lab.
-const state = { cluster: null, lab: undefined, history: new History() };
+// `lab` is undefined until the node has answered, and null outside a lab. `latest` has each node's newest sample.
+const state = { cluster: null, lab: undefined, latest: {} };
 let view = overview;
 
 function draw() {
@@ -58,7 +60,6 @@ async function refreshCluster() {
     return;
   }
   const { cluster, node } = state.cluster;
-  state.history.add(state.cluster);
   document.title = `${cluster} \u00b7 Everwrite`;
   document.body.classList.remove("stale");
   render(byId("banner"));
@@ -66,9 +67,13 @@ async function refreshCluster() {
   draw();
 }
 
-async function poll(work) {
+async function refreshLatest() {
+  if (view.showsRates) state.latest = await fetchLatest().catch(() => state.latest);
+}
+
+async function poll(work, periodMs = POLL_MS) {
   for (;;) {
-    const pause = new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    const pause = new Promise((resolve) => setTimeout(resolve, periodMs));
     if (!document.hidden) await Promise.resolve(work()).catch(reportError);
     await pause;
   }
@@ -78,4 +83,5 @@ addEventListener("hashchange", route);
 addEventListener("resize", draw);
 route();
 poll(refreshCluster);
+poll(refreshLatest, LATEST_POLL_MS);
 poll(() => view.refresh?.(state));

@@ -6,6 +6,7 @@ import { BEHIND_SECONDS, compact, duration, healthTone, linkState, regionState }
 const TONES = ["good", "warn", "bad"];
 // With more regions, labels on healthy links would cover each other.
 const LABELLED_REGIONS_MAX = 4;
+const WITNESS = { width: 148, height: 48, room: 110 };
 
 const clip = (text, length) => (text.length > length ? `${text.slice(0, length - 1)}\u2026` : text);
 
@@ -70,8 +71,29 @@ function drawRegion(region, nodes, rate, [x, y], { width, height, color }) {
     : row(61, "RPO", duration(region.rpo_seconds)));
 }
 
-/** Draws the cluster. `rates`: commands/s by region; `isCut(one, other)`: whether the lab has cut that link. */
-export function drawMap(element, cluster, rates, isCut) {
+/** The witness at `point`, and a line from each region's. It has no traffic or lag. */
+function drawWitness(witness, [x, y], regions, points, isCut) {
+  const failed = Object.entries(witness.unreachable_from ?? {});
+  const lines = regions.map(({ region }, index) => {
+    const isDown = isCut(region, witness.region) || failed.some(([node]) => node.startsWith(`${region}/`));
+    return svg("g", { class: `link vote ${isDown ? "bad" : "idle"}`, "data-link": `${region} ${witness.region}` },
+      svg("line", { x1: x, y1: y, x2: points[index][0], y2: points[index][1] }));
+  });
+  const details = [`${witness.region}: ${witness.state}`, ...failed.map(([node, cause]) => `${node}: ${cause}`)];
+  const [width, height] = [WITNESS.width, WITNESS.height];
+  return [lines, svg("g", {
+    class: `region ${healthTone(witness.state)}`,
+    "data-witness": witness.region,
+    transform: `translate(${x - width / 2} ${y - height / 2})`,
+  },
+  svg("title", {}, details.join("\n")),
+  svg("rect", { width, height, rx: height / 2 }),
+  svg("text", { class: "title", x: width / 2, y: 20, "text-anchor": "middle" }, clip(witness.region, 14)),
+  svg("text", { class: "state", x: width / 2, y: 37, "text-anchor": "middle" }, `witness, ${witness.state}`))];
+}
+
+/** Draws the cluster. `rateOf(region)`: its commands/s; `isCut(one, other)`: whether the lab has cut that link. */
+export function drawMap(element, cluster, rateOf, isCut) {
   const number = cluster.regions.length;
   const width = Math.max(element.clientWidth, 280);
   const [narrow, crowded] = [width < 520, number > LABELLED_REGIONS_MAX];
@@ -86,17 +108,20 @@ export function drawMap(element, cluster, rates, isCut) {
     const opposite = number > 3 && offset + 1 === number / 2;
     return drawLink(both, points[first], points[first + 1 + offset], {
       cut: isCut(...names),
-      flowing: names.some((name) => rates?.get(name) > 0),
+      flowing: names.some((name) => rateOf(name) > 0),
       labelled: !crowded,
       // Links between opposite regions all cross in the centre.
       along: opposite ? 0.36 : 0.5,
     });
   }));
+  const total = height + (cluster.witness ? WITNESS.room : 0);
+  const [votes, witness] = cluster.witness
+    ? drawWitness(cluster.witness, [width / 2, total - WITNESS.height / 2 - 4], cluster.regions, points, isCut) : [];
   const summary = cluster.regions.map((each) => `${each.region} is ${regionState(each, cluster.nodes)}`).join(", ");
-  render(element, svg("svg", { viewBox: `0 0 ${width} ${height}`, height, role: "img", "aria-label": summary },
-    svg("g", {}, links.map(([line]) => line)),
+  render(element, svg("svg", { viewBox: `0 0 ${width} ${total}`, height: total, role: "img", "aria-label": summary },
+    svg("g", {}, links.map(([line]) => line), votes),
     svg("g", {}, cluster.regions.map((region, index) => drawRegion(
-      region, cluster.nodes.filter((node) => node.region === region.region), rates?.get(region.region), points[index],
-      { ...card, color: index % 8 }))),
+      region, cluster.nodes.filter((node) => node.region === region.region), rateOf(region.region), points[index],
+      { ...card, color: index % 8 })), witness),
     svg("g", {}, links.map(([, label]) => label))));
 }

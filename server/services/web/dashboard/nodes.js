@@ -1,6 +1,6 @@
 // Nodes, leaders and rebalancing by region, and every directed link.
 
-import { byId, h, pill, render, table } from "./dom.js";
+import { byId, facts, h, pill, render, table } from "./dom.js";
 import { count, DASH, distinct, duration, healthTone, linkState, plural, regionState, size } from "./format.js";
 import { isCut } from "./lab.js";
 
@@ -39,7 +39,7 @@ function rebalancing(ring) {
     leaving.length > 0 && `; leaving: ${leaving.join(", ")}`);
 }
 
-function regionCard(region, nodes, rates) {
+function regionCard(region, nodes, latest) {
   const { ring } = region;
   const state = regionState(region, nodes);
   const about = ring && `${plural(ring.partitions, "partition")}, replication factor ${ring.replication_factor}, ` +
@@ -60,16 +60,27 @@ function regionCard(region, nodes, rates) {
         count(node.keys),
         [size(node.disk_bytes), node.vitals && h("small", {}, `${size(node.vitals.disk_free_bytes)} free`)],
         [size(node.vitals?.memory_bytes), node.vitals && h("small", {}, `of ${size(node.vitals.memory_limit_bytes)}`)],
-        scrub(node), count(node.clients), count(rates?.get(`${node.region}/${node.node}`)),
+        scrub(node), count(node.clients), count(latest[`${node.region}/${node.node}`]?.commands_per_second),
         duration(node.uptime_seconds), node.version ?? DASH,
       ])));
 }
 
+function witnessCard({ region, address, state, votes, software, unreachable_from: unreachable }) {
+  return h("section", { class: "card", "data-witness": region },
+    h("h2", {}, region, pill(healthTone(state), state), h("small", {}, "witness: it stores no keys and serves no clients")),
+    facts([
+      ["Address", address], ["Version", software], ["Votes", votes ? "yes" : "not yet"],
+      ...Object.entries(unreachable ?? {}).map(([node, cause]) => [`Unreachable from ${node}`, cause || "no connection"]),
+    ]));
+}
+
 export const nodes = {
-  render({ cluster, history, lab }) {
+  showsRates: true,
+  render({ cluster, latest, lab }) {
     render(byId("nodes"),
       cluster.regions.map((region) =>
-        regionCard(region, cluster.nodes.filter((node) => node.region === region.region), history.latest?.nodeRates)),
+        regionCard(region, cluster.nodes.filter((node) => node.region === region.region), latest)),
+      cluster.witness && witnessCard(cluster.witness),
       cluster.links.length > 0 && h("section", { class: "card" }, h("h2", {}, "Links"),
         table(["From", "To", "State", "Route", ">Lag", ">Unacknowledged changes"], cluster.links.map((link) => [
           link.from, link.to, pill(...linkState(link, isCut(lab, link.from, link.to))),

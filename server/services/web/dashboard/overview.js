@@ -1,18 +1,11 @@
-// The overview: headline figures, the map, the plots and recent health events.
+// The overview: headline figures, the map, problems, operations and the history.
 
-import { byId, empty, h, pill, render, table } from "./dom.js";
-import {
-  BEHIND_SECONDS, compact, count, DASH, distinct, duration, healthTone, percent, plural, regionState, size, time,
-} from "./format.js";
+import { byId, h, pill, render } from "./dom.js";
+import { BEHIND_SECONDS, count, duration, healthTone, percent, plural, regionState, size } from "./format.js";
+import { commandRate, history, valuesOf } from "./history.js";
 import { isCut, refreshDemoKeys, renderLab } from "./lab.js";
 import { drawMap } from "./map.js";
-import { Plot } from "./plot.js";
-
-const EVENTS_SHOWN = 8;
-
-const throughput = new Plot(byId("throughput"), compact, 10);
-const latency = new Plot(byId("latency"), duration, 0.0001);
-const lag = new Plot(byId("lag"), duration, 0.2);
+import { renderOperations } from "./operations.js";
 
 const tile = (name, value, note, tone = "") =>
   h("div", { class: `card tile ${tone}` }, h("span", {}, name), h("strong", {}, value), h("small", {}, note));
@@ -20,7 +13,8 @@ const tile = (name, value, note, tone = "") =>
 const worst = (items, field) =>
   items.filter((item) => item[field] !== null).toSorted((one, other) => other[field] - one[field])[0];
 
-function tiles({ regions, nodes, links }, sample) {
+function tiles({ regions, nodes, links }, latest) {
+  const slowest = (figure) => valuesOf(latest, figure).toSorted((one, other) => other - one)[0];
   const tones = regions.map((region) => healthTone(regionState(region, nodes)));
   const healthy = tones.filter((tone) => tone === "good").length;
   const up = nodes.filter((node) => node.reachable).length;
@@ -30,8 +24,8 @@ function tiles({ regions, nodes, links }, sample) {
   return [
     tile("Healthy regions", `${healthy} of ${regions.length}`, `${up} of ${plural(nodes.length, "node")} reachable`,
       tones.includes("bad") ? "bad" : healthy < regions.length ? "warn" : ""),
-    tile("Commands/s", count(sample?.total), plural(nodes.reduce((sum, node) => sum + node.clients, 0), "client")),
-    tile("Write latency, p99", duration(sample?.writes.p99), `reads ${duration(sample?.reads.p99)}`),
+    tile("Commands/s", count(commandRate(latest)), plural(nodes.reduce((sum, node) => sum + node.clients, 0), "client")),
+    tile("Write latency, p99", duration(slowest("write_p99_seconds")), `reads ${duration(slowest("read_p99_seconds"))}`),
     tile("Worst replication lag", duration(link?.lag_seconds),
       !link ? alone : link.lag_seconds ? `${link.from} \u2192 ${link.to}` : "no changes waiting",
       late(link?.lag_seconds)),
@@ -68,43 +62,24 @@ function vitalTiles({
   ];
 }
 
-function events(list) {
-  if (list.length === 0) return empty("No region has changed its state since this node started.");
-  return table(["Time", "Region", "State", "Reason"], list.slice(-EVENTS_SHOWN).reverse().map((event) => [
-    time(event.at_ms), event.region, pill(healthTone(event.after), event.after),
-    h("span", { class: "wrap" }, distinct(event.reasons).join("; ") || DASH),
-  ]));
-}
-
 const problem = ({ name, severity, cause, advice }) => h("p", { class: "notice" },
   name && pill(severity === "critical" ? "bad" : "warn", name), h("span", { class: "wrap" }, cause),
   advice ? h("strong", { class: "wrap" }, `Next: ${advice}`) : null);
 
-const operations = (list) => table(["Operation", "Phase", ">Done", "Waits for", "Can be cancelled"], list.map((each) => [
-  [h("code", {}, each.id), h("small", { class: "wrap" }, each.subject)], each.phase, `${each.done} of ${each.total}`,
-  Object.entries(each.waiting_for).map(([node, doing]) => h("div", { class: "wrap" }, `${node}: ${doing}`)),
-  h("span", { class: "wrap" }, each.final ? `no: ${each.final}` : "yes"),
-]));
-
 export const overview = {
+  showsRates: true,
+  open: history.open,
   render(state) {
-    const { cluster, history } = state;
+    const { cluster, latest } = state;
     renderLab(state);
-    render(byId("tiles"), tiles(cluster, history.latest), vitalTiles(cluster));
+    render(byId("tiles"), tiles(cluster, latest), vitalTiles(cluster));
     const upgrade = cluster.upgrade?.notice;
     const notices = [...cluster.problem_details, ...(upgrade ? [{ cause: upgrade }] : [])];
     byId("problems").parentElement.hidden = notices.length === 0;
     render(byId("problems"), notices.map(problem));
-    byId("operations").parentElement.hidden = cluster.operations.length === 0;
-    render(byId("operations"), operations(cluster.operations));
-    drawMap(byId("map"), cluster, history.latest?.rates, (one, other) => isCut(state.lab, one, other));
-    const perRegion = (field) => cluster.regions.map(({ region }, index) =>
-      ({ name: region, color: index % 8, value: (sample) => sample[field].get(region) }));
-    throughput.draw(history.samples, perRegion("rates"));
-    lag.draw(history.samples, perRegion("lags"));
-    latency.draw(history.samples, ["writes", "reads"].flatMap((kind, index) => ["p99", "p50"].map((rank) =>
-      ({ name: `${kind} ${rank}`, color: 3 + index, dashed: rank === "p50", value: (sample) => sample[kind][rank] }))));
-    render(byId("events"), events(cluster.events));
+    renderOperations(cluster.operations);
+    drawMap(byId("map"), cluster, (region) => commandRate(latest, region), (one, other) => isCut(state.lab, one, other));
+    history.render(state);
   },
-  refresh: refreshDemoKeys,
+  refresh: (state) => Promise.all([refreshDemoKeys(state), history.refresh()]),
 };

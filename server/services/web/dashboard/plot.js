@@ -1,72 +1,83 @@
-// A line chart over time, in SVG. The legend shows the latest values, or those under the pointer.
+// The parts of the timeline in SVG: its time axis, a panel of lines, and a lane of markers. All share one `axis`.
 
-import { h, render, svg } from "./dom.js";
-import { time } from "./format.js";
-import { WINDOW_MS_MAX } from "./history.js";
+import { svg } from "./dom.js";
+import { clock } from "./format.js";
 
-const HEIGHT = 150;
-const MARGIN = { top: 8, right: 6, bottom: 20, left: 48 };
-const WINDOWS_MS = [60_000, 120_000, WINDOW_MS_MAX];
-// Samples further apart than this are not joined: the node did not answer, or the tab was hidden.
-const GAP_MS = 8000;
+export const MARGIN = { left: 56, right: 10 };
+const PANEL = { height: 76, top: 10, bottom: 70 };
+const LANE_HEIGHT = 20;
+const TICKS_MS = [5, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200].map((s) => s * 1000);
+const TICK_PIXELS_MIN = 84;
 
-/** The smallest round number that is at least `value` and whose half is round too. */
-function ceiling(value) {
-  const power = 10 ** Math.floor(Math.log10(value));
-  return [1, 2, 4, 6, 10].find((step) => step * power >= value) * power;
+/** Maps the times of a history response to `width` pixels, and back. */
+export function makeAxis({ start_ms: start, step_ms: step, points }, width, lastEventMs) {
+  const end = Math.max(start + points * step, lastEventMs);
+  const scale = (width - MARGIN.left - MARGIN.right) / (end - start);
+  const every = TICKS_MS.find((each) => each * scale >= TICK_PIXELS_MIN) ?? TICKS_MS.at(-1);
+  // Ticks fall on round local times.
+  const offset = new Date(start).getTimezoneOffset() * 60_000;
+  const ticks = [];
+  for (let at = Math.ceil((start - offset) / every) * every + offset; at <= end; at += every) ticks.push(at);
+  return {
+    start, end, step, points, width, ticks, every,
+    x: (at) => MARGIN.left + (at - start) * scale,
+    at: (x) => Math.min(end, Math.max(start, start + (x - MARGIN.left) / scale)),
+  };
 }
 
-const look = (line) => `c${line.color}${line.dashed ? " dashed" : ""}`;
-
-export class Plot {
-  #pointer = null;
-  #data = null;
-
-  /** `format` shows a value; `topMin` is the smallest top of the axis. */
-  constructor(element, format, topMin) {
-    Object.assign(this, { element, format, topMin });
-    const follow = (x) => {
-      this.#pointer = x;
-      if (this.#data) this.draw(...this.#data);
-    };
-    element.addEventListener("pointermove", (event) => follow(event.clientX - element.getBoundingClientRect().left));
-    element.addEventListener("pointerleave", () => follow(null));
-  }
-
-  /** `series`: [{name, color (an index), dashed, value(sample)}]; `value` may return null or undefined. */
-  draw(samples, series) {
-    this.#data = [samples, series];
-    const width = Math.max(this.element.clientWidth, 200);
-    const end = samples.at(-1)?.at ?? 0;
-    const span = WINDOWS_MS.find((each) => each >= end - (samples[0]?.at ?? 0)) ?? WINDOW_MS_MAX;
-    const top = ceiling(Math.max(this.topMin, ...series.flatMap((line) => samples.map((s) => line.value(s) ?? 0))));
-    const [right, bottom] = [width - MARGIN.right, HEIGHT - MARGIN.bottom];
-    const x = (at) => right - ((end - at) / span) * (right - MARGIN.left);
-    const y = (value) => bottom - (value / top) * (bottom - MARGIN.top);
-
-    const path = (line) => samples.map((sample, index) => {
-      const [value, before] = [line.value(sample), samples[index - 1]];
-      if (value == null) return "";
-      const joined = before && line.value(before) != null && sample.at - before.at < GAP_MS;
-      return `${joined ? "L" : "M"}${x(sample.at).toFixed(1)} ${y(value).toFixed(1)}${joined ? "" : "h0"}`;
-    }).join("");
-
-    const distance = (sample) => Math.abs(x(sample.at) - this.#pointer);
-    const pointed = this.#pointer !== null && samples.toSorted((one, other) => distance(one) - distance(other))[0];
-    const shown = pointed || samples.at(-1);
-    const caption = (at, anchor, text) => svg("text", { x: at, y: HEIGHT - 4, "text-anchor": anchor }, text);
-    render(this.element,
-      svg("svg", { class: "plot", viewBox: `0 0 ${width} ${HEIGHT}`, height: HEIGHT, "aria-hidden": "true" },
-        [0, top / 2, top].map((value) => [
-          svg("line", { class: "grid", x1: MARGIN.left, x2: right, y1: y(value), y2: y(value) }),
-          svg("text", { x: MARGIN.left - 8, y: y(value) + 4, "text-anchor": "end" }, value && this.format(value)),
-        ]),
-        caption(MARGIN.left, "start", `${span / 60_000} min ago`),
-        caption(right, "end", pointed ? time(pointed.at) : "now"),
-        series.map((line) => svg("path", { class: `series ${look(line)}`, d: path(line) })),
-        pointed && svg("line", { class: "cursor", x1: x(pointed.at), x2: x(pointed.at), y1: MARGIN.top, y2: bottom })),
-      h("ul", { class: "legend" }, series.map((line) => h("li", {},
-        h("i", { class: look(line) }),
-        line.name, h("b", {}, this.format(shown && line.value(shown)))))));
-  }
+/** The smallest round number that is at least `value`; in multiples of 1024 if `binary`. */
+function ceiling(value, binary) {
+  const unit = binary ? 1024 ** Math.floor(Math.log2(value) / 10) : 1;
+  const power = 10 ** Math.floor(Math.log10(value / unit));
+  const top = [1, 1.5, 2, 3, 4, 6, 8, 10].find((step) => step * power >= value / unit) * power;
+  return unit * (binary && top === 1500 ? 1024 : top);
 }
+
+const frame = (axis, height, ...children) =>
+  svg("svg", { class: "plot", viewBox: `0 0 ${axis.width} ${height}`, height, "aria-hidden": "true" }, children);
+
+const rule = (name, x, top, bottom) => svg("line", { class: name, x1: x, x2: x, y1: top, y2: bottom });
+
+/** The pointer's line, or the times that it is selecting. `pointer`: {from, to} in Unix ms. */
+function overlay(axis, height, pointer) {
+  if (!pointer) return null;
+  const [left, right] = [pointer.from, pointer.to].map(axis.x).toSorted((one, other) => one - other);
+  return right > left
+    ? svg("rect", { class: "selection", x: left, width: right - left, y: 0, height })
+    : rule("cursor", left, 0, height);
+}
+
+export const drawTicks = (axis) => frame(axis, 20, axis.ticks.map((at) =>
+  svg("text", { x: Math.min(axis.x(at), axis.width - 26), y: 14, "text-anchor": "middle" },
+    clock(at, axis.every < 60_000))));
+
+/** The top of a panel's scale, and the path of each line. `lines`: [{values}], with null for a gap. */
+export function trace(axis, lines, { topMin, binary }) {
+  const highest = lines.reduce((most, { values }) => Math.max(most, ...values), topMin);
+  const top = ceiling(highest, binary);
+  const path = (values) => values.map((value, index) => {
+    if (value === null) return "";
+    const x = axis.x(axis.start + (index + 0.5) * axis.step).toFixed(1);
+    const y = (PANEL.bottom - (value / top) * (PANEL.bottom - PANEL.top)).toFixed(1);
+    return values[index - 1] == null ? `M${x} ${y}h0` : `L${x} ${y}`;
+  }).join("");
+  return { top, paths: lines.map(({ values, color }) => ({ color, d: path(values) })) };
+}
+
+/** `marks`: the times of the events that are drawn through all panels. */
+export const drawPanel = (axis, { top, paths }, format, marks, pointer) => frame(axis, PANEL.height,
+  svg("g", {}, axis.ticks.map((at) => rule("grid", axis.x(at), PANEL.top, PANEL.bottom))),
+  [[PANEL.top, format(top)], [PANEL.bottom, "0"]].map(([y, text]) => [
+    svg("line", { class: "grid", x1: MARGIN.left, x2: axis.width - MARGIN.right, y1: y, y2: y }),
+    svg("text", { x: MARGIN.left - 8, y: y + 4, "text-anchor": "end" }, text),
+  ]),
+  svg("g", {}, marks.map(({ at, tone }) => rule(`mark ${tone}`, axis.x(at), 0, PANEL.height))),
+  svg("g", {}, paths.map(({ color, d }) => svg("path", { class: `series c${color}`, d }))),
+  overlay(axis, PANEL.height, pointer));
+
+/** `markers`: [{at, tone, text}]. */
+export const drawLane = (axis, markers, pointer) => frame(axis, LANE_HEIGHT,
+  svg("line", { class: "grid", x1: MARGIN.left, x2: axis.width - MARGIN.right, y1: 10, y2: 10 }),
+  svg("g", {}, markers.map(({ at, tone, text }) =>
+    svg("circle", { class: `marker ${tone}`, cx: axis.x(at).toFixed(1), cy: 10, r: 4.5 }, svg("title", {}, text)))),
+  overlay(axis, LANE_HEIGHT, pointer));

@@ -2,8 +2,9 @@
 
 import { request } from "./api.js";
 import { preview, toUrl } from "./bytes.js";
-import { facts, h, pill } from "./dom.js";
+import { facts, failure, h, pill } from "./dom.js";
 import { author, count, duration, plural, time } from "./format.js";
+import { isWide, pageContent } from "./pages.js";
 
 const REDIS_TYPES = { map: "hash", sequence: "list", multi: "siblings" };
 
@@ -15,6 +16,14 @@ export const keyLink = (key, database = 0) => `#keys?${keyQuery(key, database)}`
 
 /** The key's `rules` as lines, and its state in all `regions`. */
 export const fetchKey = (key, database = 0) => request(`v1/cluster/key?${keyQuery(key, database)}`);
+
+/** The page of a key at a `cursor` that this `node` of this `region` has issued. Throws an Error. */
+export async function fetchPage(key, database, { region, node, cursor }) {
+  const query = `${keyQuery(key, database)}&${new URLSearchParams({ region, node, cursor })}`;
+  const [found] = (await request(`v1/cluster/key?${query}`)).regions;
+  if (!found.page) throw new Error(found.error ?? "The node's release has no pages.");
+  return found.page;
+}
 
 export const fetchReplicas = async (key) => (await fetchKey(key)).regions;
 
@@ -45,10 +54,26 @@ export const absent = (text) => h("p", { class: "value absent" }, text);
 
 export const shownValue = (shown) => h("pre", { class: "value" }, preview(shown));
 
-function value(replica) {
+/** `turned`: the `pages` that the user has opened after the first, and the `error` of the last attempt. */
+function paged({ region, node, page: first }, turned) {
+  const go = (text, cursor, style) => h("button", {
+    class: style, disabled: !cursor, "data-action": "turn-page", "data-region": region, "data-node": node, "data-cursor": cursor,
+  }, text);
+  const page = turned?.pages.at(-1) ?? first;
+  const back = h("button", { "data-action": "page-back", "data-region": region, disabled: page === first }, "Back");
+  return [
+    pageContent(page, go),
+    turned?.error && failure(turned.error),
+    (page !== first || page.next) && h("p", { class: "pager" }, back, go("Next", page.next), page.last && go("Last", page.last)),
+  ];
+}
+
+function value(replica, turned) {
   if (replica.type === "none") return absent("No such key");
+  if (replica.page) return paged(replica, turned);
   if (replica.size === null) return replica.values.map(shownValue);
   if (replica.elements === null) return absent("This user may not read the elements.");
+  // Release 0.5 has no pages.
   const more = replica.size - replica.elements.length;
   return h("div", { class: "value" }, elementList(replica.elements),
     more > 0 && h("small", {}, `and ${count(more)} more`));
@@ -68,21 +93,26 @@ function increments(rows) {
     h("div", {}, `${row.amount.startsWith("-") ? "" : "+"}${row.amount} in ${author(row)}`));
 }
 
-function replicaCard(replica) {
+function replicaCard(replica, turned) {
   const heading = h("h3", {}, replica.region, h("small", {}, replica.node));
   const card = (...content) => h("article", { class: "replica", "data-region": replica.region }, heading, content);
   if (replica.error) return card(absent(replica.error));
   const { written, lost, type } = replica;
   const name = type === "string" && replica.increments.length > 0 ? "counter" : typeName(type);
-  return card(value(replica), facts([
+  return card(value(replica, turned), facts([
     ["Type", type !== "none" && name + (replica.size === null ? "" : `, ${summary(replica)}`)],
     ["Last write", written && `${author(written)}, ${time(written.at_ms, { precise: true })}`],
     ["Expires", replica.expires_at_ms && time(replica.expires_at_ms)],
     ["Increments", replica.increments.length > 0 && increments(replica.increments)],
     ["Policy", replica.policy !== "lww" && replica.policy],
-    ["Rule", replica.rule.replace(/^lww/, "last writer wins")],
+    ["Rule", replica.rule.replace(/^lww/, "last writer wins").replace(/^\w+(?=:)/, typeName)],
     ["Last conflict", lost.length > 0 && `The write in ${author(lost[0])} at ${time(lost[0].at_ms)} lost.`],
   ]));
 }
 
-export const replicaCards = (replicas) => h("div", { class: "replicas" }, replicas.map(replicaCard));
+/** `turned`: see `paged`, by region. */
+export const replicaCards = (replicas, turned) => {
+  const pages = replicas.flatMap(({ region, page }) => [page, ...(turned.get(region)?.pages ?? [])]).filter(Boolean);
+  return h("div", { class: pages.some(isWide) ? "replicas wide" : "replicas" },
+    replicas.map((replica) => replicaCard(replica, turned.get(replica.region))));
+};

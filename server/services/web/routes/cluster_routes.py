@@ -1,4 +1,4 @@
-"""The whole cluster from one node: its status, its workload, and one key in every region."""
+"""The whole cluster from one node: its status, history and workload, and one key in every region."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.crdt.database_keys import database_prefix
-from everwrite.server.services.inspection.key_report import PREVIEWS, preview_command
+from everwrite.server.services.inspection.history.timeline import DAY_MS
+from everwrite.server.services.inspection.key_report import readable
 from everwrite.server.services.inspection.key_rules import key_rules
 from everwrite.server.services.web.bodies import json_response
 from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
-from everwrite.server.services.web.specs import DATABASE, Parameter, describe, parse_key, parse_query
+from everwrite.server.services.web.specs import DATABASE, Parameter, describe, duration, moment, parse_key, parse_query
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
@@ -30,6 +31,13 @@ _KEY_QUERY: Final = (
     Parameter("key", "The key.", parse=lambda text: parse_key(quote(text, encoding="latin-1").encode()), required=True),
     Parameter("region", "Ask only this region."),
     DATABASE,
+    Parameter("cursor", "Get only this page of the value, from `region`.", parse=lambda text: text.encode("latin-1")),
+    Parameter("node", "The node that has issued the cursor."),
+)
+_HISTORY_QUERY: Final = (
+    duration("range", "How far to look back; by default a day.", "s", DAY_MS // 1000),
+    moment("until_ms", "The end of the range, in Unix ms; by default now."),
+    Parameter("region", "Give a series for each node of this region, instead of one for each region."),
 )
 
 
@@ -43,6 +51,16 @@ def cluster_routes(node: HttpNode) -> list[Route]:
         """Get the status of all regions, nodes and links."""
         return json_response(await node.inspector.status(with_clients=sees_clients(request)))
 
+    @describe(query=_HISTORY_QUERY)
+    async def history(request: Request) -> Response:
+        """Get the figures and events of the last day."""
+        query = parse_query(request.scope["query_string"], _HISTORY_QUERY)
+        span_ms, region = 1000 * query.get("range", DAY_MS // 1000), query.get("region")
+        found = await node.history.chart(span_ms, query.get("until_ms"), region)
+        if region is not None and not found["series"] and region not in node.health.health.regions():
+            raise HTTPException(404, f"there is no region {region[:100]!r}")
+        return json_response(found)
+
     @describe(query=_KEY_QUERY)
     async def key_by_region(request: Request) -> Response:
         """Get a key's value in each region, and why it won."""
@@ -50,14 +68,17 @@ def cluster_routes(node: HttpNode) -> list[Route]:
         key, only, number = query["key"], query.get("region"), int(query.get("database", 0))
         policy, user, rules = node.access.policy, request.scope[USER_KEY], node.planner.rules()
         request.scope[AUTHORIZE_KEY](user, (b"EW.WHY", key), database=number)
-        previews = [kind for kind in PREVIEWS if policy.check(user, preview_command(kind, key), number) is None]
+        if "cursor" in query and only is None:
+            raise HTTPException(400, "a cursor needs the region that has issued it")
+        previews = readable(key, lambda command: policy.check(user, command, number) is None)
         own = rules.of_key(number, key, node.planner.region)
         # A takeover gives a number another meaning in one region, and the user's rights are for its meaning here.
         alike = [] if own.database != number else rules.instances(number, own.prefix)
         ranges = {each.instance: each for each in alike}
         regions = await node.inspector.key(
-            lambda at: database_prefix(ranges.get(at, own).stored_id) + key, previews, only
-        )
+            lambda at: database_prefix(ranges.get(at, own).stored_id) + key,
+            previews, only, query.get("cursor"), query.get("node", ""),
+        )  # fmt: skip
         if not regions:
             raise HTTPException(404, f"there is no region {str(only)[:100]!r}")
         if node.lab is not None and only is None:
@@ -98,6 +119,7 @@ def cluster_routes(node: HttpNode) -> list[Route]:
 
     return [
         Route("/v1/cluster", status),
+        Route("/v1/cluster/history", history),
         Route("/v1/cluster/key", key_by_region),
         Route("/v1/cluster/slow-log", slow_log),
         Route("/v1/cluster/stalls", stalls),

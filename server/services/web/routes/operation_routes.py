@@ -47,6 +47,7 @@ def operation_routes(node: HttpNode) -> list[Route]:
         body = await json_body(request, Cancellation, '{"id": "residency"}')
         if (operation := await node.inspector.cancel(body.id)) is None:
             raise HTTPException(404, f"no operation {body.id[:100]!r} is running: see `everwrite operations`")
+        node.history.note_cancelled(operation.id)
         return json_response(msgspec.to_builtins(operation))
 
     return [Route("/v1/operations", show), Route("/v1/operations/cancel", cancel, methods=["POST"])]

@@ -124,6 +124,8 @@ def test_keys_and_values_stay_text_in_the_browser(secured):
         for key in keys:
             peer.ask("SET", key, key)
         peer.ask("HSET", "ui-hash", MARKUP, MARKUP)
+        peer.ask("RPUSH", "ui-list", *[MARKUP] * 30)
+        peer.ask("JSON.SET", "ui-json", "$", json.dumps({"a": [MARKUP.decode()] * 100}))
         peer.ask("MSET", *(word for number in range(70) for word in (f"paged:{number:02}", "")))
     with browser_page(http_credentials={"username": "default", "password": PASSWORD}) as page:
         page.goto(f"http://127.0.0.1:{secured.node.ports['http']}/#keys")
@@ -141,7 +143,17 @@ def test_keys_and_values_stay_text_in_the_browser(secured):
             assert page.locator("main img, main script").count() == 0
         search("ui-hash")
         page.get_by_role("link", name="ui-hash").click()
-        expect(page.locator("#key-detail .elements code")).to_have_text([MARKUP.decode()] * 2)
+        expect(page.locator("#key-detail td code")).to_have_text([MARKUP.decode()] * 2)
+        for key, first, following in (("ui-list", "0", "20"), ("ui-json", '"a"', "0")):
+            page.goto(f"{page.url.partition('#')[0]}#keys?key={key}")
+            cell = page.locator("#key-detail td").first
+            expect(cell).to_have_text(first)
+            page.locator("#key-detail").get_by_role("button", name=re.compile('Next|"a"')).click()
+            expect(cell).to_have_text(following)
+            expect(page.locator("#key-detail td").nth(1)).to_contain_text("<img src=x")
+            page.get_by_role("button", name="Back").click()
+            expect(cell).to_have_text(first)
+            assert page.locator("main img, main script").count() == 0
         search("paged:")
         page.get_by_role("button", name="Load more").click()
         expect(page.locator("#key-list li")).to_have_text([f"paged:{number:02}" for number in range(70)])
@@ -158,6 +170,10 @@ def test_a_user_without_data_rights_sees_the_cluster_and_the_refusals(secured):
         for view, place in (("keys", "key-list"), ("keys?key=k", "key-detail"), ("conflicts", "conflict-list")):
             page.goto(f"{url}#{view}")
             expect(page.locator(f"#{place} .failure")).to_contain_text("no permissions")
-        counts = "[0, 10, 10, 0], [1, 2, 4]"
-        ranks = f"[0.25, 0.75, 1].map((rank) => module.quantile(rank, {counts}))"
-        assert page.evaluate(f"import('/dashboard/history.js').then((module) => {ranks})") == [1.5, 3, 4]
+        page.goto(url)
+        expect(page.locator("#events")).to_contain_text("local/local-0 started")
+        box = page.locator('[data-lane="node"] svg')
+        box.drag_to(box, source_position={"x": 300, "y": 5}, target_position={"x": 500, "y": 5})
+        expect(page).to_have_url(re.compile(r"#overview\?range=\d+&until=\d+"))
+        page.get_by_role("link", name="p50").click()
+        expect(page.locator('[data-figure="write_p50_seconds"]')).to_be_visible()
