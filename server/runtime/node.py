@@ -434,10 +434,16 @@ class Node:
 
     async def _drain(self) -> None:
         assert self._nursery is not None
+        deadline = trio.current_time()
+        if self.routing.coordination.living_neighbours():
+            deadline += HANDOVER_SECONDS
+            self.failover.maintenance.announce_stop()
         self.messaging.transport.review_leases()
-        with trio.move_on_after(HANDOVER_SECONDS if self.routing.coordination.living_neighbours() else 0):
+        with trio.move_on_at(deadline):
             await self.routing.coordination.leadership.handed_over()
         self.locator.update()  # publishes +switch-master before the subscribers are disconnected
+        with trio.move_on_at(deadline):
+            await self.failover.maintenance.move_clients()
         self.redis.frontend.drain()
         self._nursery.start_soon(self._drain_http)
         with trio.move_on_after(DRAIN_HTTP_SECONDS):

@@ -17,6 +17,8 @@ from tests.combination.tables.data import CACHE_BYTES, GLOBAL_LEVELS, PROBE_DATA
 # A difference is a finding once it has stayed the same for so long, although every node has the log of every other.
 PERSISTENCE_SECONDS = 12.0
 FAILOVER_SECONDS = 30.0
+# A region that has failed repeatedly stays recovering for up to 80 s.
+RECOVERY_SECONDS = HANG_SECONDS + 80.0
 
 
 def checkpoint(run):
@@ -130,6 +132,24 @@ def abandoned_instances_are_reported(run, region, said):
             status = run.cluster.must("status", at=FIRST_REGION)
             if not re.search(rf"databases? (\d+(,| and) )*{place.database}\b", said + status):
                 run.report("unreachable data is reported", str(place), f"{len(values)} keys; expel said: {said}")
+
+
+def health_checks(cluster, region, failure=""):
+    """Wait until a failover client's PING gets this failure, or none, at each node. Others always get PONG."""
+
+    def is_answered(node):
+        with Connection(node) as connection:
+            assert connection.call("PING") == b"PONG"
+            try:
+                connection.pipeline([("CLIENT", "SETNAME", "ew.failover"), ("PING",)])
+            except Refused as error:
+                if not failure or failure not in str(error):
+                    raise
+                return True
+            return not failure
+
+    for node in set(cluster.up(region)) - set(cluster.old_nodes):
+        until(partial(is_answered, node), f"the health check of {node.name} gets {failure or 'PONG'}", RECOVERY_SECONDS)
 
 
 def purges_end(run, rng):

@@ -13,7 +13,8 @@ _CLIENTS: Final = (
 
 ROWS: tuple[Row, ...] = (
     Row("ping", -1, "fast on_sentinel", "@connection", "1.0.0", "Answer PONG, or the message", syntax="[message]",
-        run=Native("key_commands")),
+        run=Native("key_commands"),
+        differs="On a connection named `ew.failover`, it fails while clients should use another region."),
     Row("echo", 2, "loading stale fast", "@connection", "1.0.0", "Answer the message", syntax="message",
         run=Native("key_commands")),
     Row("hello", -1, "noscript loading stale fast no_auth on_sentinel no_pause", "@connection", "6.0.0",
@@ -30,6 +31,8 @@ ROWS: tuple[Row, ...] = (
         "Set the name or version of the client library", syntax="(LIB-NAME name|LIB-VER version)"),
     Row("client|capa", -3, _OWN, "@connection", "0.5.0", "No effect: any node takes any command",
         syntax="capability..."),
+    Row("client|maint_notifications", -3, f"{_OWN} no_pause", "@connection", "0.6.0",
+        "Get notices before this node stops or hands over", syntax="(ON [MOVING-ENDPOINT-TYPE type]|OFF)"),
     Row("client|info", 2, _OWN, "@connection", "6.2.0", "Describe the connection"),
     Row("client|list", -2, f"{_ADMIN} no_audit", "@connection", "2.4.0", "Describe this node's connections",
         syntax=_CLIENTS),

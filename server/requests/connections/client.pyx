@@ -159,6 +159,16 @@ cdef class Client:
             self.connection.session.no_evict = no_evict
 
     @property
+    def checks_health(self):
+        """Whether its PING is a health check, which Python answers."""
+        return self.connection != NULL and self.connection.session.checks_health
+
+    @checks_health.setter
+    def checks_health(self, bint checks_health):
+        if self.connection != NULL:
+            self.connection.session.checks_health = checks_health
+
+    @property
     def reads_replicas(self):
         """Whether it has sent READONLY, so that a replica does not redirect its reads."""
         return self.connection != NULL and self.connection.session.reads_replicas

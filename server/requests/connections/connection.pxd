@@ -175,6 +175,7 @@ cdef struct ClientSession:
     bint tracking               # CLIENT TRACKING is on
     bint reads_replicas         # it has sent READONLY
     bint no_evict               # CLIENT NO-EVICT is on
+    bint checks_health          # its PING asks whether this node should get clients
     bint unserved               # it has been sent an error for lack of replicas
     bint causal                 # it is a causal session
     Vector seen                 # that session's token

@@ -2,13 +2,13 @@
 
 cimport cython
 from libc.stdint cimport uint8_t
-from libc.string cimport memcmp, memcpy, strlen, strncasecmp
+from libc.string cimport memcmp, memcpy, strlen
 
 from everwrite.server.requests.connections.client cimport session_note_unserved
 from everwrite.server.requests.connections.connection cimport Connection
 
-# Clients send this subcommand on every connection to detect Redis Enterprise, and expect the refusal.
-cdef const char* FEATURE_PROBE = b"ERR unknown subcommand 'MAINT_NOTIFICATIONS'"
+# Failover clients keep asking a region that they have left, and no request of the application fails by that.
+cdef const char* FAILED_CHECK = b"UNAVAILABLE health check failed: "
 
 
 @cython.final
@@ -61,7 +61,7 @@ cdef bint _reports_missing_replicas(const uint8_t* text, size_t size) noexcept n
 
 cdef void _count_sent_error(ReplyCounts self, const char* text, size_t size) noexcept nogil:
     cdef size_t length = 0, i = 0
-    if size >= strlen(FEATURE_PROBE) and strncasecmp(text, FEATURE_PROBE, strlen(FEATURE_PROBE)) == 0:
+    if size >= strlen(FAILED_CHECK) and memcmp(text, FAILED_CHECK, strlen(FAILED_CHECK)) == 0:
         return
     # Scripts choose their own texts, and a code becomes the label of a metric.
     while length < size and (c'A' <= text[length] <= c'Z' or text[length] == c'_'):

@@ -6,6 +6,7 @@ send along; a command that is not admitted there stays in the input, and gets it
 
 cimport cython
 from libc.stdint cimport uint64_t
+from libc.string cimport strcmp
 
 from everwrite.server.commands.auth.policy cimport Policy
 from everwrite.server.commands.resp.cursors cimport Cursors
@@ -35,6 +36,13 @@ cdef enum AdmissionVerdict:
 
 cdef inline bint may_write(const Command* command) noexcept nogil:
     return command != NULL and (command.family == FAMILY_WRITE or command.creates)
+
+
+cdef inline bint is_health_check(const Connection* c, const Command* command, const Parser* p) noexcept nogil:
+    """Whether a command is the PING of a failover client; see discovery/health_checks.py."""
+    if not c.session.checks_health or p.count != 1 or c.transaction.results.size:
+        return False
+    return strcmp(command.text, b"ping") == 0
 
 
 @cython.final

@@ -141,6 +141,8 @@ cdef class Admission:
     ) noexcept nogil:
         if command[0] == NULL or command[0].sweeps or self.resolve_keys(c, p, database, command) != ADMIT_RUN:
             return False
+        if is_health_check(c, command[0], p):
+            return False    # it asks about this node
         if to_home:
             return not command[0].may_block and self.keys.admits_at_home(c, command[0], p)
         return self.keys.judge_declared(c, command[0], p) == KEYS_ADMITTED

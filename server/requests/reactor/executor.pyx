@@ -39,7 +39,8 @@ from everwrite.server.requests.connections.subscriptions cimport is_subscription
 from everwrite.server.requests.connections.virtual_connections cimport batch_is_full, reply_needs_pacing, return_batch
 from everwrite.server.requests.eviction.evictor cimport Evictor
 from everwrite.server.requests.reactor.admission cimport (
-    ADMIT_DEFER_BRIEFLY, ADMIT_FORWARD, ADMIT_REFUSE, ADMIT_RETURN, ADMIT_ROUTE, ADMIT_RUN, Admission, may_write,
+    ADMIT_DEFER_BRIEFLY, ADMIT_FORWARD, ADMIT_REFUSE, ADMIT_RETURN, ADMIT_ROUTE, ADMIT_RUN, Admission, is_health_check,
+    may_write,
 )
 from everwrite.server.requests.reactor.command_stats cimport CommandStats
 from everwrite.server.requests.reactor.disk_waits cimport DiskWaits, end_disk_wait, is_paced, may_restart, note_undone
@@ -512,7 +513,7 @@ cdef class Executor:
                 reply_unknown(call)
         else:
             self.stats.call(c, command)
-            if command.family == Family.FAMILY_CONTROL:
+            if command.family == Family.FAMILY_CONTROL or is_health_check(c, command, &c.parser):
                 if command == self.token_command and c.session.causal and c.parser.count == 1 and self._tell_token(c):
                     return
                 if check_call(command, call):

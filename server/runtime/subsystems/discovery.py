@@ -1,4 +1,4 @@
-"""The Sentinel and Redis Cluster commands, by which stock clients find the leader."""
+"""The commands by which stock clients find a node: Sentinel, Redis Cluster, health checks and maintenance notices."""
 
 from __future__ import annotations
 
@@ -42,6 +42,8 @@ def assemble_discovery(
     control.add({"role": partial(sentinel.role, control.remove("role"))})
     control.hello_fields.append(ports.hello_fields)
     control.port_fields.append(ports.info_fields)
+    control.add({"ping": failover.health_checks.ping})
+    locator.watchers.append(failover.maintenance.review)
     # Last, so that a subscriber gets the events before it is disconnected.
     locator.watchers.append(Dismissals(config.region, locator, redis.frontend).review)
     return (lambda _client: None) if slot_map is None else slot_map.scope

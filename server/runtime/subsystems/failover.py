@@ -31,7 +31,9 @@ from everwrite.server.runtime.subsystems.multi_node import MultiNode
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.routing import Routing
+from everwrite.server.services.discovery.health_checks import HealthChecks
 from everwrite.server.services.discovery.locator import Locator
+from everwrite.server.services.discovery.maintenance import Maintenance
 
 __all__ = ["Failover"]
 
@@ -84,6 +86,10 @@ class Failover:
             config, membership, coordination, health, addresses, regions.homes.drained, redis.access.later,
             redis.frontend.level_of_client,
         )  # fmt: skip
+        self.health_checks = HealthChecks(health, regions.homes.drained, node.ready_reasons)
+        self.maintenance = Maintenance(
+            self.locator, redis.frontend, lambda: coordination.leadership.shown, handoff=config.client_handoff
+        )
         copies = replicator.partial_copies
         self.health = HealthAgent(
             cluster=config.cluster,

@@ -17,9 +17,11 @@ if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.services.admin.host import Handlers, Host
 
-__all__ = ["ClientCommands", "plain_name"]
+__all__ = ["ClientCommands", "plain_name", "set_name"]
 
 UNIX_ADDRESS: Final = "local"
+FAILOVER_NAME: Final = "ew.failover"
+ENDPOINT_TYPES: Final = ("internal-ip", "internal-fqdn", "external-ip", "external-fqdn", "none")
 
 
 def plain_name(arg: bytes, what: str) -> str:
@@ -27,6 +29,12 @@ def plain_name(arg: bytes, what: str) -> str:
     if any(not 33 <= byte <= 126 for byte in arg):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return arg.decode("ascii")
+
+
+def set_name(client: Client, name: str) -> None:
+    """Name a connection. `ew.failover`, alone or before a colon, makes its PING a health check."""
+    client.name = name
+    client.checks_health = name.partition(":")[0] == FAILOVER_NAME and not client.sentinel
 
 
 class ClientCommands:
@@ -50,6 +58,7 @@ class ClientCommands:
             "client|unblock": self._unblock,
             "client|no-evict": _no_evict,
             "client|no-touch": _switch,
+            "client|maint_notifications": _maintenance_notices,
             "client|reply": _reply_mode,
         }
 
@@ -141,7 +150,7 @@ class ClientCommands:
 
 
 def _set_name(client: Client, args: list[bytes]) -> object:
-    client.name = plain_name(args[2], "Client names")
+    set_name(client, plain_name(args[2], "Client names"))
     return OK
 
 
@@ -164,6 +173,21 @@ def _no_evict(client: Client, args: list[bytes]) -> object:
     if (reply := _switch(client, args)) is OK:
         client.no_evict = word(args[2]) == "on"
     return reply
+
+
+def _maintenance_notices(client: Client, args: list[bytes]) -> object:
+    mode, *options = map(word, args[2:])
+    if mode == "off" and not options:
+        client.endpoint_type = None
+        return OK
+    if mode != "on" or (options and (len(options) != 2 or options[0] != "moving-endpoint-type")):
+        return SYNTAX
+    if options and options[1] not in ENDPOINT_TYPES:
+        return Error(f"ERR unknown endpoint type '{shown(args[4])}': use one of {', '.join(ENDPOINT_TYPES)}")
+    if client.protocol != 3:
+        return Error("ERR maintenance notifications need RESP3: send HELLO 3 first")
+    client.endpoint_type = options[1] if options else ""
+    return OK
 
 
 def _reply_mode(client: Client, args: list[bytes]) -> object:

@@ -10,7 +10,7 @@ from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, integer, shown, word
 from everwrite.server.commands.resp.resp import Error, Simple
 from everwrite.server.common.settings.version import REDIS_VERSION
-from everwrite.server.services.admin.client_commands import plain_name
+from everwrite.server.services.admin.client_commands import plain_name, set_name
 
 if TYPE_CHECKING:
     from everwrite.server.requests.connections.client import Client
@@ -81,7 +81,7 @@ class ConnectionCommands:
     def _greet(self, client: Client, version: int, name: str | None) -> object:
         client.protocol = version
         if name is not None:
-            client.name = name
+            set_name(client, name)
         greeting: dict[str, object] = {
             "server": "redis",  # redis-py refuses client-side caching with any other name
             "version": REDIS_VERSION,
@@ -114,7 +114,7 @@ class ConnectionCommands:
 
     def _reset(self, client: Client, args: list[bytes]) -> object:
         client.protocol = 2
-        client.name = ""
+        set_name(client, "")
         client.level = 0
         client.across = False
         client.bypass = 0
@@ -125,6 +125,7 @@ class ConnectionCommands:
         client.set_replies("on")
         self._host.access.log_out(client)
         client.no_evict = False
+        client.endpoint_type = None
         for reset in self._resets:
             reset(client)
         return Simple("RESET")

@@ -1,1 +1,1 @@
-"""How stock Redis clients find a region's leader: the Sentinel and Redis Cluster commands."""
+"""How stock Redis clients find a node: Sentinel, Redis Cluster, health checks and maintenance notices."""

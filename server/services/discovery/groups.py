@@ -11,9 +11,9 @@ from typing import Final
 from everwrite.server.control.region_health.health import HealthReport, State
 from everwrite.server.control.region_health.listeners import Roster
 
-__all__ = ["Group", "Member", "redis_id", "reported_roster", "serving_region"]
+__all__ = ["SERVING", "Group", "Member", "redis_id", "reported_roster", "serving_region"]
 
-_SERVING: Final = (State.HEALTHY, State.DEGRADED)
+SERVING: Final = (State.HEALTHY, State.DEGRADED)
 
 
 def redis_id(*names: str) -> str:
@@ -77,11 +77,11 @@ def serving_region(home: str, states: Mapping[str, State], drained: Mapping[str,
     The target of a drain comes first, then the regions that follow `home` by name. Unlike latency, that order is the
     same at every node, so a client gets the same answer from the sentinels of all regions.
     """
-    if home not in drained and states.get(home, State.HEALTHY) in _SERVING:
+    if home not in drained and states.get(home, State.HEALTHY) in SERVING:
         return home
     others = sorted(states.keys() - {home}, key=lambda name: (name != drained.get(home), name < home, name))
-    serving = [name for name in others if states[name] in _SERVING]
+    serving = [name for name in others if states[name] in SERVING]
     undrained = [name for name in serving if name not in drained]
-    if undrained or states.get(home) in _SERVING:
+    if undrained or states.get(home) in SERVING:
         return next(iter(undrained), home)
     return next(iter(serving), home)

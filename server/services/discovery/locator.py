@@ -15,7 +15,7 @@ import trio
 
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.cadence import next_beat, next_poll
-from everwrite.server.control.region_health.health import LOOK_SECONDS
+from everwrite.server.control.region_health.health import LOOK_SECONDS, Finding
 from everwrite.server.control.region_health.listeners import Roster
 from everwrite.server.services.discovery.groups import Group, Member, redis_id, reported_roster, serving_region
 from everwrite.server.services.discovery.stranding import Persisting, is_cut_off
@@ -172,6 +172,18 @@ class Locator:
     def members(self, region: str) -> list[Member]:
         """The data nodes of a region whose client addresses are known."""
         return list(self._members(region).values())
+
+    def successors(self) -> list[Member]:
+        """The nodes for this one's clients when it stops: the leader, or in a sharded region all that serve."""
+        region, ring = self._config.region, self._membership.ring
+        reports = self._health.fresh(trio.current_time(), region)
+        ailing = {report.node for report in reports if report.finding is Finding.DOWN or report.bootstrapping}
+        wanted = ring.data_nodes() if ring is not None and ring.sharded else [self.leaders.get(region)]
+        return [
+            member
+            for node, member in self._members(region).items()
+            if node in wanted and node != self._config.node and member.alive and node not in ailing
+        ]
 
     def members_on(self, kind: Literal["cluster", "sentinel"], region: str) -> dict[str, Member]:
         """A region's data nodes that have announced such a port, by name, with their addresses there."""

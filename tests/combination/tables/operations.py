@@ -179,7 +179,9 @@ def drain(run, rng, fault):
     with fault:
         run.cluster.must("region", "drain", region, f"--to={FIRST_REGION}", at=FIRST_REGION, done=vacate_again)
         run.load.advance()
+    checks.health_checks(run.cluster, region, failure=f"region {region} is drained")
     run.cluster.must("region", "restore", region, at=FIRST_REGION)
+    checks.health_checks(run.cluster, region)
 
 
 @operation("fail region", "region fail", needs=lambda shape: shape.regions > 1)

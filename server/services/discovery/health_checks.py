@@ -1,0 +1,83 @@
+"""PING as the health check of clients that fail over between regions by themselves.
+
+Load balancers, liveness probes and Sentinel clients take an error for a dead node, so only a connection that asks for
+it by its name gets one. The name is the one option that every such library also gives to its checking connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from everwrite.server.commands.resp.resp import Error, Simple
+from everwrite.server.control.region_health.health import FIRST_SECONDS, Finding, Health, State
+from everwrite.server.services.discovery.groups import SERVING
+
+if TYPE_CHECKING:
+    from everwrite.server.requests.connections.client import Client
+
+__all__ = ["HealthChecks", "region_refusal"]
+
+PONG: Final = Simple("PONG")
+# reply_counts.pyx does not count errors with this beginning.
+FAILED: Final = "UNAVAILABLE health check failed: "
+
+
+def region_refusal(region: str, states: Mapping[str, State], drained: Mapping[str, str]) -> str:
+    """Why clients should leave `region`; empty if they should not."""
+    if region in drained:
+        return f"region {region} is drained to {drained[region]}"
+    state = states.get(region, State.HEALTHY)
+    # A region may wait forever for the writes of a dead one, so it keeps the clients that have nowhere else to go.
+    others_serve = any(each in SERVING and name not in drained for name, each in states.items())
+    if state is State.UNHEALTHY or (state is State.RECOVERING and others_serve):
+        return f"region {region} is {state.value}"
+    return ""
+
+
+class HealthChecks:
+    """Answers for a node that has just started. `ready_reasons` are those of /readyz."""
+
+    def __init__(
+        self, health: Health, drained: Callable[[], Mapping[str, str]], ready_reasons: Callable[[], list[str]]
+    ) -> None:
+        self._health, self._drained, self._ready_reasons = health, drained, ready_reasons
+        self._starting_until = trio.current_time() + FIRST_SECONDS
+
+    def ping(self, client: Client, args: list[bytes]) -> object:
+        """The reply to PING. The frontend answers all but the health checks itself."""
+        if args[1:]:
+            return args[1]
+        why = self.refusal() if client.checks_health else ""
+        return Error(FAILED + why) if why else PONG
+
+    def refusal(self) -> str:
+        """Why clients should not use this node; empty if they should."""
+        region = self._health.place[0]
+        return (
+            region_refusal(region, self._health.states(), self._drained())
+            or "; ".join(self._ready_reasons())
+            or self._refusal_at_start()
+        )
+
+    def _refusal_at_start(self) -> str:
+        """A restarted region is ready, and healthy in its own view, until the others tell it that it is recovering."""
+        now, (region, node) = trio.current_time(), self._health.place
+        if now >= self._starting_until:
+            return ""
+        reports = self._health.fresh(now, region)
+        own = next((report for report in reports if report.node == node), None)
+        if own is None:
+            return "the node is starting"
+        judged = {name for report in reports for name in report.regions}
+        if unknown := [name for name in self._health.regions() if name != region and name not in judged]:
+            return f"the node has just started, and has not heard from {' and '.join(unknown)}"
+        if own.awaits:
+            return f"the node has just started, and {own.awaits}"
+        heard = (report for name in self._health.regions() for report in self._health.fresh(now, name))
+        if self._health.is_awaited(now) or any(report.verdicts.get(region) is Finding.DOWN for report in heard):
+            return f"the node has just started, and other regions do not count {region} as healthy yet"
+        self._starting_until = now
+        return ""
