@@ -58,12 +58,13 @@ class IndexName(NamedTuple):
 class Described(NamedTuple):
     """The `arguments` of FT.CREATE after the name, the memory that the index takes at its server, and its aliases.
 
-    Redis does not show aliases.
+    The FT.INFO of Redis does not show aliases: `has_all_aliases` is then false.
     """
 
     arguments: list[bytes]
     size_bytes: int
     aliases: tuple[bytes, ...] = ()
+    has_all_aliases: bool = False
 
 
 class IndexClient:
@@ -102,7 +103,8 @@ class IndexClient:
             # Some releases leave the vectors out of the total.
             sizes = sum(float(info.get(each, 0)) for each in _SIZES_MB), float(info.get(b"total_index_memory_sz_mb", 0))
             aliases = tuple(map(_word, info.get(b"aliases", ())))
-            return Described(_arguments(info, self.is_everwrite), round(max(sizes) * (1 << 20)), aliases)
+            size_bytes = round(max(sizes) * (1 << 20))
+            return Described(_arguments(info, self.is_everwrite), size_bytes, aliases, self.is_everwrite)
         except IndexRefused as error:
             if not self._is_absent(index, error):
                 raise

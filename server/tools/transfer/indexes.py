@@ -25,11 +25,14 @@ __all__ = ["DEFINES_INDEX", "IndexTransfer", "read_indexes", "warn_of_saved_inde
 
 # RediSearch replicates these under several names, such as FT._CREATEIFNX.
 DEFINES_INDEX: Final = re.compile(rb"_?FT\._?(CREATE|ALTER|DROP)")
+_CHANGES_ALIAS: Final = re.compile(rb"_?FT\._?ALIAS")
 _KEPT: Final = "the target keeps its own, which differs: drop that with FT.DROPINDEX to get the source's"
 _NOT_SHOWN: Final = (
-    "FT.INFO does not show an index's aliases, synonyms, PHONETIC, TEMPORARY and SKIPINITIALSCAN, nor always "
+    "FT.INFO does not show an index's synonyms, PHONETIC, TEMPORARY and SKIPINITIALSCAN, nor always "
     "EF_RUNTIME: if the source uses them, they are left out"
 )
+_NO_ALIASES: Final = "any aliases of search indexes are left out: repeat FT.ALIASADD for them. "
+_ALIASES_SINCE: Final = 8, 10
 
 
 def warn_of_saved_indexes(count: int, report: Report) -> None:
@@ -88,7 +91,27 @@ def read_indexes(
             on_unreadable(f"the search index {index} is left out, because it cannot be read: {error}")
     if found and not _is_everwrite(server):
         report.warn(_NOT_SHOWN)
+        _read_aliases(server, found, report)
     return found
+
+
+def _has_aliaslist(server: Connection) -> bool:
+    # A probe would count as an error of the server.
+    release = re.findall(r"\d{1,9}", server.server_info.get("redis_version", ""))
+    return tuple(map(int, release)) >= _ALIASES_SINCE
+
+
+def _read_aliases(server: Connection, indexes: dict[IndexName, Described | None], report: Report) -> None:
+    """Add the aliases to the indexes of a Redis server, or warn that they are left out."""
+    if not _has_aliaslist(server):
+        report.warn(_NO_ALIASES + "Redis lists them only from release 8.10 on")
+        return
+    replies = server.pipeline([(b"FT.ALIASLIST", each.name) for each in indexes], 0)
+    for (index, described), reply in zip(indexes.items(), replies, strict=True):
+        if not (isinstance(reply, list) and all(isinstance(each, bytes) for each in reply)):
+            report.warn(_NO_ALIASES + "The source has refused FT.ALIASLIST")
+        elif described:
+            indexes[index] = described._replace(aliases=tuple(sorted(reply)), has_all_aliases=True)
 
 
 def _added_fields(old: list[bytes], new: list[bytes], *, exact: bool) -> list[bytes]:
@@ -136,16 +159,20 @@ class IndexTransfer:
                         for target in holders:
                             if self._put(target, index, described.arguments, replace=index in own) or exclusive:
                                 own.add(index)
-                            self._put_aliases(target, index, described.aliases, aliases, own)
+                            self._put_aliases(target, index, described, aliases, own)
                         copied[index] = described
             except IndexRefused as error:
                 self._report.skip(None, f"the search index {index}: {error}")
         self._copied, self._report.indexes = copied, len(copied)
         return sorted(own)
 
+    def covers(self, command: bytes) -> bool:
+        """Whether `copy` carries the effect of this command of the source's replication stream."""
+        return bool(DEFINES_INDEX.match(command) or (_CHANGES_ALIAS.match(command) and _has_aliaslist(self._source)))
+
     def rehearse(self) -> None:
         """Count the indexes that an import would copy, and report the others."""
-        for index, (arguments, _, _) in self._definitions():
+        for index, (arguments, *_) in self._definitions():
             try:
                 definition_of(arguments)
                 for target in self._holders(index):
@@ -157,7 +184,7 @@ class IndexTransfer:
 
     def verify(self) -> None:
         """Report the indexes that a target lacks or defines in another way, and those that cannot be compared."""
-        for index, (arguments, _, aliases) in self._definitions(partial(self._report.skip, None)):
+        for index, (arguments, _, aliases, _) in self._definitions(partial(self._report.skip, None)):
             try:
                 copies = [target.describe(index) for target in self._holders(index)]
                 if not all(each and self._matches(each, arguments) for each in copies):
@@ -207,17 +234,17 @@ class IndexTransfer:
         return True
 
     def _put_aliases(
-        self, target: IndexClient, index: IndexName, names: Sequence[bytes], wanted: Set[IndexName], own: Set[IndexName]
+        self, target: IndexClient, index: IndexName, source: Described, wanted: Set[IndexName], own: Set[IndexName]
     ) -> None:
         """`wanted` are the aliases of all indexes. Only those of its `own` indexes are moved or dropped."""
-        for name in names:
+        for name in source.aliases:
             try:
                 target.put_alias(index, name, replace=False)
             except IndexRefused:
                 if target.resolve(IndexName(index.database, name)) not in own:
                     raise
                 target.put_alias(index, name, replace=True)
-        if index in own and _is_everwrite(self._source):
+        if index in own and source.has_all_aliases:
             present = self._copied.get(index)
             with suppress(IndexRefused):  # the user may only be allowed to create it
                 present = target.describe(index) if target.is_everwrite else present

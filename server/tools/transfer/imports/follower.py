@@ -28,7 +28,7 @@ from everwrite.server.tools.transfer.connection import Words, is_unknown_command
 from everwrite.server.tools.transfer.imports.overwrite_guard import OverwriteGuard
 from everwrite.server.tools.transfer.imports.replay import Key, Step, has_diverged, step_of
 from everwrite.server.tools.transfer.imports.replica import ReplicaLink
-from everwrite.server.tools.transfer.indexes import DEFINES_INDEX, IndexTransfer
+from everwrite.server.tools.transfer.indexes import IndexTransfer
 from everwrite.server.tools.transfer.loader import Loader
 from everwrite.server.tools.transfer.report import Report
 from everwrite.server.tools.transfer.scanner import Scanner, decode_dump
@@ -158,7 +158,7 @@ class Follower:
                 steps = []
                 self._run_without_keys(words, database)
                 indexes_changed |= words[0].startswith(b"FLUSH")
-            elif DEFINES_INDEX.match(words[0]):
+            elif self._indexes.covers(words[0]):
                 indexes_changed = True
             elif words[0] not in _IGNORED:
                 step = step_of(words, database, received_ms, self._keys_of)

@@ -155,6 +155,26 @@ def intercept(monkeypatch):
     return intercept
 
 
+def test_the_aliases_of_redis_are_copied_if_it_lists_them(source, target, intercept):
+    intercept(source, replies := {b"FT.ALIASLIST": [b"old", b"spare"], b"FT.INFO": info_of(b"", b"TAG")})
+    source.server_info, followed = {}, []
+
+    def follow(release):
+        source.server_info["redis_version"] = release
+        transfer = IndexTransfer(source, [target], report := Report(print))
+        followed[:] = transfer.copy(followed, exclusive=False)
+        assert report.ok
+        aliases = IndexClient(target.pipeline).describe(IndexName(0, b"rich")).aliases
+        return aliases, any("aliases" in each for each in report.warnings), transfer.covers(b"FT._ALIASDELIFX")
+
+    assert follow("8.8.0") == ((), True, False)
+    assert follow("8.10.0") == ((b"old", b"spare"), False, True)
+    replies[b"FT.ALIASLIST"] = ErrorReply("NOPERM")
+    assert follow("8.10.0") == ((b"old", b"spare"), True, True)
+    replies[b"FT.ALIASLIST"] = [b"new", b"spare"]
+    assert follow("9.0.1") == ((b"new", b"spare"), False, True)
+
+
 @pytest.mark.parametrize(("field", "drops"), [(b"GEOSHAPE", 0), (b"TAG INDEXMISSING", 1)])
 def test_a_refused_replacement_keeps_the_old_index(source, target, intercept, field, drops):
     transfer = IndexTransfer(source, [target], report := Report(print))
