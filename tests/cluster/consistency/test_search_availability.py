@@ -5,31 +5,60 @@ import random
 import signal
 import threading
 import time
+from collections import Counter
 from contextlib import ExitStack, suppress
 
 import pytest
 import redis
 
+from tests.cluster.absence_soak import metric
 from tests.cluster.consistency.test_search import send
 from tests.cluster.leader_faults import leader_of
 from tests.cluster.links import running_links
 from tests.cluster.processes import Region
 from tests.support import eventually
-from tests.support.sampling import brief
+from tests.support.sampling import sized
 
-DOCUMENTS = brief(10_000, 100_000)
+DOCUMENTS = sized(10_000, 100_000)
 WORDS = [f"w{number}" for number in range(5000)]
 SECONDS = 600
 
 
-def write(node, numbers, turn):
+def write(node, model, numbers, turn):
+    """Write these documents, and note the group and the words of each in the `model`."""
     with node.client() as connection:
         for start in range(0, len(numbers), 500):
             pipeline = connection.pipeline(transaction=False)
             for number in numbers[start : start + 500]:
-                text = " ".join(random.Random(number + turn).choices(WORDS, k=30))
-                pipeline.hset(f"d:{number}", mapping={"g": (number + turn) % 100, "t": text})
+                group, words = (number + turn) % 100, random.Random(number + turn).choices(WORDS, k=30)
+                pipeline.hset(key := b"d:%d" % number, mapping={"g": group, "t": " ".join(words)})
+                model[key] = group, words
             pipeline.execute()
+
+
+def expected_answers(model):
+    tests = [
+        lambda group, _: group == 7,
+        lambda _, words: "w7" in words,
+        lambda group, words: group < 2 and "w8" not in words,
+    ]
+    keys = [sorted(key for key, document in model.items() if test(*document)) for test in tests]
+    return keys, Counter(group for group, words in model.values() if "w9" in words)
+
+
+def own_answers(node):
+    """As `expected_answers`, from the node's own index. None if it gives none, or a partial one."""
+    with suppress(redis.RedisError), node.client() as connection:
+        send(connection, "EW.CONSISTENCY ONE")
+        replies = [
+            connection.execute_command(b"FT.SEARCH", "i", query, "NOCONTENT", "LIMIT", 0, DOCUMENTS)
+            for query in ("@g:{7}", "w7", "@g:{0|1} -w8")
+        ]
+        groups = send(connection, "FT.AGGREGATE i w9 GROUPBY 1 @g REDUCE COUNT 0 AS n")
+        if not any(each[b"warning"] for each in (*replies, groups)):
+            rows = [each[b"extra_attributes"] for each in groups[b"results"]]
+            keys = [sorted(each[b"id"] for each in reply[b"results"]) for reply in replies]
+            return keys, {int(row[b"g"]): int(row[b"n"]) for row in rows}
 
 
 class Reader(threading.Thread):
@@ -67,7 +96,7 @@ class Reader(threading.Thread):
 @pytest.mark.soak
 def test_no_query_fails(tmp_path):
     with running_links() as links, ExitStack() as stack:
-        options = "--durability=os", "--log-keep-bytes=4MB", "--memtable-bytes=4MB"
+        options = "--durability=os", "--memtable-bytes=4MB"
         east = Region(tmp_path, 3, *options, name="east", links=links)
         west = Region(tmp_path, 3, *options, name="west", links=links, beside=[east])
         nodes = east.nodes + west.nodes
@@ -77,23 +106,26 @@ def test_no_query_fails(tmp_path):
         for node in nodes:
             node.wait_ready()
 
-        def settle(turn):
-            expected = sorted(b"d:%d" % number for number in range(DOCUMENTS) if (number + turn) % 100 == 7)
+        model = {}
 
-            def agrees(node):
-                with suppress(redis.RedisError), node.client() as connection:
-                    send(connection, "EW.CONSISTENCY ONE")
-                    reply = send(connection, f"FT.SEARCH i @g:{{7}} NOCONTENT LIMIT 0 {DOCUMENTS}")
-                    return not reply[b"warning"] and sorted(each[b"id"] for each in reply[b"results"]) == expected
-
+        def settle():
+            expected = expected_answers(model)
             for node in nodes:
-                eventually(lambda node=node: agrees(node), seconds=SECONDS, what=f"{node.name} has settled")
+                eventually(lambda n=node: own_answers(n) == expected, seconds=SECONDS, what=f"{node.name} has settled")
+
+        def write_during_partition(numbers, turn):
+            for one, other in itertools.product(east.nodes, west.nodes):
+                links.cut(one.name, other.name)
+            write(east.nodes[0], model, numbers, turn)
+
+        def resyncs():
+            return sum(metric(node, "replication_received_resyncs_total") for node in west.nodes)
 
         with east.nodes[0].client() as admin:
             eventually(lambda: admin.set("connected", "") and admin.wait(1, 1000))
             send(admin, "FT.CREATE i PREFIX 1 d: SCHEMA g TAG t TEXT")
-        write(east.nodes[0], range(DOCUMENTS), 0)
-        settle(0)
+        write(east.nodes[0], model, range(DOCUMENTS), 0)
+        settle()
         readers = _, reader = Reader(east.nodes[0]), Reader(west.nodes[0])
         for each in readers:
             each.start()
@@ -104,12 +136,19 @@ def test_no_query_fails(tmp_path):
             node.background.stop(signal.SIGTERM)
             node.start().wait_ready()
 
-        # At full size, the backlog exceeds the retained log, and becomes a resync.
-        for one, other in itertools.product(east.nodes, west.nodes):
-            links.cut(one.name, other.name)
-        write(east.nodes[0], range(DOCUMENTS), 1)
+        before = resyncs()
+        write_during_partition(range(DOCUMENTS // 2), 1)
         links.heal()
-        settle(1)
+        settle()
+        assert resyncs() == before
+
+        write_during_partition(range(DOCUMENTS // 2, DOCUMENTS), 2)
+        for node in east.nodes:
+            with node.client() as admin:
+                send(admin, "EW.COMPACT TRUNCATE")
+        links.heal()
+        settle()
+        assert resyncs() > before
 
         leader = leader_of(west, "d:0")
         with reader.lock:
@@ -120,7 +159,7 @@ def test_no_query_fails(tmp_path):
         answers = reader.answers
         leader.start().wait_ready()
         eventually(lambda: reader.problems or reader.answers > answers + 10)
-        settle(1)
+        settle()
         assert [problem for each in readers for problem in each.problems] == []
 
 
