@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.bindings.json_access import Documents
 from everwrite.crdt.database_keys import client_key, database_of, database_prefix, reserved_range_end
+from everwrite.documents.resumable_view import ResumableView
 from everwrite.errors import JsonError, TooLargeError
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import format_float
@@ -72,6 +72,35 @@ def _json_scalar(value: object) -> bytes | None:
     return None if value is None else dump_json(value)
 
 
+class _LoadedBytes:
+    """Limits the values that are loaded from one document."""
+
+    size = 0
+
+    def counted(self, value: object) -> object:
+        self.size += size_of(value)
+        if self.size > _JSON_BYTES_MAX:
+            raise TooLargeError("the values at the paths of a document are too large to load")
+        return value
+
+
+def _matches(view: ResumableView, path: Path, memory: _LoadedBytes) -> Steps[list[Any]]:
+    view.renew()
+    found = []
+    for node in path.query.find(view) if path.is_static else path.query.walk(view):
+        if node is not None:
+            found.append(memory.counted(view.value(node)))
+        yield None
+    return found
+
+
+def _has_length(matches: list[Any], dimensions: int) -> bool:
+    """Whether the matches of a path are absent, null, one array of this length, or its items."""
+    if matches and isinstance(matches[0], list):
+        return len(matches) == 1 and len(matches[0]) == dimensions
+    return matches in ([], [None]) or len(matches) == dimensions
+
+
 class Source:
     """Reads the database with the id `database`. `prefixes` are those of its stored keys, and none begins with another.
 
@@ -110,21 +139,49 @@ class Source:
 
         Only a large JSON document takes several steps. If it changes meanwhile, its stamp has the version 0.
         """
-        stored, paths = self.key_map.stored(self.database, key), self._schema.paths
+        stored = self.key_map.stored(self.database, key)
         try:
             if not self.definition.json:
                 return read_hash(self.store, stored, self._schema.identifiers)
-            found: list[list[Any]] = []
             first = stamp = stamp_of(self.store, stored, True)
+            steps = self._field_values(view := ResumableView())
             while stamp is not None:
-                self._match(stored, paths, found, _PATHS_SECONDS_PER_STEP)
-                if len(found) == len(paths):
-                    return [each or None for each in found], stamp if stamp == first else (0, *stamp[1:])
+                if (values := self._advance(stored, view, steps)) is not None:
+                    return values, stamp if stamp == first else (0, *stamp[1:])
                 yield None
                 stamp = stamp_of(self.store, stored, True)
             return None
         except (JsonError, TooLargeError) as error:
             return str(error), stamp_of(self.store, stored, self.definition.json) or NO_STAMP
+
+    def _advance(self, stored: bytes, view: ResumableView, steps: Steps[Values]) -> Values | None:
+        """Run some steps under the store's lock. Returns their result, or None if they have not ended."""
+        with Documents(self.store) as documents:
+            view.attach(documents.open(stored))
+            try:
+                until = time.monotonic() + _PATHS_SECONDS_PER_STEP
+                while not next(steps) and time.monotonic() < until:
+                    pass
+            except StopIteration as end:
+                values: Values = end.value
+                return values
+            finally:
+                view.detach()
+        return None
+
+    def _field_values(self, view: ResumableView) -> Steps[Values]:
+        values: list[list[Any] | None] = []
+        memory = _LoadedBytes()
+        for field, path in zip(self.definition.fields.values(), self._schema.paths, strict=True):
+            matches = yield from _matches(view, path, memory)
+            if field.type == "VECTOR" and not _has_length(matches, field.dimensions):
+                # An edit of a number survives a concurrent replacement of its array, as a further item.
+                view.hides_survivors = True
+                if _has_length(written := (yield from _matches(view, path, memory)), field.dimensions):
+                    matches = written
+                view.hides_survivors = False
+            values.append(matches or None)
+        return values
 
     def load(self, keys: list[bytes], projection: Projection) -> list[dict[bytes, Any] | None]:
         """The fields of the first results, as many as suit one step. None stands for a document that is gone."""
@@ -146,8 +203,7 @@ class Source:
     def _load_json(self, stored: bytes, projection: Projection) -> dict[bytes, Any] | None:
         fields: dict[bytes, Any] = {}
         if projection.names:
-            self._match(stored, projection.paths, found := list[list[Any]](), math.inf)
-            for name, matches in zip(projection.names, found, strict=True):
+            for name, matches in zip(projection.names, self._match(stored, projection.paths), strict=True):
                 if not matches:
                     continue
                 if name in projection.operands:
@@ -160,13 +216,7 @@ class Source:
             fields[b"$"] = b"[%s]" % text if projection.as_arrays else text
         return fields
 
-    def _match(self, stored: bytes, paths: Sequence[Path], found: list[list[Any]], seconds: float) -> None:
-        """Append to `found` the matches of the next paths: at least one, and more for so many `seconds`."""
+    def _match(self, stored: bytes, paths: Sequence[Path]) -> list[list[Any]]:
         with Documents(self.store) as documents:
-            document, size, until = documents.open(stored), size_of(found), time.monotonic() + seconds
-            for path in paths[len(found) :]:
-                found.append([document.value(node) for node in path.query.find(document)])
-                if (size := size + size_of(found[-1])) > _JSON_BYTES_MAX:
-                    raise TooLargeError("the values at the paths of a document are too large to load")
-                if time.monotonic() > until:
-                    break
+            document, memory = documents.open(stored), _LoadedBytes()
+            return [[memory.counted(document.value(node)) for node in path.query.find(document)] for path in paths]

@@ -5,7 +5,8 @@ import json
 import numpy as np
 import pytest
 
-from everwrite.bindings.json_access import write_text
+from everwrite.bindings.json_access import Documents, write_text
+from everwrite.documents.paths import compile_path
 from everwrite.server.commands.handlers.index_catalog import index_records
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.indexing import source, vectors
@@ -58,7 +59,7 @@ def test_long_names_count_before_the_reply_is_built(searcher, steps):
         searcher.run("FT.AGGREGATE", "i", "*", *steps.format("n" * 1_000_000).split())
 
 
-def test_the_paths_of_a_large_document_take_a_step_each(searcher, monkeypatch):
+def test_the_paths_of_a_large_document_take_many_steps(searcher, monkeypatch):
     monkeypatch.setattr(source, "_PATHS_SECONDS_PER_STEP", -1)
     searcher.create("ON JSON SCHEMA $..a AS a TAG $..b AS b TAG $..c AS c TAG")
     assert searcher.keys() == []
@@ -69,6 +70,26 @@ def test_the_paths_of_a_large_document_take_a_step_each(searcher, monkeypatch):
         assert indexer.step()
         assert not indexer.index.live
     assert (searcher.keys("@a:{y} @b:{y} @c:{y}"), searcher.keys("@a:{x}")) == (["k"], [])
+
+
+def test_one_path_is_suspended_between_the_nodes_of_a_document(searcher, monkeypatch):
+    monkeypatch.setattr(source, "_PATHS_SECONDS_PER_STEP", -1)
+    searcher.create("ON JSON SCHEMA $..a AS a TAG")
+    assert searcher.keys() == []
+    write_text(searcher.store, b"k", json.dumps([{"b": {"a": f"t{number}"}} for number in range(50)]).encode())
+    searcher.indexes.read_changes()
+    assert sum(iter(searcher.indexes.find(0, b"i").indexer.step, False)) > 100
+    assert searcher.keys("@a:{t0} @a:{t49}") == ["k"]
+
+
+@pytest.mark.parametrize(
+    "path", ["$..a", "$..*", "$..[0,'a']", "$.*.*", "$..a..a", "$..[?(@.a)].a", "$.b[::-1]", "$.x.*"]
+)
+def test_a_suspended_path_has_the_same_matches(searcher, path):
+    write_text(searcher.store, b"k", b'{"a":{"a":[1,{"a":2}]},"b":[{"a":3},[4,{"a":{"a":5}}],6],"c":7}')
+    with Documents(searcher.store) as documents:
+        document, query = documents.open(b"k"), compile_path(path).query
+        assert [each.name for each in query.walk(document) if each] == [each.name for each in query.find(document)]
 
 
 def test_a_write_concerns_only_the_indexes_of_its_key(searcher):
