@@ -2,7 +2,7 @@
 
 A document is a hash with 50 words of a Zipf distribution, a tag, a number, and a vector of 384 floats near a subspace
 of 24 dimensions. Eight connections send queries, which all differ. Rates are per second of the server's CPU time, and
-writes include all indexing. Memory is the process's private memory after the queries.
+writes include all background work. Memory is the private memory of the process after the queries.
 
     python -m bench.node.search --redis PATH/redis-server --module PATH/redisearch.so
     python -m bench.node.search --documents 2000
@@ -59,6 +59,10 @@ class Corpus:
             self.vectors[at].tobytes(),
         )
 
+    def load(self, sockets: Sequence[socket.socket]) -> None:
+        for start in range(0, count := len(self.vectors), 128):
+            exchange(sockets, [self.write(at) for at in range(start, min(start + 128, count))])
+
     def queries(self, algorithm: str) -> dict[str, Callable[[int], Command]]:
         def search(query: str, *options: Any) -> Command:
             return "FT.SEARCH", "i", query, "RETURN", 2, "text", "n", "SCORER", "BM25STD", "DIALECT", 2, *options
@@ -98,22 +102,37 @@ def exchange(sockets: Sequence[socket.socket], commands: Sequence[Command]) -> l
     return replies
 
 
+def index_definition(algorithm: str) -> Command:
+    schema = f"text TEXT tag TAG n NUMERIC SORTABLE v VECTOR {algorithm} 6 TYPE FLOAT32 DIM {DIMENSIONS}"
+    return (*f"FT.CREATE i PREFIX 1 doc: SCHEMA {schema} DISTANCE_METRIC COSINE".split(),)
+
+
+def wait_until_indexed(sockets: Sequence[socket.socket]) -> int:
+    """Returns the number of documents."""
+    while True:
+        [reply] = exchange(sockets, [("FT.INFO", "i")])
+        state = dict(zip(reply[::2], reply[1::2], strict=True))
+        if not (state[b"indexing"] or state.get(b"hnsw_backlog")):
+            return int(state[b"num_docs"])
+        time.sleep(0.2)
+
+
+def wait_until_idle(server: Server) -> None:
+    """So that the compactions and checkpoints that the writes have caused count for those, and not for queries."""
+    before = -1.0
+    while (now := cpu_seconds(server.pid)) > before + 0.1:
+        before = now
+        time.sleep(2)
+
+
 def measure(server: Server, corpus: Corpus, algorithm: str) -> dict[str, float]:
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.create_connection((HOST, server.port))) for _ in range(CONNECTIONS)]
-
-        def info() -> dict[bytes, Any]:
-            [reply] = exchange(sockets, [("FT.INFO", "i")])
-            return dict(zip(reply[::2], reply[1::2], strict=True))
-
-        schema = f"text TEXT tag TAG n NUMERIC SORTABLE v VECTOR {algorithm} 6 TYPE FLOAT32 DIM {DIMENSIONS}"
-        exchange(sockets, [(*f"FT.CREATE i PREFIX 1 doc: SCHEMA {schema} DISTANCE_METRIC COSINE".split(),)])
+        exchange(sockets, [index_definition(algorithm)])
         began, count = cpu_seconds(server.pid), len(corpus.vectors)
-        for start in range(0, count, 128):
-            exchange(sockets, [corpus.write(at) for at in range(start, min(start + 128, count))])
-        while (state := info())[b"indexing"] or state.get(b"hnsw_backlog"):
-            time.sleep(0.2)
-        assert int(state[b"num_docs"]) == count
+        corpus.load(sockets)
+        assert wait_until_indexed(sockets) == count
+        wait_until_idle(server)
         figures = {f"indexed writes, {algorithm}": count / (cpu_seconds(server.pid) - began)}
         for name, query in corpus.queries(algorithm).items():
             began, replies = cpu_seconds(server.pid), []
