@@ -8,7 +8,7 @@ COPY server server
 COPY wheels wheels
 # The package links to it.
 COPY docs/deploy/alerts.yml docs/deploy/
-RUN python3 -m venv /opt/everwrite && /opt/everwrite/bin/pip install --no-cache-dir '.[kafka,s3,geoip]'
+RUN python3 -m venv /opt/everwrite && /opt/everwrite/bin/pip install --no-cache-dir '.[kafka,s3,geoip,chinese]'
 
 FROM python:3.12-slim-bookworm
 RUN useradd --uid 10001 --user-group --no-create-home everwrite \

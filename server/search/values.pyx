@@ -1,7 +1,6 @@
 """The values in results: bytes, floats, sequences of them, and None for a missing one."""
 
 from libc.math cimport fabs, floor, isnan
-from libc.stdint cimport int64_t
 from libc.stdio cimport snprintf
 
 from typing import Any
@@ -29,7 +28,7 @@ cpdef as_text(value):
         return [as_text(each) for each in value] if isinstance(value, (list, tuple)) else value
     number = value
     if number == floor(number) and fabs(number) < 9e18:
-        return b"%d" % <int64_t>number
+        return text[: snprintf(text, sizeof(text), b"%lld", <long long>number)]
     return b"nan" if isnan(number) else text[: snprintf(text, sizeof(text), b"%.12g", number)]
 
 
@@ -43,15 +42,20 @@ def order_of(value, bint descending):
     return 2, 0.0
 
 
+cdef int fill_row(dict row, dict columns, Py_ssize_t at) except -1:
+    for name, column in columns.items():
+        value = column[at]
+        row[name] = None if type(value) is float and isnan(<double>value) else value
+    return 0
+
+
 def rows_from(list docs not None, dict columns not None):
     """The row of each document, from lists in the order of `docs`, by name. NaN stands for a missing value."""
     cdef dict rows = {}, row
     cdef Py_ssize_t at
     for at, doc in enumerate(docs):
         rows[doc] = row = {}
-        for name, column in columns.items():
-            value = column[at]
-            row[name] = None if type(value) is float and isnan(<double>value) else value
+        fill_row(row, columns, at)
     return rows
 
 
@@ -60,6 +64,8 @@ cpdef Py_ssize_t size_of(value) except -1:
     cdef Py_ssize_t size = 48
     if type(value) is bytes or type(value) is str:
         return size + len(value)
+    if type(value) is float or value is None:
+        return size
     if type(value) is dict:
         for name, each in (<dict>value).items():
             size += size_of(name) + size_of(each)

@@ -11,7 +11,6 @@ from everwrite.server.commands.auth.rules import DEFAULT, OPEN_DEFAULT
 from everwrite.server.commands.handlers.index_catalog import record_of
 from everwrite.server.search.indexing.indexes import Indexes
 from everwrite.server.search.messages import Context, Partial
-from everwrite.server.search.querying.options import parse_options
 from everwrite.server.search.serving.shard import Shard, merged_reply
 from everwrite.server.search.steps import Allowance
 
@@ -64,7 +63,7 @@ class Searcher:
         command, partials = encoded(words), []
 
         def options():
-            return parse_options(command) if len(command) > 2 else None
+            return self.shard.options_of(command)
 
         for share in SHARES if sharded else [b""]:
             context = Context(user, protocol, 1.0, share, **context_fields)

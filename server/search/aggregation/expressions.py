@@ -14,9 +14,8 @@ import numpy as np
 
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.search.indexing.fields import meters_between, point_in
-from everwrite.server.search.querying.query_parser import parameter_of
 from everwrite.server.search.schema.tokens import unescape
-from everwrite.server.search.schema.words import unsupported
+from everwrite.server.search.schema.words import parameter_of, unsupported
 from everwrite.server.search.values import Row, as_number, as_text
 
 __all__ = ["Expression"]

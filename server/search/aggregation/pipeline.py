@@ -132,6 +132,15 @@ class Grouping:
             self._memory.add(self._groups.add(rows[start : start + self._batch_size]))
             yield None
 
+    @property
+    def takes_columns(self) -> bool:
+        """Whether `add_columns` can replace `feed`, which otherwise has to see each row."""
+        return not self.stage.expressions and len(self.stage.operands) <= _UNCOUNTED_OPERANDS
+
+    def add_columns(self, columns: dict[bytes, list[Any]], count: int) -> None:
+        """Take `count` rows as lists of their values, by name, in one step. Raises `CommandError` beyond the limits."""
+        self._memory.add(self._groups.add_columns(columns, count))
+
     def export(self) -> Steps[list[Any]]:
         """Its state, for `merge`."""
         items = []
@@ -144,6 +153,12 @@ class Grouping:
         """Take over another shard's state."""
         for some in batches(exported, self._batch_size):
             self._memory.add(sum([self._groups.merge(tuple(key), states) for key, states in some]))
+            yield None
+
+    def adopt(self, exported: list[Any]) -> Steps[None]:
+        """As `merge`, for the only state, which was exported in this process and whose memory is counted."""
+        for start in range(0, len(exported), 4096):
+            self._groups.states.update(exported[start : start + 4096])
             yield None
 
     def rows(self) -> Steps[list[Row]]:

@@ -28,9 +28,12 @@ RECORD_BYTES_MAX: Final = 256 << 20
 _HEADER: Final = struct.Struct("<II")
 
 
-def checkpoint_name(database: int, record: bytes) -> str:
-    """The file name for a definition in the database with this id. It changes with all that the content depends on."""
-    identity = FORMAT_VERSION, unicodedata.unidata_version, database, record
+def checkpoint_name(database: int, record: bytes, dictionary: str = "") -> str:
+    """The file name for a definition in the database with this id. It changes with all that the content depends on.
+
+    `dictionary` is the version of the one that finds the language's words, if it needs one.
+    """
+    identity = FORMAT_VERSION, unicodedata.unidata_version + dictionary, database, record
     return hashlib.blake2b(msgspec.msgpack.encode(identity), digest_size=16).hexdigest()
 
 

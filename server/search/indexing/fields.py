@@ -11,6 +11,7 @@ A field of the `MIRRORED_TYPES` can stand in for the store: `values_of` gives th
 from __future__ import annotations
 
 import math
+from array import array
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, Final
@@ -31,8 +32,9 @@ from everwrite.server.search.indexing.columns import (
 from everwrite.server.search.indexing.containers import untracked_list
 from everwrite.server.search.indexing.terms import Terms
 from everwrite.server.search.indexing.vectors import Vectors, parse_vector
+from everwrite.server.search.schema.chinese import CHINESE
 from everwrite.server.search.schema.definitions import Definition, Field
-from everwrite.server.search.schema.tokens import fold_case, words_of
+from everwrite.server.search.schema.tokens import fold_case
 from everwrite.server.search.schema.words import number_in
 from everwrite.server.search.steps import Records, Steps
 
@@ -68,8 +70,8 @@ def _strings(raw: Raw, *, booleans: bool = False) -> list[bytes]:
 
 @cache
 def stemmer_of(language: str) -> Callable[[bytes], bytes]:
-    """The function that gives the stem of a word."""
-    return partial(_stem, Stemmer.Stemmer(language, 0).stemWord)
+    """The function that gives the stem of a word. Chinese has no stems, but often English words."""
+    return partial(_stem, Stemmer.Stemmer("english" if language == CHINESE else language, 0).stemWord)
 
 
 def _stem(stemmer: Callable[[bytes], bytes], word: bytes) -> bytes:
@@ -83,7 +85,7 @@ class TermField:
     """TEXT or TAG. If it is SORTABLE, `sort_keys` has each document's first value."""
 
     def __init__(self, field: Field, definition: Definition) -> None:
-        self.field, self.present, self._stop_words = field, BitMap(), definition.stop_words
+        self.field, self.present, self._words_in = field, BitMap(), definition.words_in
         stems = field.type == "TEXT" and b"NOSTEM" not in field.flags
         self.terms = Terms(stemmer_of(definition.language) if stems else None)
         self.sort_keys: list[bytes | None] | None = untracked_list() if b"SORTABLE" in field.flags else None
@@ -108,7 +110,7 @@ class TermField:
             if field.type == "TEXT":
                 if terms:
                     terms.append(None)
-                terms += words_of(text, self._stop_words) if text or b"INDEXEMPTY" not in flags else [b""]
+                terms += self._words_in(text) if text or b"INDEXEMPTY" not in flags else [b""]
                 continue
             for tag in map(bytes.strip, text.split(field.separator)) if field.separator else (text,):
                 if tag or b"INDEXEMPTY" in flags:
@@ -136,9 +138,9 @@ class TermField:
         """Whether `values_of` will give `raw`, which was parsed as `value`."""
         return value is not None and value[0] == [value[1]] and _is_scalar(raw)
 
-    def values_of(self, docs: list[int]) -> list[Any]:
+    def values_of(self, docs: array[int]) -> list[Any]:
         """The tag of each document, or None."""
-        return self.terms.first_terms(docs)
+        return self.terms.first_terms(docs.tobytes())
 
     def export(self, docs: BitMap) -> Records:
         """See the module."""
@@ -229,9 +231,9 @@ class NumberField:
         """Whether `values_of` will give `raw`."""
         return _is_scalar(raw)
 
-    def values_of(self, docs: list[int]) -> list[Any]:
+    def values_of(self, docs: array[int]) -> list[Any]:
         """The first number of each document, or NaN."""
-        values: list[float] = self.first.values.take(docs).tolist()
+        values: list[float] = self.first.values.take(np.frombuffer(docs, np.uint32)).tolist()
         return values
 
     def export(self, docs: BitMap) -> Records:
@@ -307,7 +309,7 @@ class VectorField:
     def restore(self, records: Records, _docs: BitMap) -> Steps[None]:
         """See the module."""
         self.present = BitMap.deserialize(next(records))
-        yield from self.vectors.restore(records)
+        yield from self.vectors.restore(records, len(self.present))
 
 
 FieldIndex = TermField | NumberField | VectorField

@@ -30,12 +30,14 @@ from everwrite.server.search.indexing.fields import (
 from everwrite.server.search.schema.definitions import Definition
 from everwrite.server.search.steps import WAIT, Records, Steps
 
-__all__ = ["NO_STAMP", "Index", "Stamp", "Values"]
+__all__ = ["NO_STAMP", "Index", "Stamp", "Subset", "Values"]
 
 # The raw value of each field of the schema, or None; or why the document could not be read.
 Values = Sequence[Raw | None] | str
 # See `stamp_of` in documents.pyx. No key has the version 0.
 Stamp = tuple[int, int, bool]
+# The arguments of `Index.subset`.
+Subset = tuple[Hashable, Callable[[bytes], bool]]
 NO_STAMP: Final[Stamp] = 0, 0, False
 INDEXED_BYTES_MAX: Final = 4 << 20
 # Estimates, beside the content: of an empty index, of each of its fields, and of a document.
@@ -79,6 +81,7 @@ class Index:
         self.next_expiry_ms = math.inf
         self._with_field_ttls = BitMap()
         self._is_exporting, self.indexed_bytes = False, 0
+        self._live_copy: BitMap | None = None  # shared by snapshots, until `live` changes
         self._snapshots: dict[int, None] = {}
         self._last_snapshot = 0
         self._retired: deque[tuple[int, int]] = deque()
@@ -229,11 +232,12 @@ class Index:
             length, self.last_failure = 0.0, (self.keys[doc], failure)
             self._clear(doc)
         (self.failed if failure else self.live).add(doc)
-        self.lengths[doc] = length
+        self.lengths[doc], self._live_copy = length, None
         self.total_length += length
 
     def _hide(self, doc: int) -> None:
         self.live.discard(doc)
+        self._live_copy = None
         self.failed.discard(doc)
         self.total_length -= float(self.lengths.values[doc])
         if self.last_failure is not None and self.last_failure[0] == self.keys[doc]:
@@ -259,10 +263,16 @@ class Index:
     # -- reads
 
     def open_snapshot(self) -> tuple[int, BitMap]:
-        """A handle for `close_snapshot`, and the live documents."""
+        """A handle for `close_snapshot`, and the live documents, which the caller must not change."""
         self._last_snapshot += 1
         self._snapshots[self._last_snapshot] = None
-        return self._last_snapshot, self.live.copy()
+        if self._live_copy is None:
+            self._live_copy = self.live.copy()
+        return self._last_snapshot, self._live_copy
+
+    def is_current(self, docs: BitMap) -> bool:
+        """Whether no document has come or gone since `open_snapshot` returned `docs`."""
+        return docs is self._live_copy
 
     def close_snapshot(self, handle: int) -> None:
         """Allow the snapshot's documents to change."""
@@ -286,7 +296,7 @@ class Index:
         snapshot, docs = self.open_snapshot()
         self._is_exporting = True
         try:
-            docs -= BitMap([doc for doc in map(self.ids.get, omitted) if doc is not None])
+            docs = docs - BitMap([doc for doc in map(self.ids.get, omitted) if doc is not None])
             fields = [*self.fields.values()]
             yield docs.serialize()
             yield from export_items(self.keys, docs, b"")
@@ -324,4 +334,4 @@ class Index:
         self._digests[len(self.keys)] = 0  # they are keyed by the process
         self.next_expiry_ms = float(self._block_expiries.values.min())
         self.total_length = float(self.lengths.values.sum())
-        self.live, self._free = docs, BitMap(range(len(self.keys))) - docs
+        self.live, self._live_copy, self._free = docs, None, BitMap(range(len(self.keys))) - docs

@@ -19,6 +19,7 @@ from everwrite.server.search.indexing.documents import AWAITED, BACKLOG, RECENT,
 from everwrite.server.search.indexing.indexer import Indexer
 from everwrite.server.search.indexing.source import Source
 from everwrite.server.search.indexing.subscriptions import Subscriptions
+from everwrite.server.search.schema.chinese import CHINESE, dictionary_version
 from everwrite.server.search.schema.definitions import Definition, parse_definition
 from everwrite.server.search.steps import Steps
 
@@ -192,8 +193,8 @@ class Indexes:
         except CommandError:
             return False
         entry.record, entry.definition = record, definition
-        entry.checkpoint, entry.saved_work = checkpoint_name(entry.database, record), None
         if entry.indexer is not None:
+            entry.checkpoint, entry.saved_work = _checkpoint_of(entry), None
             entry.indexer.extend(Source(self.store, self.key_map, entry.database, definition))
             self._busy[entry] = None
         return True
@@ -216,7 +217,11 @@ class Indexes:
         self._unload(entry, DROPPED)
 
     def _load(self, entry: Entry, *, from_checkpoint: bool) -> None:
-        entry.checkpoint = checkpoint_name(entry.database, entry.record)
+        try:
+            entry.checkpoint = _checkpoint_of(entry)
+        except CommandError as error:
+            entry.error = str(error)
+            return
         records = self._checkpoints.reader(entry.checkpoint) if self._checkpoints and from_checkpoint else None
         entry.indexer = Indexer(Source(self.store, self.key_map, entry.database, entry.definition), records)
         entry.retry_at, entry.moves, entry.saved_work = 0.0, 0, None if records is None else 0
@@ -428,6 +433,12 @@ class Indexes:
             self.changes = None
         self.size_bytes -= entry.size_bytes
         entry.indexer, entry.error, entry.size_bytes = None, error, 0
+
+
+def _checkpoint_of(entry: Entry) -> str:
+    """Raises `CommandError` if this node lacks the library for its language."""
+    dictionary = dictionary_version() if entry.definition.language == CHINESE else ""
+    return checkpoint_name(entry.database, entry.record, dictionary)
 
 
 def _is_reusable(entry: Entry) -> bool:

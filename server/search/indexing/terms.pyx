@@ -99,6 +99,22 @@ cdef inline bint _is_among(uint32_t term, const uint32_t* ascending, Py_ssize_t 
     return ascending[0] == term
 
 
+cdef inline uint32_t _count_of(uint32_t term, const uint32_t* sequence, Py_ssize_t size) noexcept nogil:
+    # Four sums, which the compiler keeps in one vector register.
+    cdef uint32_t sums[4]
+    cdef Py_ssize_t lane
+    for lane in range(4):
+        sums[lane] = 0
+    while size >= 4:
+        for lane in range(4):
+            sums[lane] += sequence[lane] == term
+        sequence, size = sequence + 4, size - 4
+    cdef uint32_t count = sums[0] + sums[1] + sums[2] + sums[3]
+    for lane in range(size):
+        count += sequence[lane] == term
+    return count
+
+
 cdef inline void _prefetch_sequence(list sequences, uint32_t doc) noexcept:
     cdef int line
     for line in range(4):
@@ -119,8 +135,7 @@ cdef Py_ssize_t _count(
         packed, count = sequences[docs[done]], 0
         sequence, size = _ids_in(packed), len(packed) // 4
         if term_count == 1:
-            for i in range(size):
-                count += sequence[i] == first
+            count = _count_of(first, sequence, size)
         else:
             for i in range(size):
                 count += _is_among(sequence[i], terms, term_count)
@@ -279,9 +294,13 @@ cdef class Terms:
 
     def find(self, bytes word not None, bytes stem):
         """The ids of a word and, unless its `stem` is None or the field has no stemming, of the words with that."""
-        found = {self.ids.get(word)}
+        cdef set found = {self.ids.get(word)}
+        cdef bytes forms
         if stem is not None and self.stem is not None:
-            found.update(array("I", self.forms.get(stem) or b""), (self.ids.get(stem),))
+            found.add(self.ids.get(stem))
+            forms = self.forms.get(stem) or b""
+            for at in range(len(forms) // 4):
+                found.add(_ids_in(forms)[at])
         found.discard(None)
         return sorted(found)
 
@@ -299,12 +318,15 @@ cdef class Terms:
                 found.append(self.names[term])
         return found, end if end < len(self.names) else 0
 
-    def first_terms(self, list docs not None):
+    def first_terms(self, bytes docs not None):
         """The first term of each of these documents, or None."""
         cdef list found = []
         cdef bytes packed
-        cdef Py_ssize_t doc
-        for doc in docs:
+        cdef Py_ssize_t at, doc, count = len(docs) // 4
+        for at in range(count):
+            if at + PREFETCHED < count and _ids_in(docs)[at + PREFETCHED] < len(self.sequences):
+                prefetch_line(<const char*>PyList_GET_ITEM(self.sequences, _ids_in(docs)[at + PREFETCHED]))
+            doc = _ids_in(docs)[at]
             packed = self.sequences[doc] if doc < len(self.sequences) else None
             found.append(self.names[_ids_in(packed)[0]] if packed else None)
         return found

@@ -82,9 +82,10 @@ class _Flat:
             self._resize(self.count + 1)
         self._matrix[self.count] = vector
 
-    def extend(self, ids: Array, vectors: Array) -> None:
+    def extend(self, ids: Array, vectors: Array, coming: int) -> None:
+        """Also makes room for the vectors that are `coming` later, since growing copies the matrix."""
         if (end := self.count + len(ids)) > len(self._matrix):
-            self._resize(end)
+            self._resize(end + coming)
         self.owners[end - 1] = 0
         self._matrix[self.count : end], self.owners.values[self.count : end] = vectors, ids
         self.docs |= bitmap_of(ids)
@@ -262,26 +263,27 @@ class Vectors:
             yield [(ids.tobytes(), each.rows[self._rows.values[ids]].tobytes()) for each, ids in parts]
         yield None
 
-    def restore(self, records: Records) -> Steps[None]:
-        """The inverse of `export`."""
+    def restore(self, records: Records, count: int) -> Steps[None]:
+        """The inverse of `export`, for so many documents."""
         while (head := next(records)) is not None:
             self.segments.append(graph := _Graph(self._field))
             yield from graph.restore(head, records)
             owners = graph.owners.values[: graph.count]
             self._place(owners[rows := np.flatnonzero(owners >= 0)], rows)
+            count -= len(rows)
         while (parts := next(records)) is not None:
             for ids, vectors in parts:
                 matrix = np.frombuffer(vectors, np.float32).reshape(-1, self._field.dimensions)
-                self._extend(np.frombuffer(ids, np.uint32), matrix)
+                self._extend(np.frombuffer(ids, np.uint32), matrix, count := count - len(matrix))
             yield None
 
-    def _extend(self, ids: Array, vectors: Array) -> None:
+    def _extend(self, ids: Array, vectors: Array, coming: int = 0) -> None:
         while len(ids):
             segment = self._with_room(_Flat)
             assert isinstance(segment, _Flat)
             room = min(segment.capacity - segment.count, len(ids))
             self._place(ids[:room], np.arange(segment.count, segment.count + room))
-            segment.extend(ids[:room], vectors[:room])
+            segment.extend(ids[:room], vectors[:room], coming)
             ids, vectors = ids[room:], vectors[room:]
 
     def _place(self, ids: Array, rows: Array) -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Set
+from collections.abc import Iterator, Set
 from dataclasses import dataclass
 from typing import Final
 
+from everwrite.server.search.schema.chinese import CHINESE, chinese_words
 from everwrite.server.search.schema.tokens import fold_case, unescape
 from everwrite.server.search.steps import Allowance, Steps, batches, sorted_in_steps
 
@@ -38,15 +39,28 @@ class Summary:
     separator: bytes = b"... "
 
 
+def _chinese_spans(text: bytes) -> Iterator[tuple[int, int]]:
+    for word in _WORD.finditer(text):
+        end = word.start()
+        for each in chinese_words(word[0]):
+            yield (start := text.index(each, end)), (end := start + len(each))
+
+
 def rewritten(
-    text: bytes, terms: Set[bytes], highlight: Highlight | None, summary: Summary | None, memory: Allowance
+    text: bytes,
+    language: str,
+    terms: Set[bytes],
+    highlight: Highlight | None,
+    summary: Summary | None,
+    memory: Allowance,
 ) -> Steps[bytes]:
     """The text with its `terms` marked, or its fragments with the most of them. Raises `CommandError`."""
     spans: list[tuple[int, int]] = []
     found: list[int] = []  # indexes of `spans`
-    for some in batches(_WORD.finditer(text), _WORDS_PER_STEP):
-        found += [at for at, word in enumerate(some, len(spans)) if unescape(fold_case(word[0])) in terms]
-        spans += [word.span() for word in some]
+    words = _chinese_spans(text) if language == CHINESE else (each.span() for each in _WORD.finditer(text))
+    for some in batches(words, _WORDS_PER_STEP):
+        found += [at for at, (a, b) in enumerate(some, len(spans)) if unescape(fold_case(text[a:b])) in terms]
+        spans += some
         memory.add(_SPAN_BYTES * len(some))
         yield None
     if highlight is not None:

@@ -1,51 +1,55 @@
-"""The arguments of FT.SEARCH, FT.AGGREGATE and FT.TAGVALS, parsed and checked against an index's definition."""
+"""The arguments of FT.SEARCH, FT.AGGREGATE and FT.TAGVALS, parsed without regard to an index."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
-from everwrite.server.commands.resp.arguments import CommandError, shown
-from everwrite.server.search.aggregation.expressions import Expression
+import msgspec
+
+from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.aggregation.pipeline import Stage
 from everwrite.server.search.aggregation.reducers import parse_reducer
-from everwrite.server.search.indexing.fields import MIRRORED_TYPES
-from everwrite.server.search.indexing.source import Projection
 from everwrite.server.search.querying import query as q
 from everwrite.server.search.querying.highlighting import Highlight, Summary
-from everwrite.server.search.querying.query_parser import QueryParser, circle_of, indexed_field, range_of
-from everwrite.server.search.schema.definitions import Definition, language_in
+from everwrite.server.search.querying.query_parser import circle_of, range_of
+from everwrite.server.search.schema.definitions import language_in
 from everwrite.server.search.schema.words import Words, unsupported
 
-__all__ = ["KEY", "SCORE", "Options", "Plan", "parse_options", "plan_of"]
+__all__ = ["CACHED_BYTES_MAX", "FIELDS_MAX", "Cache", "Options", "cached_options", "parse_options", "remember"]
 
-KEY: Final = b"__key"
-SCORE: Final = b"__score"
 DEFAULT_COUNT: Final = 10
 ARGUMENTS_MAX: Final = 16384
 FIELDS_MAX: Final = 1024
 PIPELINE_STEPS_MAX: Final = 128
 PROPERTIES_MAX: Final = 32
-EXPRESSION_BYTES_MAX: Final = 64 << 10
 TIMEOUT_MS_MAX: Final = 60_000
 CURSOR_COUNT: Final = 1000
 CURSOR_IDLE_MS_MAX: Final = 300_000
 MARKER_BYTES_MAX: Final = 256
 _COUNT_MAX: Final = (1 << 63) - 1
-_CACHED_BYTES_MAX: Final = 256
-_CACHED_QUERIES_MAX: Final = 1024
-_SCORERS: Final = ("BM25STD", "BM25", "TFIDF", "TFIDF.DOCNORM", "DOCSCORE")
+CACHED_BYTES_MAX: Final = 512
+_CACHED_WORDS_MAX: Final = 64
+_CACHED_ITEMS_MAX: Final = 1024
+_SCORERS: Final = ("BM25STD", "BM25", "TFIDF", "TFIDF.DOCNORM", "DISMAX", "DOCSCORE")
+
+# Parsed options, queries and plans. Queries share them, so nothing may change them.
+Cache = dict[tuple[Any, ...], Any]
 
 
-@dataclass(slots=True)
-class Options:
-    """A command as it was given. `fields` are (source, name) of RETURN or LOAD; `whole` adds the whole document."""
+class Options(msgspec.Struct):
+    """A command as it was given. `fields` are (source, name) of RETURN or LOAD; `whole` adds the whole document.
+
+    Commands with the same `shape` differ only in `text` and `parameters`; it is None unless they are cached.
+    `parameters_at` has the index of each word PARAMS in the command.
+    """
 
     aggregates: bool
     text: bytes
     whole: bool
-    parameters: dict[bytes, bytes] = field(default_factory=dict)
+    parameters: dict[bytes, bytes] = {}
+    parameters_at: tuple[int, ...] = ()
+    shape: tuple[bytes, ...] | None = None
     dialect: int = 1
     verbatim: bool = False
     language: str = ""
@@ -70,9 +74,41 @@ class Options:
     # FT.TAGVALS
     tag_field: bytes | None = None
     # FT.AGGREGATE: complete stages, and (name, text) of each APPLY and FILTER
-    steps: list[Stage | tuple[bytes | None, bytes]] = field(default_factory=list)
+    steps: list[Stage | tuple[bytes | None, bytes]] = []
     cursor_count: int = 0  # 0: no cursor
     cursor_idle_ms: int = CURSOR_IDLE_MS_MAX
+
+
+def remember(cache: Cache, key: tuple[Any, ...], value: object) -> None:
+    """Add to a cache, which starts anew when it is full."""
+    if len(cache) >= _CACHED_ITEMS_MAX:
+        cache.clear()
+    cache[key] = value
+
+
+def cached_options(command: list[bytes], cache: Cache) -> Options:
+    """As `parse_options`. Applications send few shapes of commands, with varying queries and parameters."""
+    if len(command) > _CACHED_WORDS_MAX:
+        return parse_options(command)
+    words, parameters, parameters_at = command[3:], {}, tuple[int, ...]()
+    if (spelling := b"PARAMS" if b"PARAMS" in words else b"params") in words:
+        at = words.index(spelling)
+        count = int(text) if len(text := b"".join(words[at + 1 : at + 2])) <= 2 and text.isdigit() else -1
+        pairs = words[at + 2 : at + 2 + count]
+        if len(pairs) != count or count % 2:
+            return parse_options(command)
+        parameters, parameters_at = dict(zip(pairs[::2], pairs[1::2], strict=True)), (at + 3,)
+        del words[at + 2 : at + 2 + count]
+    if (known := cache.get(shape := (command[0], *words))) is not None:
+        options: Options = msgspec.structs.replace(known, text=command[2], parameters=parameters)
+        return options
+    options = parse_options(command)
+    # The word PARAMS may also have been a value, such as the name of a field.
+    is_regular = options.parameters_at == parameters_at and options.tag_field is None
+    if is_regular and sum(map(len, shape)) <= CACHED_BYTES_MAX:
+        options.shape = shape
+        remember(cache, shape, msgspec.structs.replace(options, text=b"", parameters={}))
+    return options
 
 
 def parse_options(command: Sequence[bytes]) -> Options:
@@ -88,6 +124,7 @@ def parse_options(command: Sequence[bytes]) -> Options:
             case b"DIALECT":
                 options.dialect = words.integer(1, 4)
             case b"PARAMS":
+                options.parameters_at += (len(command) - len(words) - 1,)
                 if len(pairs := words.counted()) % 2:
                     raise words.error("each name needs a value")
                 options.parameters.update(zip(pairs[::2], pairs[1::2], strict=True))
@@ -247,115 +284,3 @@ def _grouping(words: Words) -> Stage:
         generated = b"__generated_alias" + (function + b",".join(arguments)).replace(b"@", b"").lower()
         stage.reducers[words.take() if words.accept(b"AS") else generated] = reducer
     return stage
-
-
-@dataclass(slots=True)
-class Plan:
-    """What a command does on one index.
-
-    Attributes:
-        projection: The fields to load from the store.
-        computed: (source, name) of the other fields of a result: distances, `SCORE` and `KEY`.
-        numeric: The loaded fields that FT.AGGREGATE treats as numbers.
-        mirrored: By name, the source of each loaded field, if the first stage groups and may take all from the index.
-    """
-
-    query: q.Query
-    projection: Projection
-    computed: list[tuple[bytes, bytes]]
-    numeric: list[bytes]
-    stages: list[Stage]
-    mirrored: dict[bytes, bytes] | None
-
-
-def _query_of(options: Options, definition: Definition, cache: dict[object, q.Query]) -> q.Query:
-    if (
-        query := cache.get(key := (definition, options.text, options.dialect, options.verbatim))
-    ) is None or options.in_fields:
-        parser = QueryParser(definition, options.text, options.parameters, options.dialect, verbatim=options.verbatim)
-        query = parser.parse(options.in_fields)
-        if len(options.text) <= _CACHED_BYTES_MAX and not (parser.used_parameters or options.in_fields):
-            if len(cache) >= _CACHED_QUERIES_MAX:
-                del cache[next(iter(cache))]
-            cache[key] = query
-    return query
-
-
-def plan_of(options: Options, definition: Definition, cache: dict[object, q.Query]) -> Plan:
-    """`cache` is for parsed queries. Raises `CommandError` if the command does not suit it."""
-    tags = definition.fields.get(options.tag_field or b"")
-    if options.tag_field is not None and (tags is None or tags.type != "TAG"):
-        raise CommandError("Not a tag field" if tags else "No such field")
-    if definition.json and (options.highlight or options.summary):
-        raise CommandError("ERR HIGHLIGHT and SUMMARIZE need an index of hashes")
-    query = _query_of(options, definition, cache)
-    if options.slop >= 0 or options.in_order:
-        query = query._replace(filter=q.with_proximity(query.filter, options.slop, options.in_order))
-    for each in options.filters:
-        indexed_field(definition, each.field, "NUMERIC" if isinstance(each, q.Range) else "GEO")
-        query = query._replace(filter=q.And((query.filter, each)))
-    schema, special = definition.fields, (KEY, SCORE, *query.aliases)
-    fields = [(alias, alias) for alias in query.aliases if options.whole or options.aggregates]
-    fields += [(SCORE, SCORE)] * (options.aggregates and options.with_scores) + [*options.fields]
-    operands: set[bytes] = set()
-    stages = _stages(options, definition, fields, operands) if options.aggregates else []
-    if (sort_by := options.sort_by) is not None and sort_by not in query.aliases:
-        if sort_by not in schema:
-            raise _unknown_property(sort_by)
-        fields += [(sort_by, sort_by)] * options.whole
-    fields *= options.content
-    loaded = [pair for pair in fields if pair[0] not in special]
-    whole = options.whole and options.content
-    is_mirrored = (
-        stages
-        and stages[0].group_by is not None
-        and not whole
-        and all(source in schema and schema[source].type in MIRRORED_TYPES for source, _ in loaded)
-    )
-    return Plan(
-        query,
-        Projection(definition, loaded, whole=whole, as_arrays=options.dialect > 2, operands=operands),
-        [pair for pair in fields if pair[0] in special],
-        [name for source, name in loaded if stages and source in schema and schema[source].type == "NUMERIC"],
-        stages,
-        {name: source for source, name in loaded} if is_mirrored else None,
-    )
-
-
-def _unknown_property(name: bytes) -> CommandError:
-    return CommandError(f"Property `{shown(name)}` not loaded nor in schema")
-
-
-def _stages(
-    options: Options, definition: Definition, fields: list[tuple[bytes, bytes]], operands: set[bytes]
-) -> list[Stage]:
-    """Also adds to `operands` the names that the pipeline uses, and to `fields` those that it uses without LOAD."""
-    if sum(len(step[1]) for step in options.steps if isinstance(step, tuple)) > EXPRESSION_BYTES_MAX:
-        raise CommandError(f"ERR the expressions of a query may have {EXPRESSION_BYTES_MAX} bytes")
-    known: set[bytes | None] = {name for _, name in fields}
-    grouped, stages = False, []
-    expressions: list[tuple[bytes | None, Expression]] = []
-
-    def require(names: list[bytes]) -> None:
-        operands.update(names)
-        for name in names:
-            if name not in known:
-                if grouped or not (name in definition.fields or name == KEY or options.whole):
-                    raise _unknown_property(name)
-                if len(fields) >= FIELDS_MAX:
-                    raise CommandError(f"ERR a query may name {FIELDS_MAX} fields to load")
-                known.add(name)
-                fields.append((name, name))
-
-    for step in options.steps:
-        if isinstance(step, tuple):
-            expressions.append((step[0], expression := Expression(step[1], options.parameters)))
-            require(expression.names)
-            known.add(step[0])
-            continue
-        step.expressions, expressions = expressions, []
-        stages.append(step)
-        require(step.operands)
-        if step.group_by is not None:
-            grouped, known = True, {*step.group_by, *step.reducers}
-    return stages if stages and not expressions else [*stages, Stage(expressions)]

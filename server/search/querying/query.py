@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 __all__ = [
-    "EVERYTHING", "NOTHING", "And", "Circle", "Knn", "Missing", "Near", "Node", "Not", "Optional", "Or", "Phrase",
-    "Query", "Range", "Tags", "Term", "Text", "VectorRange", "Weighted", "fields_in", "is_word", "with_proximity",
+    "EVERYTHING", "KEY", "NOTHING", "SCORE", "And", "Circle", "Knn", "Missing", "Near", "Node", "Not", "Optional", "Or",
+    "Phrase", "Query", "Range", "Tags", "Term", "Text", "VectorRange", "Weighted", "fields_in", "is_word",
+    "with_proximity",
 ]  # fmt: skip
+
+# The properties that every result has.
+KEY: Final = b"__key"
+SCORE: Final = b"__score"
 
 
 class Term(NamedTuple):

@@ -1,6 +1,7 @@
 """Selects the first documents of an order with a bounded heap."""
 
 cimport cython
+from cpython.buffer cimport PyBUF_ND, PyBuffer_Release, PyObject_GetBuffer
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from libc.math cimport INFINITY, isnan
 from libc.stdint cimport uint32_t
@@ -64,14 +65,20 @@ cdef class Ranking:
         self.heap[at] = item
         return 0
 
-    cdef int _offer(self, const uint32_t* docs, const double* ranks, Py_ssize_t count) except -1:
-        cdef double bound = INFINITY
+    cdef int _offer(
+        self, const uint32_t* docs, Py_ssize_t count, const Py_buffer* values, bint by_document, double sign
+    ) except -1:
+        cdef double rank, bound = self.heap[0].rank if 0 < self.capacity == self.size else INFINITY
         cdef Ranked item
-        cdef Py_ssize_t i
+        cdef Py_ssize_t i, at, length = values.len // values.itemsize
         for i in range(count if self.capacity else 0):
-            if ranks[i] > bound:
+            at = docs[i] if by_document else i
+            if at >= length:
+                raise IndexError("each document needs a value")
+            rank = sign * ((<float*>values.buf)[at] if values.itemsize == 4 else (<double*>values.buf)[at])
+            if rank > bound:
                 continue
-            item = Ranked(ranks[i], docs[i])
+            item = Ranked(rank, docs[i])
             if self.size < self.capacity:
                 self._push(item)
                 continue
@@ -80,11 +87,23 @@ cdef class Ranking:
             bound = self.heap[0].rank
         return 0
 
-    def offer(self, bytes docs not None, bytes ranks not None):
-        """Consider documents (packed uint32) with their ranks (packed doubles)."""
-        if len(ranks) != 2 * len(docs):
-            raise ValueError("each document needs one rank")
-        self._offer(<const uint32_t*><const char*>docs, <const double*><const char*>ranks, len(docs) // 4)
+    def offer(self, docs, values, bint descending=False, bint by_document=False):
+        """Consider an array of uint32 ids. Their ranks are `values`, negated if `descending`.
+
+        That is an array of floats or doubles: one for each id, or with `by_document` a column.
+        """
+        cdef Py_buffer ids, numbers
+        PyObject_GetBuffer(docs, &ids, PyBUF_ND)
+        try:
+            PyObject_GetBuffer(values, &numbers, PyBUF_ND)
+            try:
+                if ids.itemsize != 4 or numbers.itemsize not in (4, 8):
+                    raise TypeError("the ids must be uint32, and the values floats or doubles")
+                self._offer(<const uint32_t*>ids.buf, ids.len // 4, &numbers, by_document, -1 if descending else 1)
+            finally:
+                PyBuffer_Release(&numbers)
+        finally:
+            PyBuffer_Release(&ids)
 
     def pop(self, Py_ssize_t count):
         """Remove up to `count` documents from the end of the order. Returns (document, rank) of each, last first."""

@@ -11,7 +11,8 @@ import Stemmer
 from everwrite.documents.paths import Path, compile_path
 from everwrite.errors import EverwriteError
 from everwrite.server.commands.resp.arguments import CommandError, shown
-from everwrite.server.search.schema.tokens import fold_case
+from everwrite.server.search.schema.chinese import CHINESE, chinese_words
+from everwrite.server.search.schema.tokens import fold_case, words_of
 from everwrite.server.search.schema.words import Words, unsupported
 
 __all__ = [
@@ -30,7 +31,7 @@ _STOP_WORDS: Final = frozenset(
     b"a an and are as at be but by for if in into is it no not of on or such that the their then there these they "
     b"this to was will with".split()
 )
-_LANGUAGES: Final = [each.upper() for each in Stemmer.algorithms()]
+_LANGUAGES: Final = [each.upper() for each in (*Stemmer.algorithms(), CHINESE)]
 _FLAGS: Final = {
     "TEXT": (b"SORTABLE", b"UNF", b"NOSTEM", b"NOINDEX", b"WITHSUFFIXTRIE", b"INDEXEMPTY", b"INDEXMISSING"),
     "TAG": (b"CASESENSITIVE", b"SORTABLE", b"UNF", b"NOINDEX", b"WITHSUFFIXTRIE", b"INDEXEMPTY", b"INDEXMISSING"),
@@ -79,6 +80,13 @@ class Definition:
         """Whether STOPWORDS was given."""
         return self.stop_words is not _STOP_WORDS
 
+    def words_in(self, text: bytes) -> list[bytes]:
+        """The lower-case words of a TEXT value or a phrase, without stop words."""
+        words = words_of(text, self.stop_words)
+        if self.language != CHINESE:
+            return words
+        return [each for word in words for each in chinese_words(word) if each not in self.stop_words]
+
     def extends(self, other: Definition) -> bool:
         """Whether its schema begins with the other's fields, unchanged."""
         return [*map(astuple, self.fields.values())][: len(other.fields)] == [*map(astuple, other.fields.values())]
@@ -93,9 +101,7 @@ def json_path(text: bytes) -> Path:
 
 
 def language_in(words: Words) -> str:
-    """The next word, which names a stemmer. Raises `CommandError`."""
-    if words.accept(b"CHINESE"):
-        raise CommandError("ERR LANGUAGE chinese is not supported: put blanks between the words, and omit LANGUAGE")
+    """The next word, which names a language. Raises `CommandError`."""
     return words.choice(_LANGUAGES).lower()
 
 

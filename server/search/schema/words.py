@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from everwrite.server.commands.resp.arguments import CommandError, shown
 
-__all__ = ["Words", "number_in", "unsupported"]
+__all__ = ["Words", "number_in", "parameter_of", "unsupported"]
 
 
 def unsupported(what: str, name: bytes) -> CommandError:
@@ -24,14 +24,21 @@ def number_in(text: bytes) -> float | None:
     return None if math.isnan(number) or b"_" in text else number
 
 
+def parameter_of(parameters: Mapping[bytes, bytes], name: bytes) -> bytes:
+    """A value of PARAMS. Raises `CommandError`."""
+    if name not in parameters:
+        raise CommandError(f"ERR No such parameter '{shown(name)}'")
+    return parameters[name]
+
+
 class Words:
-    """A cursor over arguments; false at their end. Its methods raise `CommandError`, naming the last `option`."""
+    """A cursor over arguments; `len` counts those left. Its methods raise `CommandError`, naming the last `option`."""
 
     def __init__(self, words: Sequence[bytes], option: bytes = b"") -> None:
         self._left, self._option = list(words)[::-1], option
 
-    def __bool__(self) -> bool:
-        return bool(self._left)
+    def __len__(self) -> int:
+        return len(self._left)
 
     def error(self, problem: str) -> CommandError:
         """The error for a bad argument of the current option."""

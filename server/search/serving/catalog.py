@@ -21,6 +21,7 @@ from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.version import Release
 from everwrite.server.search.messages import Context
 from everwrite.server.search.querying.options import TIMEOUT_MS_MAX
+from everwrite.server.search.schema.chinese import CHINESE, dictionary_version
 from everwrite.server.search.schema.definitions import added_fields, parse_definition
 from everwrite.server.search.schema.words import unsupported
 from everwrite.server.search.serving.permissions import KeysDenied, check_keys
@@ -55,6 +56,12 @@ class CatalogCommand:
         """FT.CREATE."""
         name, record = _checked_name(self.command[1], "an index"), record_of(self.command[2:])
         self._check_keys(record, READ)
+        if parse_definition(self.command[2:]).language == CHINESE:
+            dictionary_version()  # raises without the library
+            if self.host.release() < Release(0, 6):
+                raise CommandError(
+                    "ERR LANGUAGE chinese needs release 0.6 on all nodes: run `everwrite upgrade finalize`"
+                )
         if (present := await self._put(name, b"", record)) is None:
             return encode(OK)
         if alias_target(present) is not None:

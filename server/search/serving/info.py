@@ -7,9 +7,9 @@ from typing import Any
 
 from everwrite.bindings.access import key_count
 from everwrite.server.commands.resp.resp import encode
+from everwrite.server.search.indexing.index import Subset
 from everwrite.server.search.indexing.indexes import Entry
 from everwrite.server.search.messages import Partial
-from everwrite.server.search.querying.execution import Subset
 from everwrite.server.search.schema.definitions import EF_RUNTIME, Definition, Field
 from everwrite.server.search.steps import Steps
 

@@ -7,9 +7,10 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from everwrite.server.commands.resp.resp import Simple, encode
-from everwrite.server.search.aggregation.pipeline import collector_of, feed, numbered
+from everwrite.server.search.aggregation.pipeline import Grouping, collector_of, feed, numbered
 from everwrite.server.search.messages import Hit, Partial
-from everwrite.server.search.querying.options import Options, Plan
+from everwrite.server.search.querying.options import Options
+from everwrite.server.search.querying.plans import Plan
 from everwrite.server.search.serving.encoding import encode_results
 from everwrite.server.search.steps import Allowance, Steps, batches, sorted_in_steps
 from everwrite.server.search.values import Row, order_of
@@ -35,7 +36,7 @@ def results_of(
         total = len(hits)
     results: list[Any] = hits
     if options.aggregates:
-        total, results = yield from _aggregated(plan, partials, hits, memory)
+        total, results = yield from _aggregated(plan, partials, hits, memory, whole=whole)
     elif options.tag_field is not None:
         results = yield from _distinct_tags(partials)
     elif knn is not None or not whole:
@@ -78,14 +79,19 @@ def _page(options: Options, hits: list[Hit]) -> Steps[list[Hit]]:
 
 
 def _aggregated(
-    plan: Plan, partials: Sequence[Partial], hits: list[Hit], memory: Allowance
+    plan: Plan, partials: Sequence[Partial], hits: list[Hit], memory: Allowance, *, whole: bool
 ) -> Steps[tuple[int, list[Row]]]:
-    memory.add(-memory.used)  # the first stage counts the same rows again
+    is_grouped = whole and plan.query.knn is None and plan.stages[0].group_by is not None
+    if not is_grouped:
+        memory.add(-memory.used)  # the first stage counts the same rows again
     total, rows = 0, numbered([hit.fields for hit in hits])
     for stage in plan.stages:
         collector = collector_of(stage, memory)
         for each in partials if stage is plan.stages[0] and plan.query.knn is None else ():
-            yield from collector.merge(each.state, each.total)
+            if is_grouped and isinstance(collector, Grouping):
+                yield from collector.adopt(each.state)
+            else:
+                yield from collector.merge(each.state, each.total)
         for some in batches(rows):
             # Copies, or `rows` would keep all that APPLY computes.
             yield from feed(collector, list(map(dict.copy, some)), memory)

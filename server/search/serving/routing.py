@@ -19,7 +19,7 @@ from everwrite.server.commands.resp.arguments import OK, CommandError
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.search.messages import Answer, Context, Hit, Partial
-from everwrite.server.search.querying.options import Options, parse_options
+from everwrite.server.search.querying.options import Options
 from everwrite.server.search.schema.words import Words, unsupported
 from everwrite.server.search.serving.cursors import Cursors
 from everwrite.server.search.serving.permissions import KeysDenied, check_keys
@@ -48,10 +48,6 @@ _CONTEXT: Final = msgspec.msgpack.Decoder(Context)
 _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
 
-def _options_of(command: list[bytes]) -> Options | None:
-    return parse_options(command) if len(command) > 2 else None
-
-
 class Router:
     """Its methods raise `CommandError` and `EverwriteError`."""
 
@@ -61,7 +57,7 @@ class Router:
 
     def read(self, client: Client, command: list[bytes]) -> Outcome:
         """Begin FT.SEARCH, FT.AGGREGATE, FT.TAGVALS or FT.INFO."""
-        host, options = self._host, _options_of(command)
+        host, options = self._host, self._shard.options_of(command)
         seconds = min(client.take_patience(host.timeout_seconds), 3600.0)
         if options is not None:
             seconds = options.timeout_ms / 1000 or seconds
@@ -176,7 +172,7 @@ class Router:
             partials.append(answer.result)
             yield None
         try:
-            if (options := _options_of(command)) is None or not options.cursor_count:
+            if (options := self._shard.options_of(command)) is None or not options.cursor_count:
                 return (yield from merged_reply(command, options, partials, context.protocol, memory))
             results = yield from merged_results(options, partials, memory)
             memory.add(-memory.used)  # the cursor counts its rows
@@ -211,7 +207,8 @@ class Router:
         serves = partial(self._host.coordination.serves_partitions, context.partitions)
         if not serves():
             return _UNSERVED
-        steps = self._logged(client, self._shard.answer(database, command, _options_of(command), context, memory))
+        options = self._shard.options_of(command)
+        steps = self._logged(client, self._shard.answer(database, command, options, context, memory))
         led = self._host.coordination.leadership.shown.tenure if self._shard.is_warming_up else 0
         if (outcome := (yield from self._while_leading(led, steps) if led else steps)) is None:
             return _UNSERVED

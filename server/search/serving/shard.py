@@ -10,12 +10,13 @@ from everwrite.server.commands.auth.rules import READ, User
 from everwrite.server.commands.handlers.index_catalog import aliases_in, arguments_in
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.search.indexing.documents import BACKLOG
-from everwrite.server.search.indexing.index import Index
+from everwrite.server.search.indexing.index import Index, Subset
 from everwrite.server.search.indexing.indexes import Entry, Indexes
 from everwrite.server.search.indexing.source import Source
 from everwrite.server.search.messages import Context, Hit, Partial
-from everwrite.server.search.querying.execution import Execution, Subset
-from everwrite.server.search.querying.options import Options, Plan, plan_of
+from everwrite.server.search.querying.execution import Execution
+from everwrite.server.search.querying.options import Options, cached_options
+from everwrite.server.search.querying.plans import Plan, plan_of
 from everwrite.server.search.querying.query import fields_in
 from everwrite.server.search.schema.definitions import Definition, parse_definition
 from everwrite.server.search.serving.info import info_reply, statistics_of
@@ -67,10 +68,14 @@ class Shard:
         """Whether the node has started, and may still be building its indexes."""
         return not self._indexes.is_warm
 
+    def options_of(self, command: list[bytes]) -> Options | None:
+        """None unless the command is a query. Raises `CommandError`."""
+        return cached_options(command, self._indexes.plans) if len(command) > 2 else None
+
     def answer(
         self, database: int, command: list[bytes], options: Options | None, context: Context, memory: Allowance
     ) -> Steps[tuple[bytes | Partial, list[Hit]]]:
-        """The reply, or for some partitions a part of it; and the hits. `options`: None unless it is a query."""
+        """The reply, or for some partitions a part of it; and the hits. `options` are from `options_of`."""
         indexes, whole = self._indexes, not context.partitions
         if (entry := indexes.find(database, command[1])) is None:
             is_query = options is not None and options.tag_field is None

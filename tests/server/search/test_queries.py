@@ -13,9 +13,9 @@ from everwrite.errors import TooLargeError
 from everwrite.server.commands.auth.rules import User, apply_rules
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.aggregation import expressions
-from everwrite.server.search.querying import execution
 from everwrite.server.search.serving.scheduler import TIMED_OUT, Scheduler
 from everwrite.server.search.steps import WAIT, Allowance
+from tests.support.compiled import patch_compiled
 from tests.support.search import Searcher, finish, keys_in
 
 
@@ -292,7 +292,7 @@ def test_barred_keys_are_never_found(searcher):
         (("@g:{x",), "offset 5"),
         (("@t:*",), "offset 3.*ismissing"),
         (("*", "EXPANDER"), "'EXPANDER'"),
-        (("*", "LANGUAGE", "chinese"), "chinese is not supported"),
+        (("*", "LANGUAGE", "chinese"), "chinese needs an index"),
         (("*", "LIMIT", 0, "x"), "LIMIT: 'x'"),
         (("*", "LIMIT", 0), "LIMIT: one is"),
         (("*", "LIMIT", 1, 2), "may rank or return"),
@@ -300,7 +300,7 @@ def test_barred_keys_are_never_found(searcher):
     ],
 )
 def test_an_error_names_its_cause(searcher, monkeypatch, words, error):
-    monkeypatch.setattr(execution, "RESULTS_MAX", 2)
+    patch_compiled(monkeypatch, "everwrite.server.search.querying.execution.RESULTS_MAX", 2)
     searcher.create("SCHEMA g TAG t TEXT")
     for key in "abc":
         searcher.hset(key, g=1)
@@ -338,3 +338,53 @@ async def test_an_endless_query_lets_others_pass_and_ends_with_its_client_or_tim
     gone.set()
     await ended.wait()
     assert scheduler.memory.used == 0
+
+
+def test_cached_commands_keep_their_own_text_and_parameters(searcher):
+    searcher.create("SCHEMA g TAG n NUMERIC")
+    searcher.hset("a", g="x", n=1, PARAMS="p", x="1", y="2")
+    searcher.hset("b", g="y", n=2)
+
+    def rows(*words):
+        return [each["extra_attributes"] for each in searcher.run(words[0], "i", *words[1:])["results"]]
+
+    for _ in range(2):
+        for spelling, (tag, n) in itertools.product(["PARAMS", "params", "Params"], ["x1", "y2"]):
+            parameters = spelling, 2, "p", tag
+            assert rows("FT.SEARCH", "@g:{$p}", *parameters, "RETURN", 1, "n") == [{"n": n}]
+            assert rows("FT.SEARCH", f"@g:{{{tag}}}", "RETURN", 1, "n") == [{"n": n}]
+            assert rows("FT.AGGREGATE", "@n:[1 1]", "APPLY", "$p", "AS", "q", *parameters) == [{"q": tag}]
+            # Here the word is the name of a field.
+            assert rows("FT.SEARCH", "@g:{x}", "RETURN", 4, "PARAMS", 2, "g", tag) == [
+                {"PARAMS": "p", "g": "x", tag: n}
+            ]
+    searcher.create("SCHEMA n AS g NUMERIC")
+    with pytest.raises(CommandError, match="is NUMERIC"):
+        rows("FT.SEARCH", "@g:{x}", "RETURN", 1, "n")
+
+
+def test_a_cached_plan_keeps_the_name_of_its_distance(searcher):
+    searcher.create("SCHEMA v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2")
+    searcher.hset("k", v=b"\1")
+    for name, probe, distance in ("d", b"\3", "4"), ("e", b"\4", "9"), ("d", b"\5", "16"):
+        [hit] = searcher.run("FT.SEARCH", "i", f"*=>[KNN 1 @v $q AS {name}]", "PARAMS", 2, "q", probe)["results"]
+        assert hit["extra_attributes"] == {name: distance, "v": "\1"}
+
+
+@pytest.mark.parametrize(
+    ("query", "score"),
+    [
+        ("x", 4),
+        ("x y", 7),
+        ("x|y", 4),
+        ("(y z)|x", 5),
+        ("z (x|y|none)", 6),
+        ("(x|(y z)) ~y=>{$weight: 2}", 11),
+        ("*", 0),
+    ],
+)
+def test_dismax_adds_frequencies_and_takes_the_best_of_a_union(searcher, query, score):
+    searcher.create("SCHEMA t TEXT u TEXT WEIGHT 2")
+    searcher.hset("k", t="x x y", u="x y z")
+    [hit] = searcher.run("FT.SEARCH", "i", query, "SCORER", "DISMAX", "WITHSCORES", "DIALECT", 2)["results"]
+    assert hit["score"] == score

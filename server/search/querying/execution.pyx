@@ -4,60 +4,65 @@ The store moves on while a long query is suspended. A document that has changed 
 against the query again, so no result contradicts its filter.
 """
 
-from __future__ import annotations
+cimport cython
+from libc.math cimport NAN, isnan
 
-import math
-from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import Any, Final
+from array import array
 
-import numpy as np
 from pyroaring import BitMap
 
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.aggregation.pipeline import Ordering, Stage, collector_of, feed
-from everwrite.server.search.indexing.columns import Array, ids_in, slices_of
-from everwrite.server.search.indexing.index import Index, Values
-from everwrite.server.search.indexing.indexes import Entry, Indexes
+from everwrite.server.search.indexing.columns import slices_of
+from everwrite.server.search.indexing.index import Index
 from everwrite.server.search.indexing.source import Projection
 from everwrite.server.search.messages import Hit, Partial
+from everwrite.server.search.querying import query as q
 from everwrite.server.search.querying.highlighting import rewritten
 from everwrite.server.search.querying.matching import Matcher, ranked
-from everwrite.server.search.querying.options import KEY, SCORE, Options, Plan
 from everwrite.server.search.querying.ranking import Ranking
-from everwrite.server.search.steps import RESULTS_MAX, Allowance, Steps, batches, too_many_results
-from everwrite.server.search.values import TIE_BREAK, Row, as_number, rows_from, size_of
+from everwrite.server.search.steps import RESULTS_MAX, Allowance, batches, too_many_results
+from everwrite.server.search.values import TIE_BREAK, as_number, rows_from, size_of
 
-__all__ = ["Execution", "Subset"]
+__all__ = ["Execution"]
 
-# The arguments of `Index.subset`.
-Subset = tuple[Hashable, Callable[[bytes], bool]]
-_RANKED_BYTES: Final = 128
-_MIRRORED_VALUES_PER_STEP: Final = 2048
+cdef enum:
+    RANKED_BYTES = 128
+    MIRRORED_VALUES_PER_STEP = 2048
+    HITS_PER_STEP = 128
 
 
-class Execution:
-    """One attempt of a query on an index that has caught up. `is_stale` tells whether a result changed meanwhile."""
+@cython.final
+cdef class Execution:
+    """One attempt of a query on an index that has caught up. `is_stale` tells whether a result changed meanwhile.
 
-    def __init__(self, indexes: Indexes, entry: Entry, options: Options, plan: Plan, memory: Allowance) -> None:
-        assert entry.indexer is not None
+    Methods that yield are `Steps`.
+    """
+
+    cdef object _indexes, _entry, _indexer, _index, _options, _plan, _memory, _matcher
+    cdef object _live       # the documents of the snapshot
+    cdef readonly bint is_stale
+
+    def __init__(self, indexes, entry, options, plan, memory):
         self._indexes, self._entry, self._indexer, self._index = indexes, entry, entry.indexer, entry.indexer.index
         self._options, self._plan, self._memory = options, plan, memory
-        self.is_stale = False
 
-    def run(self, subset: Subset | None, skipped: int) -> Steps[Partial]:
+    def run(self, subset, skipped):
         """Search a `subset` of the keys, or all. Without KNN, omit the first `skipped` hits. Raises `CommandError`."""
         options, query, index = self._options, self._plan.query, self._index
         snapshot, docs = index.open_snapshot()
+        self._live = docs
         try:
-            self._matcher = matcher = Matcher(index, docs, options.parameters, self._memory, options.language)
+            self._matcher = matcher = Matcher(index, docs, options, self._memory)
             if options.in_keys is not None:
                 docs = docs & BitMap([doc for doc in map(index.ids.get, options.in_keys) if doc is not None])
             scored = options.with_scores or not (options.aggregates or options.sort_by or not options.count)
-            docs = yield from matcher.match(query.filter, docs, float(scored))
+            docs = yield from matcher.match(query.filter, docs, 1.0 if scored else 0.0)
             if subset is not None:
                 docs = yield from index.subset(docs, *subset)
             if options.tag_field is not None:
-                return Partial(self._entry.record, state=(yield from self._tags(options.tag_field, docs)))
+                tags = yield from self._tags(options.tag_field, docs)
+                return Partial(self._entry.record, state=tags)
             if query.knn is not None:
                 hits, _ = yield from self._page(docs, query.knn.k, 0)
                 return Partial(self._entry.record, len(hits), hits)
@@ -68,31 +73,32 @@ class Execution:
         finally:
             index.close_snapshot(snapshot)
 
-    def _page(self, docs: BitMap, count: int, skipped: int) -> Steps[tuple[list[Hit], int]]:
+    def _page(self, docs, count, skipped):
         """The first `count` hits but for the `skipped` ones, and how many documents turned out not to match any more.
 
         The next documents take their places, since clients take a short page for the last one.
         """
-        options, knn, keys = self._options, self._plan.query.knn, self._index.keys
-        hits: list[Hit] = []
-        wanted, tried = count - skipped, 0
-        while len(hits) < wanted or knn:  # even KNN 0 checks its vector
-            best = yield from (self._matcher.nearest(knn, docs, count) if knn else self._best(docs, count))
-            ranks = dict(best[skipped:])
-            if knn or options.sort_by or options.aggregates:
+        cdef list best, ids, loaded, sort_keys, keys = self._index.keys, hits = []
+        cdef dict ranks, scores, rows
+        cdef Py_ssize_t at, taken, tried = 0
+        options, knn, wanted = self._options, self._plan.query.knn, count - skipped
+        while len(hits) < wanted or knn is not None:  # even KNN 0 checks its vector
+            best = yield from (self._best(docs, count) if knn is None else self._matcher.nearest(knn, docs, count))
+            ranks = {doc: rank for doc, rank in best[min(skipped, len(best)) :]}
+            if knn is not None or options.sort_by or options.aggregates:
                 scores = yield from self._scores(ranks)
             else:
                 scores = {doc: -rank for doc, rank in ranks.items()}
-            for batch in batches(ranks):
-                while batch and len(hits) < wanted:
-                    rows, taken = yield from self._load(batch[: wanted - len(hits)], scores)
-                    batch, tried = batch[taken:], tried + taken
-                    self._memory.add(size_of(rows))
-                    sort_keys = yield from self._sort_keys([*rows])
-                    hits += [
-                        Hit(keys[doc], scores[doc], ranks[doc] if knn else 0.0, sort_key, row)
-                        for (doc, row), sort_key in zip(rows.items(), sort_keys, strict=True)
-                    ]
+            ids, at = list(ranks), 0
+            while at < len(ids) and len(hits) < wanted:
+                taken = min(wanted - len(hits), HITS_PER_STEP)
+                rows, taken = yield from self._load(ids[at : at + taken], scores)
+                at, tried, loaded = at + taken, tried + taken, list(rows)
+                self._memory.add(size_of(rows))
+                if (sort_keys := self._indexed_sort_keys(loaded)) is None:
+                    sort_keys = yield from self._sort_keys(loaded)
+                for doc, sort_key in zip(loaded, sort_keys):
+                    hits.append(Hit(keys[doc], scores[doc], 0.0 if knn is None else ranks[doc], sort_key, rows[doc]))
             if len(best) < count or len(hits) == wanted:
                 break
             docs, count, skipped = docs - BitMap([doc for doc, _ in best]), min(4 * (tried - len(hits)), RESULTS_MAX), 0
@@ -100,30 +106,30 @@ class Execution:
             yield from self._rewrite_texts(hits)
         return hits, tried - len(hits)
 
-    def _rewrite_texts(self, hits: list[Hit]) -> Steps[None]:
+    def _rewrite_texts(self, hits):
         options, projection = self._options, self._plan.projection
         ids = yield from self._matcher.term_ids(self._plan.query.filter)
         sources = dict(zip(projection.names, projection.identifiers, strict=True))
         # By the name in a result. One field of a hash may be indexed under several names.
-        aliases: dict[bytes, set[bytes]] = {}
-        terms: dict[bytes, set[bytes]] = {}
+        aliases = {}
+        terms = {}
         for name, index in self._index.terms.items():
             identifier = index.field.identifier
-            shown = [each for each in sources if sources[each] == identifier] + [identifier] * projection.whole
-            for each in shown if index.field.type == "TEXT" else ():
+            names = [each for each in sources if sources[each] == identifier] + [identifier] * projection.whole
+            for each in names if index.field.type == "TEXT" else ():
                 aliases.setdefault(each, {each}).update((name, identifier))
                 terms.setdefault(each, set()).update(filter(None, index.terms.names_of(ids.get(name, ()))))
             yield None
-        highlight, summary = options.highlight, options.summary
+        highlight, summary, language = options.highlight, options.summary, self._index.definition.language
         for name, known_as in aliases.items():
             marks = highlight if highlight and (not highlight.fields or highlight.fields & known_as) else None
             cuts = summary if summary and (not summary.fields or summary.fields & known_as) else None
             for hit in hits if marks or cuts else ():
                 if isinstance(text := hit.fields.get(name), bytes):
-                    hit.fields[name] = yield from rewritten(text, terms[name], marks, cuts, self._memory)
+                    hit.fields[name] = yield from rewritten(text, language, terms[name], marks, cuts, self._memory)
 
-    def _tags(self, name: bytes, docs: BitMap) -> Steps[list[bytes]]:
-        tags, start = list[bytes](), 1
+    def _tags(self, name, docs):
+        tags, start = [], 1
         while start:
             some, start = self._index.terms[name].terms.names_among(start, docs)
             tags += some
@@ -131,7 +137,7 @@ class Execution:
             yield None
         return tags
 
-    def _aggregate(self, docs: BitMap) -> Steps[Partial]:
+    def _aggregate(self, docs):
         stage = self._plan.stages[0]
         if not (stage.expressions or stage.order) and stage.group_by is None:
             hits, gone = yield from self._page(docs, stage.offset + stage.count, 0)
@@ -143,10 +149,18 @@ class Execution:
             mirrors = {name: self._index.mirrors[source] for name, source in sources.items()}
             mirrored = docs.difference(BitMap(), *[each.unmirrored for each in mirrors.values()])
             docs = docs - mirrored
-            for batch in batches(mirrored, _MIRRORED_VALUES_PER_STEP // (len(mirrors) + 4) + 1):
-                rows = rows_from(batch, {name: each.values_of(batch) for name, each in mirrors.items()})
-                scores = (yield from self._scores(batch)) if self._options.with_scores else {}
-                yield from feed(collector, [*self._with_computed(rows, scores).values()], self._memory)
+            takes_columns = collector.takes_columns and not self._plan.computed
+            size = MIRRORED_VALUES_PER_STEP // (len(mirrors) + len(stage.reducers) + 4) + 1
+            for some in slices_of(mirrored, size):
+                ids = some.to_array()
+                columns = {name: each.values_of(ids) for name, each in mirrors.items()}
+                if takes_columns:
+                    collector.add_columns(columns, len(ids))
+                    yield None
+                    continue
+                scores = (yield from self._scores(some)) if self._options.with_scores else {}
+                rows = self._with_computed(rows_from(ids.tolist(), columns), scores)
+                yield from feed(collector, [*rows.values()], self._memory)
         for batch in batches(docs):
             scores = (yield from self._scores(batch)) if self._options.with_scores else {}
             while batch:
@@ -155,75 +169,84 @@ class Execution:
                 for doc, row in rows.items():
                     row[TIE_BREAK] = self._index.keys[doc]
                 yield from feed(collector, [*rows.values()], self._memory)
-        return Partial(self._entry.record, collector.total, state=(yield from collector.export()))
+        state = yield from collector.export()
+        return Partial(self._entry.record, collector.total, state=state)
 
     # -- ranking
 
-    def _scores(self, docs: Iterable[int]) -> Steps[dict[int, float]]:
-        if not (self._matcher.has_scores or self._options.with_scores):
-            return dict.fromkeys(docs, 0.0)
-        scores: dict[int, float] = {}
+    def _scores(self, docs):
+        scorer = self._matcher.scorer
+        if not (scorer.has_words or self._options.with_scores):
+            return {doc: 0.0 for doc in docs}
+        scores = {}
         for some in slices_of(BitMap(docs), 4096):
-            scores.update(
-                zip(some, (yield from self._matcher.scores(some, self._options.scorer)).tolist(), strict=True)
-            )
+            values = yield from scorer.scores(some, some.to_array())
+            scores.update(zip(some, values))
         return scores
 
-    def _best(self, docs: BitMap, count: int) -> Steps[list[tuple[int, float]]]:
-        options = self._options
-        count, field = min(count, len(docs)), self._index.fields.get(options.sort_by or b"")
-        if field is None or field.field.type == "NUMERIC":
-            return (yield from self._ranked(docs, count))
-        ordering = Ordering(Stage(order=[(b"value", options.descending)], count=count), self._memory)
-        for batch in batches(docs):
-            values = ordering.contenders(zip(batch, (yield from self._sort_keys(batch)), strict=True))
-            yield from ordering.add(
-                [{b"value": value, TIE_BREAK: self._index.keys[doc], b"id": doc} for doc, value in values]
-            )
-        return [(row[b"id"], 0.0) for row in (yield from ordering.rows())]
+    cdef _best(self, docs, count):
+        """`Steps` to the first documents of the order, with their ranks."""
+        count, field = min(count, len(docs)), self._index.fields.get(self._options.sort_by or b"")
+        is_number = field is None or field.field.type == "NUMERIC"
+        return self._ranked(docs, count) if is_number else self._ordered(docs, count)
 
-    def _ranked(self, docs: BitMap, count: int) -> Steps[list[tuple[int, float]]]:
+    def _ordered(self, docs, count):
+        ordering = Ordering(Stage(order=[(b"value", self._options.descending)], count=count), self._memory)
+        for batch in batches(docs):
+            sort_keys = yield from self._sort_keys(batch)
+            values = ordering.contenders(zip(batch, sort_keys))
+            rows = [{b"value": value, TIE_BREAK: self._index.keys[doc], b"id": doc} for doc, value in values]
+            yield from ordering.add(rows)
+        rows = yield from ordering.rows()
+        return [(row[b"id"], 0.0) for row in rows]
+
+    def _ranked(self, docs, count):
         """The first documents by a number, by a distance, by their negated score, or in an aggregate by key."""
-        if (count := min(count, len(docs))) > RESULTS_MAX:
+        if count > RESULTS_MAX:
             raise too_many_results()
-        self._memory.add(_RANKED_BYTES * count)
+        self._memory.add(RANKED_BYTES * count)
         options, ranking = self._options, Ranking(self._index.keys, count)
-        values: Array
         for some in slices_of(docs):
-            ids = ids_in(some)
+            ids = some.to_array()
             if options.aggregates:
-                values = np.zeros(len(ids))
+                ranking.offer(ids, array("d", bytes(8 * len(ids))))
             elif options.sort_by is None:
-                values = yield from self._matcher.scores(some, options.scorer)
+                scores = yield from self._matcher.scorer.scores(some, ids)
+                ranking.offer(ids, scores, True)
             elif options.sort_by in self._index.numbers:
-                values = self._index.numbers[options.sort_by].first.values.take(ids)
+                ranking.offer(ids, self._index.numbers[options.sort_by].first.values, options.descending, True)
             else:
-                values = np.array([self._matcher.distances[options.sort_by].get(doc, math.nan) for doc in some])
-            descending = options.descending or options.sort_by is None
-            ranking.offer(ids.tobytes(), (-values if descending else values).tobytes())
+                distances = self._matcher.distances[options.sort_by]
+                ranking.offer(ids, array("d", [distances.get(doc, NAN) for doc in ids]), options.descending)
             yield None
         return (yield from ranked(ranking))
 
-    def _sort_keys(self, docs: list[int]) -> Steps[list[Any]]:
+    cdef list _indexed_sort_keys(self, list docs):
+        """None if they have to be loaded."""
         name, index = self._options.sort_by, self._index
         if name is None:
             return [None] * len(docs)
-        if name in self._matcher.distances:
-            return list(map(self._matcher.distances[name].get, docs))
+        if (distances := self._matcher.distances.get(name)) is not None:
+            return [distances.get(doc) for doc in docs]
         if index.fields[name].field.type == "NUMERIC":
-            return [None if math.isnan(each) else each for each in map(index.numbers[name].first.values.item, docs)]
-        if name in index.terms and (kept := index.terms[name].sort_keys) is not None:
-            return [kept[doc] for doc in docs]
-        values: list[Any] = []
+            return [None if isnan(<double>each) else each for each in map(index.numbers[name].first.values.item, docs)]
+        kept = index.terms[name].sort_keys if name in index.terms else None
+        return None if kept is None else [kept[doc] for doc in docs]
+
+    def _sort_keys(self, list docs):
+        if (values := self._indexed_sort_keys(docs)) is not None:
+            return values
+        name, index, values = self._options.sort_by, self._index, []
         projection = Projection(index.definition, [(name, name)], whole=False)
-        while keys := [index.keys[doc] for doc in docs[len(values) :]]:
+        while len(values) < len(docs):
+            keys = [index.keys[doc] for doc in docs[len(values) :]]
             values += [(row or {}).get(name) for row in self._indexer.source.load(keys, projection)]
             yield None
         return values
 
     # -- loading
 
-    def _load(self, docs: list[int], scores: dict[int, float]) -> Steps[tuple[dict[int, Row], int]]:
+    def _load(self, list docs, dict scores):
         """Load the first of `docs`. Returns the fields of those that still match, and how many it has tried."""
         yield None
         while self._indexes.read_changes():
@@ -231,12 +254,12 @@ class Execution:
         indexer, index, plan = self._indexer, self._index, self._plan
         if self._entry.indexer is not indexer:
             raise CommandError(self._entry.error or "LOADING the index is being built again; try again")
-        keys = list(map(index.keys.__getitem__, docs))
-        loaded = indexer.source.load(keys, plan.projection)
-        rows = {doc: row for doc, row in zip(docs, loaded, strict=False) if row is not None}
-        if indexer.queued or indexer.is_scanning or not index.live.issuperset(BitMap(rows)):
-            suspects = [doc for doc in rows if indexer.may_differ(index.keys[doc]) or doc not in index.live]
-            for doc in (yield from self._mismatches(suspects)):
+        cdef list keys = index.keys, loaded = indexer.source.load([keys[doc] for doc in docs], plan.projection)
+        cdef dict rows = {docs[at]: loaded[at] for at in range(len(loaded)) if loaded[at] is not None}
+        if indexer.queued or indexer.is_scanning or not index.is_current(self._live):
+            suspects = [doc for doc in rows if indexer.may_differ(keys[doc]) or doc not in index.live]
+            mismatches = yield from self._mismatches(suspects)
+            for doc in mismatches:
                 del rows[doc]
         self.is_stale |= len(rows) < len(loaded)
         for name in plan.numeric:
@@ -245,7 +268,7 @@ class Execution:
                     row[name] = number
         return self._with_computed(rows, scores), len(loaded)
 
-    def _mismatches(self, docs: list[int]) -> Steps[list[int]]:
+    def _mismatches(self, docs):
         """Those of the documents that were just loaded which do not match any more."""
         index, source = self._index, self._indexer.source
         versions = {doc: source.version_of(index.keys[doc]) for doc in docs}
@@ -256,19 +279,20 @@ class Execution:
         found = []
         for doc, current in read.items():
             is_as_loaded = current is not None and current[1][0] == versions[doc] and source is self._indexer.source
-            if current is None or not is_as_loaded or not (yield from self._still_matches(doc, current[0])):
+            if not is_as_loaded or not (yield from self._still_matches(doc, current[0])):
                 found.append(doc)
         return found
 
-    def _with_computed(self, rows: dict[int, Row], scores: dict[int, float]) -> dict[int, Row]:
+    cdef dict _with_computed(self, dict rows, dict scores):
+        cdef dict values
         for source, name in reversed(self._plan.computed):
-            values: Mapping[int, object] = scores if source == SCORE else self._matcher.distances.get(source, {})
-            if source == KEY:
+            values = scores if source == q.SCORE else self._matcher.distances.get(source, {})
+            if source == q.KEY:
                 values = {doc: self._index.keys[doc] for doc in rows}
             rows = {doc: {name: values[doc], **row} if doc in values else row for doc, row in rows.items()}
         return rows
 
-    def _still_matches(self, doc: int, values: Values) -> Steps[bool]:
+    def _still_matches(self, doc, values):
         if self._index.holds(doc, values):
             return True
         self.is_stale = True
@@ -276,5 +300,6 @@ class Execution:
         alone.put(b"", values)
         if (knn := self._plan.query.knn) is not None and not alone.fields[knn.field].present:
             return False
-        matcher = Matcher(alone, alone.live, self._options.parameters, Allowance(), self._options.language)
-        return bool((yield from matcher.match(self._plan.query.filter, alone.live, 0.0)))
+        matcher = Matcher(alone, alone.live, self._options, Allowance())
+        found = yield from matcher.match(self._plan.query.filter, alone.live, 0.0)
+        return bool(found)

@@ -4,49 +4,49 @@ The dialects differ in precedence. In 1, `|` binds tighter than a blank, and `-`
 follows. From 2 on it is the reverse.
 """
 
-from __future__ import annotations
+cimport cython
+from libc.stdint cimport uint8_t
+from libc.string cimport memcmp
 
 import math
 import re
-from collections.abc import Mapping, Sequence
-from typing import Final, NoReturn
 
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.search.indexing.terms import FUZZY_LENGTH_MAX
 from everwrite.server.search.querying import query as q
-from everwrite.server.search.schema.definitions import EF_MAX, WEIGHT_MAX, Definition, Field
-from everwrite.server.search.schema.tokens import fold_case, unescape, words_of
-from everwrite.server.search.schema.words import Words, number_in, unsupported
+from everwrite.server.search.schema.chinese import CHINESE, chinese_words
+from everwrite.server.search.schema.definitions import EF_MAX, WEIGHT_MAX
+from everwrite.server.search.schema.tokens import fold_case, unescape
+from everwrite.server.search.schema.words import Words, number_in, parameter_of, unsupported
 from everwrite.server.search.steps import RESULTS_MAX
 
-__all__ = ["QueryParser", "circle_of", "indexed_field", "parameter_of", "range_of"]
+__all__ = ["QueryParser", "circle_of", "indexed_field", "range_of"]
 
-QUERY_BYTES_MAX: Final = 256 << 10
-DEPTH_MAX: Final = 64
-TERMS_MAX: Final = 4096
-PATTERN_BYTES_MAX: Final = 256
+QUERY_BYTES_MAX = 256 << 10
+DEPTH_MAX = 64
+TERMS_MAX = 4096
+PATTERN_BYTES_MAX = 256
 
-_CHARACTERS: Final = rb"(?:[\w\x80-\xff]++|\\.)++"
+_CHARACTERS = rb"(?:[\w\x80-\xff]++|\\.)++"
 # Punctuation without a meaning separates words, as it does in documents.
-_BLANKS: Final = re.compile(rb"(?:[\x00-\x20!#&'+,./;<>?^`\x7f]++|=(?!>)|-(?=\d))*+")
-_SPACE: Final = re.compile(rb"\s*+")
-_NAME: Final = re.compile(_CHARACTERS, re.DOTALL)
-_WORD: Final = re.compile(rb"(%{1,3}|\*|)(\$?" + _CHARACTERS + rb")(\*?)", re.DOTALL)
-_PLAIN_WORD: Final = re.compile(rb"(?!w'|ismissing\()()(\$?" + _CHARACTERS + rb")()(?!\*)", re.DOTALL)
-_QUOTED: Final = re.compile(rb'"((?:[^"\\]++|\\.)*+)"', re.DOTALL)
-_SINGLE_QUOTED_TAG: Final = re.compile(rb"'((?:[^'\\|}]++|\\.)*+)'(?=\s*+[|}])", re.DOTALL)
-_WILDCARD: Final = re.compile(rb"w'((?:[^'\\]++|\\.)*+)'", re.DOTALL)
-_TAG: Final = re.compile(rb"(\*?)((?:[^\\|{}*\s]++|\\.|\s++(?![|}])|\*(?!\s*+[|}]))++)(\*?)", re.DOTALL)
-_BRACKETS: Final = re.compile(rb"\[([^\]]*+)\]")
-_COMPARISON: Final = re.compile(rb"\s*+(==|!=|<=|>=|<|>)\s*+([-+$\w.]++)")
-_ATTRIBUTES: Final = re.compile(rb"\s*+=>\s*+\{([^}]*+)\}")
-_GLOB_CHARACTER: Final = re.compile(rb"[*?\[\\]")
+cdef bytes _IS_BLANK = bytes([byte <= 0x20 or byte in b"!#&'+,./;<>?^`\x7f" for byte in range(256)])
+_NAME = re.compile(_CHARACTERS, re.DOTALL)
+_WORD = re.compile(rb"(%{1,3}|\*|)(\$?" + _CHARACTERS + rb")(\*?)", re.DOTALL)
+_PLAIN_WORD = re.compile(rb"(?!w'|ismissing\()()(\$?" + _CHARACTERS + rb")()(?!\*)", re.DOTALL)
+_QUOTED = re.compile(rb'"((?:[^"\\]++|\\.)*+)"', re.DOTALL)
+_SINGLE_QUOTED_TAG = re.compile(rb"'((?:[^'\\|}]++|\\.)*+)'(?=\s*+[|}])", re.DOTALL)
+_WILDCARD = re.compile(rb"w'((?:[^'\\]++|\\.)*+)'", re.DOTALL)
+_TAG = re.compile(rb"(\*?)((?:[^\\|{}*\s]++|\\.|\s++(?![|}])|\*(?!\s*+[|}]))++)(\*?)", re.DOTALL)
+_BRACKETS = re.compile(rb"\[([^\]]*+)\]")
+_COMPARISON = re.compile(rb"\s*+(==|!=|<=|>=|<|>)\s*+([-+$\w.]++)")
+_ATTRIBUTES = re.compile(rb"\s*+=>\s*+\{([^}]*+)\}")
+_GLOB_CHARACTER = re.compile(rb"[*?\[\\]")
 # In dialect 1, the tokens that end the operand of a prefix operator.
-_ENDS: Final = {b"-": (b"-", b"~", b'"'), b"~": (b"~",)}
-_METERS: Final = {"M": 1.0, "KM": 1000.0, "MI": 1609.34, "FT": 0.3048}
+_ENDS = {b"-": (b"-", b"~", b'"'), b"~": (b"~",)}
+_METERS = {"M": 1.0, "KM": 1000.0, "MI": 1609.34, "FT": 0.3048}
 
 
-def indexed_field(definition: Definition, name: bytes, kind: str = "") -> Field:
+def indexed_field(definition, name, kind=""):
     """The field that a query names, which must have this type if one is given. Raises `CommandError`."""
     if (field := definition.fields.get(name)) is None:
         raise CommandError(f"ERR Unknown field '{shown(name)}': it is not in the index's schema")
@@ -55,14 +55,7 @@ def indexed_field(definition: Definition, name: bytes, kind: str = "") -> Field:
     return field
 
 
-def parameter_of(parameters: Mapping[bytes, bytes], name: bytes) -> bytes:
-    """A value of PARAMS. Raises `CommandError`."""
-    if name not in parameters:
-        raise CommandError(f"ERR No such parameter '{shown(name)}'")
-    return parameters[name]
-
-
-def range_of(field: bytes, low: bytes, high: bytes) -> q.Range:
+def range_of(field, low, high):
     """A numeric range from bounds that may begin with `(`. Raises `CommandError`."""
     bounds = []
     for text, inward in ((low, math.inf), (high, -math.inf)):
@@ -72,46 +65,49 @@ def range_of(field: bytes, low: bytes, high: bytes) -> q.Range:
     return q.Range(field, *bounds)
 
 
-def circle_of(field: bytes, words: Words) -> q.Circle:
+def circle_of(field, words):
     """From the next words: longitude, latitude, radius and unit. Raises `CommandError`."""
     point = words.number(-180, 180), words.number(-90, 90)
     return q.Circle(field, *point, words.number(0, math.inf) * _METERS[words.choice(_METERS)])
 
 
-def _joined(kind: type[q.And | q.Or], nodes: list[q.Node | None]) -> q.Node | None:
-    kept = tuple(node for node in nodes if node is not None)
+cdef _joined(kind, list nodes):
+    kept = tuple([node for node in nodes if node is not None])
     return kind(kept) if len(kept) > 1 else kept[0] if kept else None
 
 
-class QueryParser:
+@cython.final
+cdef class QueryParser:
     """Parses one query. Its rules return None for a part that has only stop words.
 
     Attributes:
         used_parameters: Whether the tree depends on `parameters`. It has only the names of vectors.
     """
 
-    def __init__(
-        self, definition: Definition, text: bytes, parameters: Mapping[bytes, bytes], dialect: int, *, verbatim: bool
-    ) -> None:
+    cdef object _definition, _parameters
+    cdef bytes _text
+    cdef bint _legacy, _verbatim
+    cdef Py_ssize_t _at, _depth, _terms, _size
+    cdef tuple _fields
+    cdef frozenset _in_fields
+    cdef list _aliases
+    cdef readonly bint used_parameters
+
+    def __init__(self, definition, bytes text not None, parameters, int dialect, *, bint verbatim):
         self._definition, self._text, self._parameters = definition, text, parameters
         self._legacy, self._verbatim = dialect == 1, verbatim
-        self._at = self._depth = self._terms = 0
-        self._size = len(text)
-        self._fields: tuple[bytes, ...] = ()
-        self._in_fields: frozenset[bytes] = frozenset()
-        self._aliases: list[bytes] = []
-        self.used_parameters = False
+        self._size, self._aliases = len(text), []
 
-    def parse(self, in_fields: Sequence[bytes] = ()) -> q.Query:
+    def parse(self, in_fields=()):
         """The tree, with words searched `in_fields`, by default in all. Raises `CommandError`."""
         if len(self._text) > QUERY_BYTES_MAX:
             raise CommandError(f"ERR a query may have {QUERY_BYTES_MAX} bytes")
         self._in_fields = frozenset(in_fields)
-        self._fields = self._text_fields(in_fields) or tuple(
+        self._fields = self._text_fields(in_fields) or tuple([
             name
             for name, each in self._definition.fields.items()
             if each.type == "TEXT" and b"NOINDEX" not in each.flags
-        )
+        ])
         node = self._expression() if self._peek() else None
         knn = self._knn() if self._accept(b"=>") else None
         if self._peek():
@@ -120,33 +116,53 @@ class QueryParser:
 
     # -- tokens
 
-    def _fail(self, expected: str) -> NoReturn:
+    cdef _fail(self, expected):
         near = shown(self._text[self._at : self._at + 24])
         raise CommandError(f"Syntax error at offset {self._at} near '{near}': expected {expected}")
 
-    def _match(self, pattern: re.Pattern[bytes]) -> re.Match[bytes] | None:
-        if found := pattern.match(self._text, self._at):
+    cdef _match(self, pattern):
+        found = pattern.match(self._text, self._at)
+        if found is not None:
             self._at = found.end()
         return found
 
-    def _peek(self) -> bytes:
-        self._match(_BLANKS)
+    cdef bytes _peek(self):
+        """Skip blanks, and return the next character; empty at the end."""
+        cdef const uint8_t* text = self._text      # it ends with a zero byte
+        cdef const uint8_t* is_blank = _IS_BLANK
+        while self._at < len(self._text) and (
+            is_blank[text[self._at]]
+            or (text[self._at] == c'=' and text[self._at + 1] != c'>')
+            or (text[self._at] == c'-' and c'0' <= text[self._at + 1] <= c'9')
+        ):
+            self._at += 1
         return self._text[self._at : self._at + 1]
 
-    def _accept(self, token: bytes) -> bool:
-        self._match(_SPACE)
-        found = self._text.startswith(token, self._at)
-        self._at += found * len(token)
-        return found
+    cdef Py_ssize_t _after_spaces(self) noexcept:
+        cdef const uint8_t* text = self._text
+        cdef Py_ssize_t at = self._at
+        while text[at] == c' ' or c'\t' <= text[at] <= c'\r':
+            at += 1
+        return at
 
-    def _expect(self, token: bytes) -> None:
+    cdef bint _follows(self, Py_ssize_t at, bytes token) noexcept:
+        return len(self._text) - at >= len(token) and memcmp(<char*>self._text + at, <char*>token, len(token)) == 0
+
+    cdef bint _accept(self, bytes token) noexcept:
+        self._at = self._after_spaces()
+        if not self._follows(self._at, token):
+            return False
+        self._at += len(token)
+        return True
+
+    cdef _expect(self, token):
         if not self._accept(token):
             self._fail(f"'{token.decode()}'")
 
-    def _name(self) -> bytes:
+    cdef _name(self):
         return unescape((self._match(_NAME) or self._fail("the name of a field"))[0])
 
-    def _value(self, text: bytes) -> bytes:
+    cdef _value(self, text):
         if not text.startswith(b"$"):
             return unescape(text)
         self.used_parameters = True
@@ -155,45 +171,45 @@ class QueryParser:
             raise CommandError(f"ERR a query may have {QUERY_BYTES_MAX} bytes, with its parameters in place")
         return value
 
-    def _bound(self, text: bytes) -> bytes:
+    cdef _bound(self, text):
         """As `_value`, but `(` and a sign may precede a parameter."""
-        opening, text = b"(" * text.startswith(b"("), text.removeprefix(b"(")
+        opening, text = b"(" if text.startswith(b"(") else b"", text.removeprefix(b"(")
         if text.startswith(b"-$"):
             value = self._value(text[1:])
             return opening + (value[1:] if value.startswith(b"-") else b"-" + value.removeprefix(b"+"))
-        return opening + self._value(text[text.startswith(b"+$") :])
+        return opening + self._value(text[1:] if text.startswith(b"+$") else text)
 
-    def _count(self, terms: int = 1) -> None:
+    cdef _count(self, Py_ssize_t terms=1):
         self._terms += terms
         if self._terms > TERMS_MAX:
             raise CommandError(f"ERR a query may have {TERMS_MAX} terms and operators")
 
     # -- operators
 
-    def _expression(self) -> q.Node | None:
+    cdef _expression(self):
         return self._intersection() if self._legacy else self._union()
 
-    def _union(self) -> q.Node | None:
-        operand = self._operand if self._legacy else self._intersection
-        nodes = [operand()]
-        while self._peek() == b"|":
+    cdef _union(self):
+        nodes = []
+        while True:
+            nodes.append(self._operand() if self._legacy else self._intersection())
+            if self._peek() != b"|":
+                return _joined(q.Or, nodes)
             self._at += 1
-            nodes.append(operand())
-        return _joined(q.Or, nodes)
 
-    def _intersection(self, ends: tuple[bytes, ...] = ()) -> q.Node | None:
-        operand = self._union if self._legacy else self._operand
-        nodes = [operand()]
-        while self._peek() not in (b"", b")", b"|", b"=", *ends):
-            nodes.append(operand())
-        return _joined(q.And, nodes)
+    cdef _intersection(self, ends=()):
+        nodes = []
+        while True:
+            nodes.append(self._union() if self._legacy else self._operand())
+            following = self._peek()
+            if following in (b"", b")", b"|", b"=") or following in ends:
+                return _joined(q.And, nodes)
 
-    def _operand(self) -> q.Node | None:
+    cdef _operand(self):
         self._count()
         self._depth += 1
         if self._depth > DEPTH_MAX:
             raise CommandError(f"ERR a query may be nested {DEPTH_MAX} levels deep")
-        node: q.Node | None
         first = self._peek()
         self._at += first in (b"-", b"~", b"(", b"@")
         if first in (b"-", b"~"):
@@ -205,19 +221,23 @@ class QueryParser:
         else:
             node = self._field_filter() if first == b"@" else self._unqualified()
         self._depth -= 1
-        return self._attributed(node, attributes) if (attributes := self._attributes()) else node
+        attributes = self._attributes()
+        return self._attributed(node, attributes) if attributes else node
 
-    def _attributes(self) -> list[bytes]:
+    cdef _attributes(self):
         """The names and values in `=>{$name: value; ...}`, if that follows."""
         words = []
-        for item in filter(bytes.strip, found[1].split(b";")) if (found := self._match(_ATTRIBUTES)) else ():
+        found = self._match(_ATTRIBUTES) if self._follows(self._after_spaces(), b"=>") else None
+        for item in found[1].split(b";") if found else ():
+            if not item.strip():
+                continue
             name, colon, value = item.strip().partition(b":")
             if not (colon and name.startswith(b"$")):
                 self._fail("attributes such as {$weight: 2} before this")
             words += [name[1:].strip(), self._value(value.strip())]
         return words
 
-    def _attributed(self, node: q.Node | None, attributes: list[bytes]) -> q.Node | None:
+    cdef _attributed(self, node, attributes):
         words, weight, slop, in_order = Words(attributes), 1.0, -1, False
         while words:
             option = words.option()
@@ -239,32 +259,32 @@ class QueryParser:
 
     # -- text
 
-    def _text_fields(self, names: Sequence[bytes]) -> tuple[bytes, ...]:
+    cdef _text_fields(self, names):
         named = {indexed_field(self._definition, name, "TEXT").name: None for name in names}
-        return tuple(name for name in named if name in self._in_fields or not self._in_fields)
+        return tuple([name for name in named if name in self._in_fields or not self._in_fields])
 
-    def _unqualified(self) -> q.Node | None:
+    cdef _unqualified(self):
         if self._accept(b"ismissing("):
             self._expect(b"@")
             field = indexed_field(self._definition, self._name())
             self._expect(b")")
             return q.Missing(field.name)
-        if found := self._match(_QUOTED):
-            words = words_of(found[1], self._definition.stop_words) if found[1] else [b""]
+        if self._follows(self._at, b'"') and (found := self._match(_QUOTED)):
+            words = self._definition.words_in(found[1]) if found[1] else [b""]
             self._count(len(words))
             return q.Phrase(self._fields, tuple(words)) if words else q.NOTHING
-        if found := self._match(_WILDCARD):
+        if self._follows(self._at, b"w'") and (found := self._match(_WILDCARD)):
             return q.Text(self._fields, self._wildcard(fold_case(self._pattern_text(found[1]))))
         if not (found := self._match(_WORD)):
             return q.EVERYTHING if self._accept(b"*") else self._fail("a word, a field or a bracket")
         nodes = [self._word(found)]
-        joins = self._legacy and not (found[1] or found[3])
+        cdef bint joins = self._legacy and not (found[1] or found[3])
         while joins and self._peek() and (found := self._match(_PLAIN_WORD)):
             self._count()
             nodes.append(self._word(found))
         return _joined(q.And, nodes)
 
-    def _word(self, found: re.Match[bytes]) -> q.Node | None:
+    cdef _word(self, found):
         before, word, after = found[1], fold_case(self._value(found[2])), found[3]
         if before.startswith(b"%"):
             self._at -= len(after)
@@ -274,25 +294,32 @@ class QueryParser:
             return q.Text(self._fields, q.Term(word, distance=len(before)))
         if before or after:
             return q.Text(self._fields, self._affixed(before, word, after))
+        if self._definition.language != CHINESE:
+            return self._text_of(word)
+        nodes = [self._text_of(each) for each in chinese_words(word)]
+        self._count(len(nodes))
+        return _joined(q.And, nodes)
+
+    cdef _text_of(self, word):
         return None if word in self._definition.stop_words else q.Text(self._fields, q.Term(word), not self._verbatim)
 
-    def _affixed(self, before: bytes, text: bytes, after: bytes) -> q.Term:
+    cdef _affixed(self, before, text, after):
         if not (before or after):
             return q.Term(text)
         pattern = before + _GLOB_CHARACTER.sub(rb"\\\g<0>", text) + after
         return self._wildcard(pattern) if before else q.Term(pattern, glob=True)
 
-    def _pattern_text(self, text: bytes) -> bytes:
+    cdef _pattern_text(self, text):
         return self._value(text) if text.startswith(b"$") else text
 
-    def _wildcard(self, pattern: bytes) -> q.Term:
+    cdef _wildcard(self, pattern):
         if len(pattern) > PATTERN_BYTES_MAX:
             raise CommandError(f"ERR a wildcard pattern may have {PATTERN_BYTES_MAX} bytes")
         return q.Term(re.sub(rb"(?s)\\(.)|(\[)", rb"\\\1\2", pattern), glob=True)
 
     # -- other fields
 
-    def _field_filter(self) -> q.Node | None:
+    cdef _field_filter(self):
         names = [self._name()]
         if found := self._match(_COMPARISON):
             return self._comparison(names[0], found[1], self._bound(found[2]))
@@ -311,19 +338,19 @@ class QueryParser:
         self._fields = outer
         return node
 
-    def _comparison(self, name: bytes, symbol: bytes, value: bytes) -> q.Node:
+    cdef _comparison(self, name, symbol, value):
         indexed_field(self._definition, name, "NUMERIC")
         bound = value if symbol.endswith(b"=") else b"(" + value
         node = range_of(name, b"-inf" if b"<" in symbol else bound, b"inf" if b">" in symbol else bound)
         return q.Not(node) if symbol == b"!=" else node
 
-    def _tags(self, field: Field) -> q.Node:
-        terms: list[q.Term] = []
+    cdef _tags(self, field):
+        terms = []
         while not terms or self._accept(b"|"):
             self._count()
-            self._match(_SPACE)
+            self._at = self._after_spaces()
             if found := self._match(_QUOTED) or self._match(_SINGLE_QUOTED_TAG):
-                term = self._affixed(b"", unescape(found[1]), b"*" * self._accept(b"*"))
+                term = self._affixed(b"", unescape(found[1]), b"*" if self._accept(b"*") else b"")
             elif found := self._match(_WILDCARD):
                 term = self._wildcard(self._pattern_text(found[1]))
             else:
@@ -333,13 +360,13 @@ class QueryParser:
         self._expect(b"}")
         return q.Tags(field.name, tuple(terms))
 
-    def _bracket_items(self) -> list[bytes]:
-        self._match(_SPACE)
+    cdef _bracket_items(self):
+        self._at = self._after_spaces()
         items = (self._match(_BRACKETS) or self._fail("'[', its arguments and ']'"))[1].replace(b",", b" ").split()
         self._count(len(items))
         return items
 
-    def _bracketed(self, name: bytes) -> q.Node:
+    cdef _bracketed(self, name):
         start, items = self._at, self._bracket_items()
         if len(items) == 3 and items[0].upper() == b"VECTOR_RANGE" and items[2].startswith(b"$"):
             radius = Words([self._value(items[1])], b"VECTOR_RANGE").number(0, math.inf)
@@ -350,35 +377,35 @@ class QueryParser:
         if len(items) not in (1, 2):
             self._at = start
             self._fail("[min max], [longitude latitude radius unit] or [VECTOR_RANGE radius $vector]")
-        return range_of(indexed_field(self._definition, name, "NUMERIC").name, items[0], items[-1])
+        return range_of(indexed_field(self._definition, name, "NUMERIC").name, items[0], items[len(items) - 1])
 
-    def _alias(self, name: bytes) -> bytes:
+    cdef _alias(self, name):
         if not name or name in self._aliases or name in self._definition.fields:
             raise CommandError(f"ERR the name '{shown(name)}' of a distance is empty, or already in use")
         self._aliases.append(name)
         return name
 
-    def _knn(self) -> q.Knn:
+    cdef _knn(self):
         start, items = self._at, self._bracket_items()
         if len(items) < 4 or (items[0].upper(), items[2][:1], items[3][:1]) != (b"KNN", b"@", b"$"):
             self._at = start
             self._fail("[KNN k @field $vector]")
         field = indexed_field(self._definition, unescape(items[2][1:]), "VECTOR")
-        words = Words([*map(self._value, [items[1], *items[4:]]), *self._attributes()], b"KNN")
+        words = Words([self._value(each) for each in [items[1], *items[4:]]] + self._attributes(), b"KNN")
         knn = q.Knn(
-            field.name, words.integer(0, RESULTS_MAX), items[3][1:], b"__%s_score" % field.name, field.ef_runtime
+            field.name, words.integer(0, RESULTS_MAX), items[3][1:], b"__" + field.name + b"_score", field.ef_runtime
         )
         while words:
-            match words.option():
-                case b"AS" | b"YIELD_DISTANCE_AS":
-                    knn = knn._replace(alias=words.take())
-                case b"EF_RUNTIME":
-                    knn = knn._replace(ef_runtime=words.integer(1, EF_MAX))
-                case b"HYBRID_POLICY":
-                    knn = knn._replace(exact=words.choice(("BATCHES", "ADHOC_BF")) == "ADHOC_BF")
-                case b"BATCH_SIZE" | b"EPSILON":
-                    words.number(0, math.inf)
-                case option:
-                    raise unsupported("option of KNN", option)
+            option = words.option()
+            if option in (b"AS", b"YIELD_DISTANCE_AS"):
+                knn = knn._replace(alias=words.take())
+            elif option == b"EF_RUNTIME":
+                knn = knn._replace(ef_runtime=words.integer(1, EF_MAX))
+            elif option == b"HYBRID_POLICY":
+                knn = knn._replace(exact=words.choice(("BATCHES", "ADHOC_BF")) == "ADHOC_BF")
+            elif option in (b"BATCH_SIZE", b"EPSILON"):
+                words.number(0, math.inf)
+            else:
+                raise unsupported("option of KNN", option)
         self._alias(knn.alias)
         return knn

@@ -1,9 +1,0 @@
-from typing import Self, final
-
-__all__ = ["Ranking"]
-
-@final
-class Ranking:
-    def __new__(cls, keys: list[bytes], count: int) -> Self: ...
-    def offer(self, docs: bytes, ranks: bytes) -> None: ...
-    def pop(self, count: int) -> list[tuple[int, float]]: ...

@@ -1,0 +1,43 @@
+"""Finds the words in Chinese text, which has no blanks between them. The dictionary is in the extra `chinese`."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.metadata
+import re
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import Final
+
+from everwrite.server.commands.resp.arguments import CommandError
+
+__all__ = ["CHINESE", "chinese_words", "dictionary_version"]
+
+CHINESE: Final = "chinese"
+_HAN: Final = "\u3005\u3007\u3400-\u9fff\uf900-\ufaff\U00020000-\U000323af"
+# General, ideographic and full-width.
+_PUNCTUATION: Final = "\xb7\u2000-\u206f\u3000-\u303f\uff01-\uff0f\uff1a-\uff20\uff3b-\uff40\uff5b-\uff65"
+# The length bounds one call of the library.
+_RUN: Final = re.compile(f"([{_HAN}]{{1,1024}})|[^{_HAN}{_PUNCTUATION}]+")
+
+
+@cache
+def _library() -> tuple[Callable[[str], list[str]], str]:
+    try:
+        return importlib.import_module("rjieba").cut, importlib.metadata.version("rjieba")
+    except ImportError:
+        raise CommandError(
+            "ERR LANGUAGE chinese needs an extra on every node: pip install 'everwrite[chinese]', and restart"
+        ) from None
+
+
+def dictionary_version() -> str:
+    """The library's release, on which the words depend. Raises `CommandError` if it is not installed."""
+    return _library()[1]
+
+
+def chinese_words(word: bytes) -> Iterator[bytes]:
+    """The words within one that `words_of` has found. Raises `CommandError` without the library."""
+    for run in _RUN.finditer(word.decode("utf-8", "surrogateescape")):
+        for each in _library()[0](run[0]) if run[1] else (run[0],):
+            yield each.encode("utf-8", "surrogateescape")
