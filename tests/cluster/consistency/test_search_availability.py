@@ -59,6 +59,7 @@ def own_answers(node):
             rows = [each[b"extra_attributes"] for each in groups[b"results"]]
             keys = [sorted(each[b"id"] for each in reply[b"results"]) for reply in replies]
             return keys, {int(row[b"g"]): int(row[b"n"]) for row in rows}
+    return None
 
 
 class Reader(threading.Thread):
