@@ -63,7 +63,7 @@ def test_one_node(tmp_path):
 
         put(admin, 1, 2)
         assert send(admin, "FT._LIST") == []
-        assert {each[b"name"] for each in admin.module_list()} == {b"ReJSON", b"search"}
+        assert {each[b"name"] for each in admin.module_list()} == {b"ReJSON", b"bf", b"search"}
         assert not libraries()
         for connection in (admin, other):
             send(connection, CREATE)
