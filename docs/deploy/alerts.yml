@@ -31,6 +31,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports: a failure has left a region, or the cluster, with a bare majority."
           description: "everwrite status gives the cause and the next step (problem margin)"
+      - alert: EverwriteWitnessLost
+        expr: 'everwrite_problem{problem="witness"} == 1'
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports: a data node does not reach the witness, or its certificate expires."
+          description: "everwrite status gives the cause and the next step (problem witness)"
       - alert: EverwriteNoLeader
         expr: 'everwrite_partitions_without_leader > 0'
         for: 1m

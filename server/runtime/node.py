@@ -341,6 +341,7 @@ class Node:
             self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
             *self.web.transfers.runners,
             self.core.healer, self.web.scrubber, self.web.repairs, conflicts.lost_overrides, failover.full_disks,
+            failover.witness,
         )  # fmt: skip
         return [part.run for part in parts if part is not None]
 

@@ -213,11 +213,13 @@ def next_failure(run, rng):
     # Flap damping can multiply the waits for recovery by 16.
     until(partial(_is_clean, cluster), "the status is clean", 200)
     replicated, has_majority = len(cluster.up(FIRST_REGION)) >= REPLICAS, True
-    if len(cluster.regions) > 2 and not (replicated and rng.random() < 0.3):
+    has_tie_breaker = len(cluster.regions) == 2 and cluster.witness
+    if (len(cluster.regions) > 2 or has_tie_breaker) and not (replicated and rng.random() < 0.3):
         automatic = any(lane.failover == "automatic" for lane in run.plan.lanes)
         region = cluster.automatic_home() if automatic else rng.choice(cluster.regions)
         victims = cluster.up(region)
         writers = [each for each in writers if each.region != region and each.lane.failover != "manual"]
+        writers = [each for each in writers if not (has_tie_breaker and each.lane.level in GLOBAL_LEVELS)]
     elif replicated:
         victims = [cluster.leader()]
         writers = [each for each in writers if each.lane.level != "ALL"]

@@ -57,7 +57,7 @@ def _output_of(process):
 
 
 class Cluster:
-    """`nodes` are the members. `reference` is a separate single node that suffers no fault.
+    """`nodes` are the members, without the `witness`. `reference` is a single node that suffers no fault.
 
     A node keeps its data in `node.folder / "data"`. Nodes and tools run under the interpreter `python`. All nodes
     get the options `buckets`, and the members also `options`.
@@ -65,7 +65,7 @@ class Cluster:
 
     def __init__(self, folder, python, network, buckets, options):
         self.folder, self.python, self.network = folder, python, network
-        self.nodes = []
+        self.nodes, self.witness = [], None
         self.fault_thread = None  # while a fault lasts; its waits have their own time limits
         self.being_replaced = []  # down, and still in the ring
         self._common_options = [*buckets, *options]
@@ -79,7 +79,7 @@ class Cluster:
         self.reference.options = [*buckets, "--durability=os"]
 
     def close(self):
-        _end([self.reference, *self._options])
+        _end([self.reference, *self._options, *filter(None, [self.witness])])
 
     def note(self, text):
         with (self.folder / "operator.log").open("a") as log:
@@ -98,6 +98,11 @@ class Cluster:
     def old_nodes(self):
         """The members that run the previous release."""
         return [node for node in self.nodes if node.python != self.python]
+
+    @property
+    def processes(self):
+        """The members and the witness."""
+        return [*self.nodes, *filter(None, [self.witness])]
 
     def unused_region(self):
         return f"r{len({node.region for node in self._options})}"
@@ -133,12 +138,28 @@ class Cluster:
             self.nodes = [*self.nodes, node]
         return self.nodes[-nodes:]
 
+    def add_witness(self, *, in_node_settings=False):
+        """Start a witness. Without `in_node_settings`, which applies to later starts, the cluster must be running."""
+        node = self.witness = self._node("witness-0", "witness")
+        files = node.certs = certs.make_node(self.folder / "certs", region=node.region, node=node.name)
+        node.options = ["--region=witness", "--roles=witness"]
+        node.options += [f"--certs-ca={files.ca}", f"--certs-cert={files.cert}", f"--certs-key={files.key}"]
+        self.start([node])
+        setting = f"witness={node.region}@{self.network.address(node)}"
+        if in_node_settings:
+            for options in self._common_options, *self._options.values():
+                options.append(f"--{setting}")
+        else:
+            self.must("config", "set", f"replication.{setting}", at=FIRST_REGION)
+
     def wait_voters(self):
         """Wait until the status has no problem with voters, as an operator does before giving up another member."""
 
         def are_current():
-            problems = self.get(self.first_up(), "/v1/cluster")["problems"]
-            self.follow_advice("\n".join(problems))
+            status = self.get(self.first_up(), "/v1/cluster")
+            self.follow_advice("\n".join(problems := status["problems"]))
+            if self.witness and len(self.regions) == 2 and not (status["witness"] or {}).get("votes"):
+                return False
             return not any("voters" in problem or "voting" in problem for problem in problems)
 
         until(are_current, "the voters follow the members")
@@ -207,7 +228,7 @@ class Cluster:
 
     def has_started(self, node):
         self._require_running(node)
-        state = self.get(node, "/v1/status")["state"]
+        state = self.get(node, "/livez" if node is self.witness else "/v1/status").get("state")
         _set_niceness(node.background.process.pid, 0)
         return state != "starting"
 

@@ -45,6 +45,7 @@ class Plan:
     steps: tuple[Step, ...] = ()
     steered: bool = False  # the seed alone draws another plan
     defaults: bool = False  # every region has three nodes, which run with default settings
+    witness: str = "absent"
 
     def __str__(self):
         modes = ", steered" * self.steered + ", defaults" * self.defaults
@@ -85,6 +86,7 @@ class Plan:
             automatic=any(lane.failover == "automatic" for lane in self.lanes),
             regional=any(lane.is_regional and not lane.is_cache for lane in self.lanes),
             was_sharded=self.sizes[0] > clusters.REPLICAS,
+            witness=self.witness == "present",
         )
 
     def final_shape(self):
@@ -138,7 +140,10 @@ def build(seed, steps, pick, *, defaults=False):
         defaults=defaults,
     )
     direct = plan.transport != "kafka"
-    scopes = [name for name, scope in data.SCOPES.items() if scope.regions_min <= count]
+    if count == 2 and direct and plan.release == "current":
+        plan = replace(plan, witness=pick("witness", clusters.WITNESSES))
+    voters = count + (plan.witness == "present")
+    scopes = [name for name, scope in data.SCOPES.items() if scope.regions_min <= voters]
     scopes = [name for name in scopes if direct or not data.SCOPES[name].failover]
     levels = [level for level in data.LEVELS if direct or level not in data.GLOBAL_LEVELS]
     lanes = [

@@ -27,7 +27,8 @@ class _End:
 
 
 class Recorder:
-    def __init__(self):
+    def __init__(self, only=None):
+        self._only = only  # the region to whose connections the recording is limited
         self.received = defaultdict(list)  # messages, by region
 
     def take(self, region):
@@ -36,7 +37,7 @@ class Recorder:
 
     def attach(self, near, far, dialler, target):
         """Shake hands with both nodes. Returns, for each sender, a function that records and re-encrypts its bytes."""
-        if dialler.region == target.region:
+        if dialler.region == target.region or self._only not in (None, dialler.region, target.region):
             return None  # nothing enters a region this way, and decrypting would slow every commit
         ends = {
             dialler: _End(near, certs.server_context(target.certs), server_side=True),

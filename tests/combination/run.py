@@ -147,6 +147,8 @@ class Run:
             cluster.add(cluster.unused_region(), size)
         for node in cluster.nodes if plan.release == "mixed" else []:
             node.python = self.old_python
+        if plan.witness == "present":
+            cluster.add_witness(in_node_settings=True)
         cluster.reference.launch()
         cluster.start(cluster.nodes)
         cluster.reference.wait_ready()
@@ -154,6 +156,8 @@ class Run:
             until(lambda: all(cluster.get(node, "/v1/upgrade")["finalized"] for node in cluster.nodes), "it is founded")
             cluster.restart_on(self._python, cluster.nodes[::2])
         cluster.wait_ready()
+        if cluster.witness:
+            cluster.wait_voters()
         self._configure(self._rng("setup"))
         if plan.consumer == "sink":
             for place in {Place(0), *(lane.place(FIRST_REGION) for lane in plan.lanes)}:

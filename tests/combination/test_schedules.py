@@ -29,6 +29,7 @@ SCHEDULES = Path(__file__).parent / "schedules"
         pytest.param(7106, [], marks=pytest.mark.soak),  # a nearly full disk at a leader, and during a backup
         pytest.param(7107, [], marks=pytest.mark.soak),  # moved and rolled-back volumes, also during an erasure
         pytest.param(7108, [], marks=pytest.mark.soak),  # live imports amid faults, their cut-overs and late repeats
+        pytest.param(7109, [], marks=pytest.mark.soak),  # two regions and a witness lose each site and link
         pytest.param(6000639, [], marks=pytest.mark.soak),  # a flush at a home that then fails over
         pytest.param(6000908, [], marks=pytest.mark.soak),  # a region is added while its only peer is down
     ],

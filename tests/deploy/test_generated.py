@@ -110,6 +110,18 @@ def test_the_chart_passes_lint_and_renders_every_region(tmp_path):
         rendered(shop, "--namespace=other")
 
 
+@pytest.mark.slow
+def test_the_chart_runs_a_witness_as_a_small_pod_without_clients(tmp_path):
+    shop = init(tmp_path, ON_KUBERNETES + '[regions.tie]\ntie-0 = { address = "tie.example", roles = ["witness"] }\n')
+    helm("lint", "--strict", *chart(shop))
+    objects = rendered(shop)
+    assert [name for kind, name in objects if kind == "Service" and "tie" in name] == ["everwrite-node-tie-0"]
+    [container] = objects["StatefulSet", "tie"]["spec"]["template"]["spec"]["containers"]
+    assert container["resources"]["requests"] == {"cpu": "0.05", "memory": "256Mi"}
+    assert container["readinessProbe"]["httpGet"]["path"] == "/livez"
+    assert {*objects["Secret", "everwrite-tie"]["data"]} == {"ca.pem", "tie-0.key", "tie-0.pem", "tie-0.toml"}
+
+
 @pytest.mark.soak
 def test_systemd_accepts_the_units(tmp_path):
     units = (init(tmp_path, ON_HOSTS) / "nodes/us-0").glob("*.service")

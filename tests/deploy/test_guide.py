@@ -84,29 +84,32 @@ def test_the_guide_from_the_cluster_file_to_a_restore(site):
     def at(node, command):
         return site.shell.run(f"everwrite {command} --node {node}{DOMAIN}:7380 $login")
 
-    nodes = [f"{region}-{number}" for region in ("us-east", "eu-west", "apac") for number in range(3)]
-    for node in nodes:
+    nodes = [f"{region}-{number}" for region in ("us-east", "eu-west") for number in range(3)]
+    for node in (*nodes, "tie-0"):
         site.add(node)
     site.use_checkout()
     [text] = blocks(PAGE, "Describe the cluster", "toml")
     assert '"/mnt/backups/shop"' in text
     (site.folder / "cluster.toml").write_text(text.replace("/mnt/backups/shop", BACKUPS))
     follow("Describe the cluster", PAGE)
-    assert len(re.findall(r"healthy +3/3", site.shell.run(blocks(PAGE, "Start with systemd")[1]))) == 3
+    assert len(re.findall(r"healthy +3/3", site.shell.run(blocks(PAGE, "Start with systemd")[1]))) == 2
+    eventually(lambda: re.search(r"witness tie at \S+ healthy, [^,\n]+\n", at("eu-west-0", "status")), seconds=90)
     eventually(lambda: b"newly stored" in (site.machines["us-east-0"].disk / "journal").read_bytes(), seconds=90)
     site.shell.run(f"ssh us-east-0{DOMAIN} '/opt/everwrite/bin/everwrite backups verify {BACKUPS}'")
-    key = (site.machines["apac-0"].disk / "etc/everwrite/apac-0.key").stat()
+    key = (site.machines["eu-west-0"].disk / "etc/everwrite/eu-west-0.key").stat()
     assert (key.st_uid, key.st_mode & 0o777) == (0, 0o640)
 
     follow("Monitor", PAGE)
     scraper = (site.folder / "shop/monitoring/prometheus-password").read_text().strip()
-    eventually(lambda: isinstance(ask(site, "apac-0", "INFO", user="prometheus", password=scraper), dict), seconds=90)
+    eventually(
+        lambda: isinstance(ask(site, "eu-west-0", "INFO", user="prometheus", password=scraper), dict), seconds=90
+    )
     (site.folder / "app-password").write_text("secret")
     at("us-east-0", "user set app on '~*' +@all -@dangerous --add-password-file app-password")
     app = {"user": "app", "password": "secret"}
     await_reply(site, nodes, True, "PING", **app)
-    assert isinstance(ask(site, "apac-1", "FLUSHALL", **app), redis.exceptions.NoPermissionError)
-    assert isinstance(ask(site, "apac-1", "PING", password="wrong"), redis.AuthenticationError)
+    assert isinstance(ask(site, "eu-west-1", "FLUSHALL", **app), redis.exceptions.NoPermissionError)
+    assert isinstance(ask(site, "eu-west-1", "PING", password="wrong"), redis.AuthenticationError)
 
     source = site.add("redis")
     source.launch(
@@ -118,29 +121,30 @@ def test_the_guide_from_the_cluster_file_to_a_restore(site):
         old.rpush("queue", "a", "b")
         old.set("visits", 40)
     site.shell.run(f"everwrite import redis://redis{DOMAIN} --to rediss://us-east-0{DOMAIN} $login --verify")
-    await_reply(site, ["apac-0", "eu-west-1"], 1002, "DBSIZE")
-    assert ask(site, "apac-2", "INCRBY", "visits", 2, **app) == 42
+    await_reply(site, ["us-east-2", "eu-west-1"], 1002, "DBSIZE")
+    assert ask(site, "eu-west-2", "INCRBY", "visits", 2, **app) == 42
     await_reply(site, ["us-east-0", "eu-west-0"], b"42", "GET", "visits", **app)
     at("us-east-0", "backup backups")
 
     site.add("us-east-3")
     assert re.search(r"us-east +healthy +4/4", follow("Add a node"))
 
-    for node in nodes[6:]:
-        site.machines[node].power_off()
+    sydney = [site.add(f"sydney-{number}") for number in range(3)]
+    assert re.search(r"sydney +healthy +3/3", follow("Add a region"))
+    await_reply(site, ["sydney-1"], b"42", "GET", "visits", **app)
+    for machine in sydney:
+        machine.power_off()
     assert ask(site, "us-east-3", "INCR", "visits", **app) == 43
     eventually(
-        lambda: "region apac is unhealthy" in site.shell.run(blocks(REFERENCE, "Lose a region")[0].splitlines()[0]),
+        lambda: "region sydney is unhealthy" in site.shell.run(blocks(REFERENCE, "Lose a region")[0].splitlines()[0]),
         seconds=90,
     )
     follow("Lose a region")
-    for number in range(3):
-        site.add(f"sydney-{number}")
-    assert "apac" not in follow("Add a region").partition("as seen by")[2]
-    await_reply(site, ["sydney-1"], b"43", "GET", "visits", **app)
+    assert "sydney" not in (site.folder / "cluster.toml").read_text()
+    await_reply(site, ["eu-west-1"], b"43", "GET", "visits", **app)
 
-    everywhere = ["us-east-3", "eu-west-2", "sydney-0"]
-    assert ask(site, "sydney-0", "FLUSHALL") is True
+    everywhere = ["us-east-3", "eu-west-2"]
+    assert ask(site, "us-east-1", "FLUSHALL") is True
     await_reply(site, everywhere, 0, "DBSIZE")
     at("eu-west-0", "restore backups --before-flush --existing overwrite")
     await_reply(site, everywhere, 1002, "DBSIZE")

@@ -23,10 +23,11 @@ SERVER = {
     "requests": "connections routing eviction reactor pubsub rpc overload quorum homes scatter sessions deferred",
     "search": "steps values messages schema indexing+querying+aggregation serving",
     "control": (
-        "operations eviction healing region_health config_sync database_moves residency planning erasure rings traffic"
+        "operations eviction healing region_health config_sync database_moves residency planning erasure rings "
+        "traffic witness"
     ),
     "services": "conflicts feed inspection admin discovery backup web",
-    "runtime": "subsystems node",
+    "runtime": "subsystems node witness",
     "tools": "transfer assessment deployment sink labs cmdline",
 }
 LAYERS = [

@@ -27,7 +27,7 @@ def _configuration(seed: int) -> None:
 STORMS: Final[dict[str, Callable[[int], object]]] = {
     "health": health_storm,
     "configuration": _configuration,
-    "homes": home_storm,
+    "homes": lambda seed: home_storm(seed, witness=seed % 4 == 3),
 }
 
 

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import combinations
 
 import pytest
 
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor
 from everwrite.server.requests.homes.lease_holder import HomeHolder, Round
 from everwrite.server.requests.homes.moves import Move
-from tests.simulation.scenarios.home_world import FAILOVER_SECONDS, PREFIX, World, storm
+from tests.simulation.scenarios.home_world import FAILOVER_SECONDS, PREFIX, WITNESS, World, storm
+from tests.support.sampling import sized
 
 
-def served(seed: int = 1) -> World:
-    world = World(seed)
+def served(seed: int = 1, *, witness: bool = False) -> World:
+    world = World(seed, witness=witness)
     world.run(7)
     assert world.home() == "a"
     return world
@@ -23,6 +25,35 @@ def served(seed: int = 1) -> World:
 @pytest.mark.slow
 def test_storms() -> None:
     assert sum(len(storm(seed).elections) for seed in range(4)) > 4
+
+
+@pytest.mark.slow
+def test_storms_with_a_witness() -> None:
+    assert sum(len(storm(seed, witness=True).elections) for seed in range(sized(4, 60))) > 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(sized(1, 10)))
+def test_two_regions_and_a_witness_lose_each_site_and_link_in_turn(seed: int) -> None:
+    world, home, other = served(seed, witness=True), "a", "b"
+    faults = [(how, [site]) for how in ("kill", "isolate") for site in (WITNESS, "other", "home")]
+    for how, sites in [*faults, *(("cut", link) for link in combinations(("home", "other", WITNESS), 2))]:
+        victims = [world.regions[{"home": home, "other": other}.get(site, site)] for site in sites]
+        elections = len(world.elections)
+        for node in victims[0] if how == "kill" else ():
+            node.alive = False
+        if how != "kill":
+            world.cut(*victims) if how == "cut" else world.isolate(*victims)
+        if sites == ["home"]:
+            world.run(FAILOVER_SECONDS, until=lambda other=other: world.home() == other)
+            home, other = other, home
+        else:
+            world.run(15, until=lambda home=home: world.home() != home)
+            assert len(world.elections) == elections
+        assert world.home() == home, (how, sites)
+        world.heal()
+        world.run(8, until=lambda home=home: world.home() != home)
+        assert world.home() == home
 
 
 def test_a_home_that_reaches_a_majority_stays() -> None:

@@ -11,6 +11,8 @@ from everwrite.server.common.placement.residency import NO_PLAN, ResidencyPlan
 from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_settings import Settings, changed
 from everwrite.server.common.settings.instance_settings import Instance
+from everwrite.server.common.settings.version import RELEASE, Release
+from everwrite.server.common.settings.witness_settings import NO_WITNESS
 
 __all__ = ["Change", "Conditions", "moved_databases"]
 
@@ -64,6 +66,8 @@ class Conditions(NamedTuple):
         topology: The node's own setting.
         region: The node's own.
         tunnelled: The regions that it reaches through Kafka.
+        witness: The node's own setting.
+        version: The cluster version.
     """
 
     residency: ResidencyPlan = NO_PLAN
@@ -73,6 +77,8 @@ class Conditions(NamedTuple):
     topology: Topology = MESH
     region: str = ""
     tunnelled: Collection[str] = ()
+    witness: str = NO_WITNESS
+    version: Release = RELEASE
 
 
 def moved_databases(homes: Mapping[bytes, Home], before: Settings, after: Settings) -> dict[bytes, Home]:

@@ -11,6 +11,7 @@ from everwrite.server.common.settings.effective_rules import ClusterState, Home
 from everwrite.server.common.settings.global_settings import Value, regional_prefixes
 from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.common.settings.residency_settings import named_regions
+from everwrite.server.common.settings.witness_settings import WITNESS_PATH, WITNESS_SINCE, witness_in
 
 __all__ = ["VOTERS_MIN", "failover_obstacle", "unmet_preconditions"]
 
@@ -20,6 +21,7 @@ VOTERS_MIN: Final = 3
 def unmet_preconditions(before: ClusterState, after: ClusterState, change: Change, now: Conditions) -> Iterator[str]:
     """The reasons to refuse a change whatever rules it leads to, each with a way forward."""
     yield from _of_settings(before, after)
+    yield from _of_witness(before, after, now)
     yield from _of_homes(before, after, change, now)
     for region, to in change.drains.items():
         yield from _of_drain(before, region, to, now)
@@ -31,11 +33,11 @@ def unmet_preconditions(before: ClusterState, after: ClusterState, change: Chang
 
 
 def failover_obstacle(regions: Collection[str], tunnelled: Collection[str]) -> str:
-    """Why these regions cannot elect a home; empty if they can. The `tunnelled` ones are reached through Kafka."""
+    """Why these regions, with any witness, cannot elect a home; else empty. `tunnelled`: those behind Kafka."""
     if len(regions) < VOTERS_MIN:
         return (
             f"automatic failover needs at least {VOTERS_MIN} regions, so that a majority survives the loss of one; "
-            f"there are only {', '.join(sorted(regions))}: choose manual failover"
+            f"there are only {', '.join(sorted(regions))}: add a witness, or choose manual failover"
         )
     return f"automatic failover needs direct links, but {min(tunnelled)} is reached through Kafka" if tunnelled else ""
 
@@ -52,6 +54,24 @@ def _of_settings(before: ClusterState, after: ClusterState) -> Iterator[str]:
                 f"buckets.{prefix.decode()}.keeper cannot change while the prefix is regional, because it determines "
                 "where the keys are stored: make the prefix global first"
             )
+
+
+def _of_witness(before: ClusterState, after: ClusterState, now: Conditions) -> Iterator[str]:
+    if before.settings.get(WITNESS_PATH) == after.settings.get(WITNESS_PATH):
+        return
+    witness = witness_in(after.settings, now.witness)
+    is_needed = any(home.automatic for home in (after.homes or {}).values())
+    if now.version < WITNESS_SINCE:
+        yield f"a witness needs cluster version {WITNESS_SINCE}: run `everwrite upgrade finalize` first"
+    elif witness is not None and witness.region in (*before.regions, *before.expelled):
+        yield f"{WITNESS_PATH}: {witness.region} is a data region, or was one: the witness needs a name of its own"
+    elif is_needed and len(_electors(after, now)) < VOTERS_MIN <= len(_electors(before, now)):
+        yield "homes with automatic failover need the witness: first move them with `--failover manual`"
+
+
+def _electors(state: ClusterState, now: Conditions) -> list[str]:
+    witness = witness_in(state.settings, now.witness) if now.version >= WITNESS_SINCE else None
+    return [*state.regions, *([witness.region] if witness else ())]
 
 
 def _regions_named(path: str, value: Value) -> set[str]:
@@ -72,7 +92,7 @@ def _of_homes(before: ClusterState, after: ClusterState, change: Change, now: Co
             yield _unknown(home.region, before)
         # A forced move keeps the voters that the home has.
         elects = home.automatic and (not change.force if is_named else home != old)
-        if elects and (obstacle := failover_obstacle(before.regions, now.tunnelled)):
+        if elects and (obstacle := failover_obstacle(_electors(before, now), now.tunnelled)):
             yield obstacle
     between_homes = all(home.region and former.get(prefix, Home("")).region for prefix, home in change.homes.items())
     if change.seal and not (change.force and between_homes):

@@ -139,10 +139,10 @@ def write_bundles(cluster: Cluster, directory: Path, *, new_region: str | None =
     shared = {name: read_file(directory / name) for name in _SHARED_FILES}
     update_file(path, msgspec.json.format(msgspec.json.encode(founders)) + b"\n")
     bundles = []
-    for member, (config, given) in zip(cluster.members, configs, strict=True):
+    for member, (config, given) in zip(cluster.processes, configs, strict=True):
         bundle = directory / "nodes" / member.name
         files = {
-            **shared,
+            **({"ca.pem": shared["ca.pem"]} if member.is_witness else shared),
             f"{member.service}.service": _UNIT.format(node=member.name, service=member.service).encode(),
             f"{member.name}.toml": (_HEADER + to_toml(config, only=given)).encode(),
         }
@@ -237,7 +237,7 @@ def _configs(cluster: Cluster, founders: _Founders) -> list[tuple[NodeConfig, se
             problems[f"{cluster.source}: regions.{member.region}: {error}"] = None
     if problems:
         raise ConfigError("\n".join(problems))
-    return configs
+    return [*configs, cluster.config_of(cluster.witness, (), joins=False)] if cluster.witness else configs
 
 
 def _create_secrets(directory: Path, cluster: str) -> None:
@@ -279,7 +279,8 @@ def _hosts(cluster: Cluster, member: Member, config: NodeConfig) -> list[str]:
     addresses = config.client_address, config.redis_cluster_address, config.sentinel_address
     advertised = [split_address(each)[0] for each in addresses if each]
     advertised += cluster.kubernetes.host_names(member.region, member.name) if cluster.kubernetes else ()
-    return list(dict.fromkeys([member.address, *advertised, *cluster.client_names, *certs.DEFAULT_HOSTS]))
+    advertised += () if member.is_witness else cluster.client_names
+    return list(dict.fromkeys([member.address, *advertised, *certs.DEFAULT_HOSTS]))
 
 
 def _issue_certificate(directory: Path, bundle: Path, config: NodeConfig, hosts: list[str]) -> bool:

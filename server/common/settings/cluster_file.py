@@ -39,7 +39,11 @@ _KEYS: Final = [
 ]  # fmt: skip
 # Kubernetes adds prefixes and suffixes, and allows 63.
 _POD_REGION_LETTERS_MAX: Final = 40
-_GENERATED: Final = ("cluster", "region", "node", "peers", "join", "auto_join", "certs", "token_keys", "password_file")
+_GENERATED: Final = (
+    "cluster", "region", "node", "peers", "join", "auto_join", "certs", "token_keys", "password_file", "witness",
+)  # fmt: skip
+# With those of `tls`, the settings that apply to a witness.
+_OF_WITNESS: Final = ("roles", "data", "host", "peer_host", "peer_address", *_PORTS)
 _DEFAULTS: Final = NodeConfig()
 _CERTIFICATE_NAME: Final = re.compile(r"(\*\.)?[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
 
@@ -63,6 +67,11 @@ class Member:
         return self.settings.get(path, getattr(_DEFAULTS, path))
 
     @property
+    def is_witness(self) -> bool:
+        """Whether it only votes."""
+        return "witness" in self.setting("roles")
+
+    @property
     def service(self) -> str:
         """The name of its systemd unit and state directory."""
         return "everwrite" if self.number == 1 else f"everwrite-{self.number}"
@@ -79,7 +88,10 @@ class Member:
 
 @dataclass(frozen=True)
 class Cluster:
-    """A valid cluster file. `client_names` are further names in the nodes' certificates."""
+    """A valid cluster file. `client_names` are further names in the nodes' certificates.
+
+    The `witness` is not among the `members`, and its region is not among the `regions`.
+    """
 
     source: str
     name: str
@@ -89,6 +101,12 @@ class Cluster:
     resources: Resources
     backup: Backup | None
     kubernetes: Kubernetes | None
+    witness: Member | None = None
+
+    @property
+    def processes(self) -> tuple[Member, ...]:
+        """The members, and then the witness."""
+        return (*self.members, self.witness) if self.witness else self.members
 
     @property
     def regions(self) -> list[str]:
@@ -111,10 +129,13 @@ class Cluster:
         everywhere = "::" if ":" in member.address else "0.0.0.0"
         listen = member.address if is_loopback(member.address) else everywhere
         cert, key = Path(f"{member.name}.pem"), Path(f"{member.name}.key")
+        # The third site gets no secret that would let it read or write keys as a client.
+        of_nodes = {"password_file": Path("password"), "token_keys": Path("tokens.key")}
+        witness = {"witness": f"{self.witness.region}@{self.witness.peer().address}"} if self.witness else {}
         values = {
             "cluster": self.name, "region": member.region, "node": member.name, "data": DATA_DIRECTORY,
             "host": listen, "peer_host": listen, "peer_address": member.peer().address, "peers": peers,
-            "password_file": Path("password"), "token_keys": Path("tokens.key"),
+            **({} if member.is_witness else {**of_nodes, **witness}),
             "certs.ca": Path("ca.pem"), "certs.cert": cert, "certs.key": key,
             **({"tls.cert": cert, "tls.key": key} if self.client_tls else {}),
             **({"join": True, "auto_join": True} if joins else {}),
@@ -150,13 +171,17 @@ def parse_cluster(text: str, source: str) -> Cluster:
     kubernetes = read_table(table, "kubernetes", Kubernetes, source, problems)
     if not problems:
         problems += (f"{source}: {problem}" for problem in _conflicts(members, tls))
-        unknown = (each for each in (backup.regions if backup else ()) if each not in table["regions"])
+        problems += (f"{source}: {problem}" for problem in _witness_problems(members))
+        regions = {member.region for member in members if not member.is_witness}
+        unknown = (each for each in (backup.regions if backup else ()) if each not in regions)
         problems += (f"{source}: backup: regions: there is no region {each!r}" for each in unknown)
         if kubernetes:
             problems += dict.fromkeys(f"{source}: kubernetes: {problem}" for problem in _pod_problems(members))
     if problems:
         raise ConfigError("\n".join(problems))
-    return Cluster(source, str(name), members, tuple(names), tls, resources, backup, kubernetes)
+    witness = next((member for member in members if member.is_witness), None)
+    nodes = tuple(member for member in members if member is not witness)
+    return Cluster(source, str(name), nodes, tuple(names), tls, resources, backup, kubernetes, witness)
 
 
 def _is_name(value: object) -> bool:
@@ -210,7 +235,21 @@ def _members(regions: object, shared: Mapping[str, Any], source: str, problems: 
                 f"{where}: {path}: applies to all nodes: move it to [settings]" for path in own if path in CLUSTER_WIDE
             )
             origins = dict.fromkeys(shared, f"{source}: settings") | dict.fromkeys(own, where)
-            yield Member(region, name, str(address), {**shared, **own}, origins)
+            settings = {**shared, **own}
+            if "witness" in (settings.get("roles") or ()):
+                settings = {path: each for path, each in settings.items() if path in _OF_WITNESS or path[:4] == "tls."}
+                problems += (f"{where}: {path}: does not apply to a witness" for path in own if path not in settings)
+            yield Member(region, name, str(address), settings, origins)
+
+
+def _witness_problems(members: tuple[Member, ...]) -> Iterator[str]:
+    witnesses = [member for member in members if member.is_witness]
+    if len(witnesses) > 1:
+        yield f"{witnesses[0].name} and {witnesses[1].name} are both witnesses: a cluster has at most one"
+    elif witnesses and len(members) == 1:
+        yield f"has only the witness {witnesses[0].name}: add the regions that store data"
+    elif witnesses and sum(member.region == witnesses[0].region for member in members) > 1:
+        yield f"the witness {witnesses[0].name} must be the only node of its region, at a site of its own"
 
 
 def _nodes_of_host(host: Member, count: int) -> Iterator[Member]:

@@ -39,6 +39,7 @@ from everwrite.server.common.settings.node_config import (
 )
 from everwrite.server.common.settings.presets.catalog import select
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
+from everwrite.server.common.settings.witness_settings import WitnessAddress
 from everwrite.server.common.util.addresses import (
     ANY_HOST,
     DUAL_STACK,
@@ -448,6 +449,8 @@ def _convert(path: str, value: Any, origin: str, problems: list[str], *, hint: A
             split_address(converted)
         elif path == "topology":
             converted = normalize_topology(converted)
+        elif path == "witness":
+            converted = WitnessAddress.normalize(converted)
         elif path == "notify_keyspace_events":
             converted = normalize_keyspace_events(converted)
         elif path in ("client_address", "redis_cluster_address", "sentinel_address") and converted:
@@ -524,7 +527,8 @@ def _build(values: dict[str, Any], origins: Mapping[str, str], problems: list[st
 
 def _contradictions(config: NodeConfig, origins: Mapping[str, str], *, password: bool) -> Iterator[tuple[str, str]]:
     """What is wrong with the settings together: (path, text). `password`: the environment has one."""
-    if not (is_loopback(config.host) or config.insecure_bind or config.password_file or password):
+    is_protected = config.insecure_bind or config.password_file or password or "witness" in config.roles
+    if not (is_loopback(config.host) or is_protected):
         text = (
             f'"{config.host}" can be reached from other machines, and there is no password: set password_file or '
             f"{PASSWORD_VARIABLE}, or use a loopback address (127.0.0.1, ::1, localhost), unless insecure_bind = true "
@@ -580,6 +584,7 @@ def _contradictions(config: NodeConfig, origins: Mapping[str, str], *, password:
             yield "peers", f"entry {number} ({who}) is a duplicate: list each peer once"
         seen.add((peer.region, peer.node))
     regions = {config.region, *(peer.region for peer in config.peers)}
+    yield from _wrong_witness(config, regions)
     named = set(Topology.parse(config.topology).regions) - regions
     if named:
         yield "topology", f"names {', '.join(sorted(named))}, but neither this node nor a peer is in such a region"
@@ -608,6 +613,23 @@ def _contradictions(config: NodeConfig, origins: Mapping[str, str], *, password:
         yield "auto_join", "needs peer_address, where the other nodes reach this one"
     if config.data.exists() and not config.data.is_dir():
         yield "data", f'"{config.data}" is a file: must be a directory, or a path where one can be created'
+
+
+def _wrong_witness(config: NodeConfig, regions: set[str]) -> Iterator[tuple[str, str]]:
+    witness = WitnessAddress.parse(config.witness)
+    if "witness" in config.roles:
+        if len(config.roles) > 1:
+            yield "roles", "a witness has no other role"
+        if config.peers:
+            yield "peers", "a witness has no peers, since the data nodes connect to it: remove them"
+    elif witness is not None and witness.region in regions:
+        yield "witness", f"{witness.region} is a data region: the witness needs a name of its own"
+    if config.certs is None and (witness is not None or "witness" in config.roles):
+        text = "a witness requires mutual TLS: set certs.ca, certs.cert and certs.key"
+        yield "roles" if witness is None else "witness", text
+    for number, peer in enumerate(config.peers):
+        if "witness" in peer.roles:
+            yield "peers", f'entry {number} is a witness: set witness = "{peer.region}@{peer.address}" instead'
 
 
 def _wrong_access(etcd: Etcd) -> Iterator[tuple[str, str]]:

@@ -39,9 +39,11 @@ from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.common.settings.global_settings import Settings, Value
 from everwrite.util.quantities import plural
 
-__all__ = ["Change", "Council", "Document", "Letter", "Roll", "is_quorum", "voter"]
+__all__ = ["WITNESS_NODE", "Change", "Council", "Document", "Letter", "Roll", "is_quorum", "is_witness", "voter"]
 
 Voter = Annotated[str, msgspec.Meta(pattern=r"^[^/]+/[^/]+/[0-9a-f]{12}\Z")]
+# The node in the name of a witness as a voter. No data node can have this name.
+WITNESS_NODE: Final = "@witness"
 HISTORY_MAX: Final = 50
 IMPOSED_EPOCHS: Final = 1 << 20
 # Of the document; the oldest versions go first.
@@ -118,6 +120,11 @@ def voter(region: str, node: str, store_id: int) -> str:
 def region_of(name: str) -> str:
     """The region of a voter."""
     return name.partition("/")[0]
+
+
+def is_witness(name: str) -> bool:
+    """Whether a voter is a witness, which never leads."""
+    return name.split("/")[1] == WITNESS_NODE
 
 
 class Roll(NamedTuple):

@@ -33,6 +33,7 @@ from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX, 
 from everwrite.server.common.settings.policies import Policy, check_policy
 from everwrite.server.common.settings.priorities import LOW, NORMAL
 from everwrite.server.common.settings.residency_settings import check_rules, normalize_regions, normalize_standby
+from everwrite.server.common.settings.witness_settings import WITNESS_ALLOWED, WitnessAddress
 from everwrite.util.choices import parse_choice, parse_switch
 from everwrite.util.quantities import parse_duration
 
@@ -191,7 +192,8 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ),
     ("databases", "failover"): _Kind(
         "manual or automatic", _word("manual", "automatic"), "manual",
-        "`automatic`: when the database's home fails, a majority of the regions elects another; needs three regions",
+        "`automatic`: when the database's home fails, a majority of the regions elects another; needs three regions, "
+        "or two and a witness",
     ),
     ("databases", "maxmemory"): _Kind(
         _SIZE, normalize_limit, "under `memory.maxmemory`", "limit on the live data of this Redis database; 0: none"
@@ -220,6 +222,9 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("replication", "topology"): _Kind(
         "mesh, hub: REGION, OTHER ... or hierarchical: REGION, OTHER ...; REGION, OTHER ...", _topology,
         "the node's `topology`", "replication paths between regions",
+    ),
+    ("replication", "witness"): _Kind(
+        WITNESS_ALLOWED, WitnessAddress.normalize, "the node's `witness`", "the witness's region and peer address"
     ),
     ("features", "alerts"): _Kind("on or off", _switch, "on", "whether alerts are sent"),
     ("features", "resolvers"): _Kind(

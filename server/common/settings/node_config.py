@@ -10,6 +10,7 @@ import msgspec
 from everwrite.server.common.placement import ring
 from everwrite.server.common.placement.driver import MOVES_AT_ONCE
 from everwrite.server.common.process.memory_shares import memory_shares
+from everwrite.server.common.settings.witness_settings import NO_WITNESS, WITNESS_ALLOWED
 from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN, split_address
 from everwrite.util.resources import memory_capacity
 
@@ -41,11 +42,11 @@ Rack = Annotated[
     ),
 ]
 Roles = Annotated[
-    tuple[Literal["data", "api"], ...],
+    tuple[Literal["data", "api", "witness"], ...],
     msgspec.Meta(
         min_length=1,
-        description="With data, the node stores partitions; with only api, it forwards requests.",
-        extra={"allowed": "one or both of data and api"},
+        description="With data, the node stores partitions; with only api, it forwards requests; a witness only votes.",
+        extra={"allowed": "one or both of data and api, or witness"},
     ),
 ]
 
@@ -430,6 +431,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             extra={"allowed": "mesh, hub: REGION, OTHER ... or hierarchical: REGION, OTHER ...; REGION, OTHER ..."},
         ),
     ] = "mesh"
+    witness: Annotated[
+        str,
+        msgspec.Meta(
+            description="The witness's region and peer address. The cluster's `replication.witness` overrides it.",
+            extra={"allowed": WITNESS_ALLOWED},
+        ),
+    ] = NO_WITNESS
     certs: Annotated[
         Certs | None,
         msgspec.Meta(

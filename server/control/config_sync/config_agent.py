@@ -27,7 +27,17 @@ from everwrite.errors import (
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.planning.changes import Change
-from everwrite.server.common.settings.global_config import Council, Document, Letter, Roll, is_quorum, region_of, voter
+from everwrite.server.common.settings.global_config import (
+    WITNESS_NODE,
+    Council,
+    Document,
+    Letter,
+    Roll,
+    is_quorum,
+    is_witness,
+    region_of,
+    voter,
+)
 from everwrite.server.common.settings.global_settings import (
     Settings,
     Value,
@@ -47,6 +57,7 @@ from everwrite.server.common.util.refusal_texts import RefusalText
 from everwrite.server.common.util.spawning import spawn
 from everwrite.server.replication.protocol.wire.request_kinds import CONFIG
 from everwrite.server.requests.rpc.rpc import InTurn, Outcome, Request, call_peers
+from everwrite.server.requests.rpc.witness_link import WitnessLink
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -136,6 +147,7 @@ class ConfigAgent:
     `regions` gives the other regions with their nodes that can be reached, `neighbours` the nodes of this one with data
     that can be, `roll` who may vote; `call` has a node do something. `written` is called after something was written.
     `resolvers`: the handlers that this node may run. `rings()` gives the known rings, and the expelled regions.
+    Neither `regions` nor `roll` includes the `witness`.
     """
 
     def __init__(
@@ -153,6 +165,7 @@ class ConfigAgent:
         resolvers: Sequence[str] = (),
         rings: Callable[[], tuple[Mapping[str, Ring], Collection[str]]] = lambda: ({}, ()),
         lacks_votes: Callable[[], bool] = bool,
+        witness: WitnessLink | None = None,
     ) -> None:
         # What is told of settings that hold now, when they are others.
         self.followers: list[Callable[[Settings], object]] = []
@@ -166,7 +179,7 @@ class ConfigAgent:
         self._regions = regions
         self._neighbours = neighbours
         self._stores = stores
-        self._roll = roll
+        self._data_roll, self._witness = roll, witness or WitnessLink()
         self._call = call
         self._written = written
         self._nursery: trio.Nursery | None = None
@@ -448,6 +461,19 @@ class ConfigAgent:
 
     # -- how it is decided ------------------------------------------------------------------------
 
+    def _tie_breaker(self) -> str:
+        """The witness's region if it should vote. Beside an odd number of regions it would only raise the quorum.
+
+        It joins after the first document, which needs every voter.
+        """
+        return self._witness.region if self.document.epoch and len(self._regions()) % 2 else ""
+
+    def _roll(self) -> Roll:
+        roll, store_id = self._data_roll(), self._witness.store_id
+        if not (region := self._tie_breaker()) or store_id is None:
+            return roll
+        return roll._replace(everybody=(*roll.everybody, voter(region, WITNESS_NODE, store_id)))
+
     def _changeable(self) -> bool:
         # Of another region only the gateways are linked, so there one reachable node stands for all.
         living = {f"{self._region}/{node}" for node in (self._node, *self._neighbours())}
@@ -477,7 +503,7 @@ class ConfigAgent:
 
     def _outdated_voters(self) -> str:
         """The explanation if the voters have yet to follow the members, and one failure would be too many for them."""
-        voting, regions = {region_of(name) for name in self.document.voters}, {self._region, *self._regions()}
+        voting, regions = {region_of(name) for name in self.document.voters}, {*self._reached(), *self._regions()}
         if voting and len(regions) >= 3 and 2 * (len(voting & regions) - 1) <= len(voting):
             return (
                 f"if a region fails now, too few of its voters ({', '.join(sorted(voting))}) are left; they follow "
@@ -495,6 +521,7 @@ class ConfigAgent:
     def _wanted_voters(self) -> set[str]:
         """The data nodes that stay, and the voters of which it is unknown whether they still are."""
         roll, kept = self._roll(), {*self.document.voters} - {*self._former_voters()}
+        kept -= {name for name in kept if is_witness(name) and region_of(name) != self._tie_breaker()}
         wanted = {*roll.everybody, *(name for name in kept if name.rpartition("/")[2] not in roll.expelled)}
         # While a successor's store is unknown, it cannot vote in place of a leaving node.
         waiting = {region_of(name) for name in {*roll.unknown} - self._vacated(roll.unknown)}
@@ -517,7 +544,7 @@ class ConfigAgent:
     def _candidates(self) -> Collection[str]:
         """The regions that may lead."""
         # What etcd has decided names no voters: everybody is one then.
-        return {region_of(name) for name in self.document.voters or self._roll().everybody}
+        return {region_of(name) for name in self.document.voters or self._roll().everybody if not is_witness(name)}
 
     async def _force(self, leader: str) -> None:
         """Have a region lead, whatever stands against it. Raises ConfigError."""
@@ -531,7 +558,7 @@ class ConfigAgent:
             for name in roll.everybody
             if region_of(name) in reached and name.rpartition("/")[2] not in roll.expelled
         ]
-        if leader not in (known := {region_of(name) for name in voters}):
+        if leader not in (known := {region_of(name) for name in voters if not is_witness(name)}):
             raise ConfigError(f"{leader} can't lead: the regions that can be reached are {', '.join(sorted(known))}")
         if before.epoch:
             self._council.impose(before.imposed(leader, voters))
@@ -601,8 +628,9 @@ class ConfigAgent:
             self._council.withdraw()
 
     def _reached(self) -> set[str]:
-        """The regions that can be, this one among them."""
-        return {self._region, *(region for region, nodes in self._regions().items() if nodes)}
+        """The reachable regions, with this one and the witness."""
+        witness = [self._witness.region] * self._witness.is_up
+        return {self._region, *(region for region, nodes in self._regions().items() if nodes), *witness}
 
     async def _keep_voters(self) -> None:
         """Make a first document once everybody is there, and while this region leads, have those vote who stay."""
@@ -612,7 +640,7 @@ class ConfigAgent:
                 await next_poll(LOOK_SECONDS)
                 while not self._vacated(self.document.voters):  # their ring change waits for this
                     await next_poll(LOOK_SECONDS)
-            document, everybody, self._looks = self.document, sorted(self._roll().everybody), self._looks + 1
+            document, everybody, self._looks = self.document, sorted(self._data_roll().everybody), self._looks + 1
             # The first by name, unless it can't for a while: it may have no links with all regions.
             in_turn = self._me in everybody and self._looks > LOOKS_A_TURN * everybody.index(self._me)
             if not document.epoch and self._stores() and in_turn:
@@ -641,7 +669,16 @@ class ConfigAgent:
 
     def _send(self, letter: Letter) -> None:
         if self._nursery is not None:
-            spawn(self._nursery, self._deliver, letter)
+            spawn(self._nursery, self._consult_witness if is_witness(letter.to) else self._deliver, letter)
+
+    async def _consult_witness(self, letter: Letter) -> None:
+        """The witness dials nobody, so its letters come as the reply."""
+        if self._witness.is_up and (outcome := await self._witness.ask(CONFIG, _encode(letter), LETTER_SECONDS)).data:
+            try:
+                for reply in msgspec.msgpack.decode(outcome.data, type=list[Letter]):
+                    self._council.receive(trio.current_time(), reply)
+            except (EverwriteError, msgspec.MsgspecError) as error:
+                logger.warning("the witness's vote was not counted: %s [event=witness_vote_failed]", error)
 
     async def _deliver(self, letter: Letter) -> None:
         """Get a letter to its node, by way of another one of its region where there is no link."""

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.homes.moves import Fence, Move
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.rpc.rpc import Call
+    from everwrite.server.requests.rpc.witness_link import WitnessLink
 
 __all__ = ["EarlyStates"]
 
@@ -50,10 +51,16 @@ class EarlyStates:
     """Asks for the states beyond a fence, and answers."""
 
     def __init__(
-        self, store: Database, coordination: Coordination, homes: Homes, forwarder: HomeForwarder, call: Call
+        self,
+        store: Database,
+        coordination: Coordination,
+        homes: Homes,
+        forwarder: HomeForwarder,
+        call: Call,
+        witness: WitnessLink,
     ) -> None:
         self._store, self._coordination, self._homes, self._call = store, coordination, homes, call
-        self._forwarder = forwarder
+        self._forwarder, self._witness = forwarder, witness
 
     async def fetch(self, move: Move) -> set[bytes]:
         """The states that the reachable regions have beyond the fences of a move.
@@ -80,7 +87,8 @@ class EarlyStates:
     def _quorums(self, move: Move) -> list[tuple[set[str], int]]:
         """Sets of regions, each with the number that intersects every majority which has written keys of a move."""
         residency = self._homes.table.residency
-        if not residency.plan.epoch:
+        # A witness votes on the move, but is in no quorum of a write.
+        if not residency.plan.epoch and self._witness.region not in move.voters:
             return [({*move.voters}, len(move.voters) // 2 + 1)]
         # Rules within the prefix have their own regions, and the move's voters follow a change only later.
         rules, regions = residency.plan.voting, dict.fromkeys((self._homes.region, *self._homes.regions()))

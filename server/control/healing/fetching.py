@@ -5,23 +5,22 @@ from __future__ import annotations
 import itertools
 import logging
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
 import trio
 
-from everwrite.errors import ClosedError, EverwriteError, PeerError, StorageError
+from everwrite.errors import ClosedError, EverwriteError, StorageError
 from everwrite.integrity.scrub import Finding
 from everwrite.integrity.table_repair import TableRepair
-from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.node_config import NodeConfig
-from everwrite.server.common.util.addresses import split_address
 from everwrite.server.replication.protocol.peer import PeerAddress
 from everwrite.server.replication.protocol.wire.codec import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from everwrite.server.replication.protocol.wire.messages import Message, Refetch
 from everwrite.server.replication.replicator.network.connection import CONNECTION_ERRORS
+from everwrite.server.replication.replicator.network.exchanges import dial, next_message
 from everwrite.server.replication.replicator.network.tls_socket import TlsSocket
 from everwrite.server.replication.replicator.repair.refetch import LOG_TOO_SHORT, refetch
 
@@ -29,12 +28,10 @@ __all__ = ["RepairRun", "ask_peer"]
 
 logger = logging.getLogger("everwrite.healing")
 
-DIAL_SECONDS: Final = 3.0
 # Outlasts a short outage. A peer that is gone must not delay the next one for long.
 REDIALS: Final = 4
 REDIAL_SECONDS: Final = 0.5
 SILENCE_SECONDS: Final = 15.0
-READ_BYTES: Final = 1 << 18
 RETRY_SECONDS: Final = (0.25, 30.0)
 NEXT_STEP: Final = (
     "start or reconnect a replica that has them, and the repair goes on by itself; if there is none, restore a backup, "
@@ -142,7 +139,7 @@ async def ask_peer(config: NodeConfig, peer: PeerAddress, exchange: Generator[Re
     while isinstance(request, Refetch):
         first = request
         try:
-            with closing(await _connect(config, peer)) as tls:
+            with closing(await dial(config, peer)) as tls:
                 decoder = FrameDecoder(FRAME_BYTES_MAX)
                 while isinstance(request, Refetch):
                     tls.write(encode_frame(request))
@@ -162,29 +159,10 @@ async def ask_peer(config: NodeConfig, peer: PeerAddress, exchange: Generator[Re
     return request
 
 
-async def _connect(config: NodeConfig, peer: PeerAddress) -> TlsSocket:
-    assert config.certs is not None, "a node with peers has certificates"
-    context = certs.client_context(config.certs)
-    with ExitStack() as undo, trio.fail_after(DIAL_SECONDS):
-        tls = undo.enter_context(closing(TlsSocket(await trio.open_tcp_stream(*split_address(peer.address)), context)))
-        await tls.handshake()
-        cluster, region, node = certs.peer_identity(tls)
-        if (cluster, region, node) != (config.cluster, peer.region, peer.node or node):
-            raise PeerError(f"{peer.address} has another node's certificate", cause="identity")
-        undo.pop_all()
-    return tls
-
-
 async def _answer(tls: TlsSocket, decoder: FrameDecoder) -> Message:
-    while (message := decoder.next_message()) is None:
-        with trio.fail_after(SILENCE_SECONDS):
-            await tls.flush()
-            while (data := tls.read_now(READ_BYTES)) is None:
-                await tls.readable()
-        if not data:
-            raise ConnectionError("closed by the peer")
-        decoder.feed(data)
-    return message
+    with trio.fail_after(SILENCE_SECONDS):
+        await tls.flush()
+    return await next_message(tls, decoder, SILENCE_SECONDS)
 
 
 def _step(exchange: Generator[Refetch, Message, str], answer: Message) -> Refetch | str:

@@ -331,7 +331,8 @@ class HealthAgent:
         lag = max([report.lag_seconds, *(seconds for seconds, _ in report.behind.values())])
         # The reasons of a node that is not well have changing figures, and it is watched anyway.
         before, self._published = self._published, (replace(_findings(report), reasons=()), lag > BEHIND_SECONDS / 2)
-        worst = max(report.finding, *report.regions.values(), *report.verdicts.values(), Finding.WELL)
+        others = (each.get(name, Finding.WELL) for each in (report.regions, report.verdicts) for name in regions)
+        worst = max(report.finding, *others, Finding.WELL)
         found = {states.get(region) for region in self.health.regions()}
         troubled = (
             before != self._published
@@ -442,6 +443,11 @@ class HealthAgent:
         self._polling.answered(now, name, asked_at)
         if report.region == self._region and report.stores:
             self.slow_disk.heard(now, report.node, report.fsync_seconds)
+
+    def heard_witness(self, report: HealthReport) -> None:
+        """Take the opinions of the witness, which `WitnessAgent` polls."""
+        self._unchanged &= report == self.health.last_report(report.region, report.node)[0]
+        self.health.heard(trio.current_time(), report)
 
     def serve(self, payload: bytes) -> bytes:
         """Answer a `Question` with this node's report or `UNCHANGED`."""
@@ -587,7 +593,10 @@ class HealthAgent:
             }
             for region in self.health.regions()
         ]
-        return {"region": self._region, "node": self._node, "regions": regions, "events": list(self.events)}
+        return {
+            "region": self._region, "node": self._node, "regions": regions, "events": list(self.events),
+            "witness": self.health.witness or None,
+        }  # fmt: skip
 
 
 def _findings(report: HealthReport) -> HealthReport:

@@ -14,7 +14,9 @@ import trio
 from everwrite.errors import ConfigError, EverwriteError, Unavailable
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.planning.preconditions import VOTERS_MIN, failover_obstacle
+from everwrite.server.common.settings.global_config import WITNESS_NODE
 from everwrite.server.common.util.cadence import beat_after, next_poll
+from everwrite.server.replication.protocol.wire.request_kinds import HOME_BROADCAST
 from everwrite.server.requests.homes.broadcast import LEASES, Broadcast
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, HomeLeaseRequest, HomeVote
 from everwrite.server.requests.homes.lease_holder import (
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.requests.homes.homes import Homes
     from everwrite.server.requests.homes.move_sync import MoveSync
+    from everwrite.server.requests.rpc.witness_link import WitnessLink
 
 __all__ = ["LeaseAgent"]
 
@@ -58,7 +61,9 @@ class LeaseAgent:
         data_nodes: Callable[[], Collection[str]],
         living: Callable[[], Collection[str]],
         tunnelled: Callable[[str], bool],
+        witness: WitnessLink,
     ) -> None:
+        self._witness = witness
         self._store, self._homes, self._broadcast, self._sync = store, homes, broadcast, sync
         self._stores, self._data_nodes, self._living, self._tunnelled = stores, data_nodes, living, tunnelled
         self._grantor = HomeGrantor(store, homes.table, trio.current_time(), homes.apply_stored)
@@ -94,13 +99,13 @@ class LeaseAgent:
 
         Raises `ConfigError` if they are too few or lack direct links, and `Unavailable` unless all their nodes answer.
         """
-        regions = self._regions()
         # No plan precedes a change of the voters that follows the regions.
-        if obstacle := failover_obstacle(regions, [*filter(self._tunnelled, self._broadcast.regions())]):
+        if obstacle := failover_obstacle(self._electors(), [*filter(self._tunnelled, self._broadcast.regions())]):
             raise ConfigError(obstacle)
         if len(self._allowed(prefix)) < 2:
             raise ConfigError(f"no second region may store {name_of(prefix)}: allow one, or choose manual failover")
-        for region in regions:
+        # The witness need not answer: it never writes, and a candidate stores its candidacy before any voter does.
+        for region in self._regions():
             answers = await self._sync.fetch(region)
             if answers is None or answers.silent:
                 who = f"region {region}" if answers is None else f"{region}/{answers.silent[0]}"
@@ -111,14 +116,14 @@ class LeaseAgent:
         return [region for region in self._regions() if self._homes.table.residency.keeps(region, prefix)]
 
     def _voters(self, prefix: bytes) -> tuple[str, ...]:
-        """The regions that store a prefix. Two of them need a third as a witness, which gets no keys."""
+        """The regions that store a prefix. Two of them need a third voter, which gets no keys."""
         allowed = self._allowed(prefix)
-        witnesses = [region for region in self._regions() if region not in allowed]
-        return tuple(sorted([*allowed, *witnesses][: max(len(allowed), VOTERS_MIN)]))
+        others = [region for region in self._electors() if region not in allowed]
+        return tuple(sorted([*allowed, *others][: max(len(allowed), VOTERS_MIN)]))
 
     def problems(self) -> list[str]:
         """The automatic homes that the loss of one region would leave without a majority of voters or a successor."""
-        regions, found = self._regions(), []
+        regions, found = self._electors(), []
         for move in self._homes.table.automatic():
             left = [voter for voter in move.voters if voter in regions]
             if 2 * (len(left) - 1) > len(move.voters):
@@ -128,7 +133,7 @@ class LeaseAgent:
             if 2 * len(left) <= len(move.voters):
                 remedy = "run `everwrite home move` for it"
             elif len(regions) < VOTERS_MIN:
-                remedy = "add a region, or choose manual failover"
+                remedy = "add a region or a witness, or choose manual failover"
             else:
                 remedy = "new regions vote once all nodes are reachable over direct links"
             found.append(
@@ -180,20 +185,36 @@ class LeaseAgent:
     def _regions(self) -> list[str]:
         return sorted({self._broadcast.region, *self._broadcast.regions()})
 
+    def _electors(self) -> list[str]:
+        """The data regions, and then the witness."""
+        return [*self._regions(), *filter(None, [self._witness.region])]
+
     def _standing(self) -> Standing:
         region, node = self._broadcast.region, self._broadcast.node
         reachable = {name for name, nodes in self._broadcast.regions().items() if nodes}
+        if self._witness.is_up and self._witness.is_voter:
+            reachable.add(self._witness.region)
         living = sorted({node, *self._living()})
         if 2 * len(living) > len(self._data_nodes()) and not self._store.read_only_because:
             reachable.add(region)
         eligible = region not in self._homes.table.drained()
-        return Standing(reachable, eligible, living.index(node))
+        return Standing(reachable, eligible, living.index(node), self._witness.region)
+
+    async def _collect(self, region: str, payload: bytes) -> dict[str, bytes] | None:
+        """The encoded votes of a region, by node; None if it does not answer."""
+        if region != (witness := self._witness).region:
+            answers = await self._broadcast.ask(region, LEASES, payload, ROUND_SECONDS)
+            return None if answers is None else answers.by_node
+        if not (witness.is_up and witness.is_voter):
+            return None
+        vote = (await witness.ask(HOME_BROADCAST, payload, ROUND_SECONDS)).data
+        return None if vote is None else {WITNESS_NODE: vote}
 
     async def _ask(self, sent: Round, region: str, payload: bytes) -> None:
-        if (answers := await self._broadcast.ask(region, LEASES, payload, ROUND_SECONDS)) is None:
+        if (answers := await self._collect(region, payload)) is None:
             return
         try:
-            votes = {node: msgspec.msgpack.decode(data, type=HomeVote) for node, data in answers.by_node.items()}
+            votes = {node: msgspec.msgpack.decode(data, type=HomeVote) for node, data in answers.items()}
             self._holder.receive(trio.current_time(), sent, region, votes)
         except (EverwriteError, msgspec.MsgspecError) as error:
             logger.warning("the votes of region %s were not counted: %s [event=home_votes_failed]", region, error)

@@ -42,11 +42,13 @@ class Standing(NamedTuple):
     """`reachable`: the regions that a node reaches, with its own only if that can execute writes.
 
     `eligible`: its region may become a home. `rank`: its turn among the nodes of its region, from 0.
+    `witness`: the voter that never stands, and so has no turn.
     """
 
     reachable: Collection[str]
     eligible: bool = True
     rank: int = 0
+    witness: str = ""
 
 
 @dataclass(slots=True)
@@ -169,9 +171,8 @@ class HomeHolder:
     def _delay(self, move: Move, standing: Standing) -> float:
         # A fenced region's keys may mix two histories, so it stands only if no other region does.
         fenced = {fence.region for fence in self._table.open_fences(move) if fence.cut is not None}
-        turns = sorted(
-            {*standing.reachable} & {*move.voters}, key=lambda region: (region in fenced, region == move.region, region)
-        )
+        candidates = {*standing.reachable} & {*move.voters} - {standing.witness}
+        turns = sorted(candidates, key=lambda region: (region in fenced, region == move.region, region))
         delay = turns.index(self._region) * STAGGER_SECONDS + min(standing.rank, 2) * TICK_SECONDS
         return delay + (self._region in fenced) * ROUND_SECONDS
 

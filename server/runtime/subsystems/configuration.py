@@ -44,6 +44,7 @@ def assemble_configuration(core: Core, messaging: Messaging, routing: Routing) -
         resolvers=allowed_resolvers(configured_policies(config), config.resolvers),
         rings=lambda: (membership.rings(), membership.left_out),
         lacks_votes=membership.lacks_votes,
+        witness=routing.witness,
     )
     routing.remote.servers[CONFIG] = agent.serve
     return agent

@@ -23,6 +23,7 @@ from everwrite.server.control.region_health.loading_gate import LoadingGate
 from everwrite.server.control.region_health.manual_failover import Failing
 from everwrite.server.control.region_health.readiness import Readiness, ReplicaCheck
 from everwrite.server.control.region_health.rejoin import Rejoin
+from everwrite.server.control.witness.agent import WitnessAgent
 from everwrite.server.replication.protocol.wire.request_kinds import HEALTH
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
@@ -113,6 +114,10 @@ class Failover:
             partial_copies=lambda now: copies.regions(now, health.recovering_from(now, config.region)),
             rosters=self.locator.rosters if config.sentinel_region_failover else lambda _elsewhere: {},
         )
+        self.witness = WitnessAgent(
+            config, routing.witness, replicator, regions.configuration, regions.homes.table, self.health,
+            core.reachable_members,
+        )  # fmt: skip
         remote.instant_servers[HEALTH] = self.health.serve
         self.readiness = Readiness(
             core.clock.ready_reasons,

@@ -246,6 +246,7 @@ class Regions:
             data_nodes=lambda: () if membership.ring is None else membership.ring.data_nodes(),
             living=routing.coordination.living_neighbours,
             tunnelled=messaging.transport.is_tunnelled,
+            witness=routing.witness,
         )
 
     def _takeovers(
@@ -253,7 +254,7 @@ class Regions:
     ) -> tuple[FenceAgent, Standby, Takeovers]:
         store, membership, region, homes = core.store, core.membership, core.config.region, self.homes
         configuration, databases, coordination = self.configuration, self.databases, routing.coordination
-        early = EarlyStates(store, coordination, homes, routing.forwarder, routing.remote.ask)
+        early = EarlyStates(store, coordination, homes, routing.forwarder, routing.remote.ask, routing.witness)
         intents = Intents(store, (region, core.config.node), messaging.transport.local_write)
         transfers = InstanceMoves(
             configuration, homes, databases, jobs, late_sets, region=region, regions=core.reachable_members,

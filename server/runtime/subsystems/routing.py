@@ -26,6 +26,7 @@ from everwrite.server.requests.quorum.serial import Serial
 from everwrite.server.requests.rpc.node_choice import NodeChoice
 from everwrite.server.requests.rpc.region_calls import Reach
 from everwrite.server.requests.rpc.remote import Remote
+from everwrite.server.requests.rpc.witness_link import WitnessLink
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
@@ -74,6 +75,7 @@ class Routing:
             state_seconds=config.request_timeout_ms / 1000,
         )
 
+        self.witness = WitnessLink()
         self.recovery: ReplyRecovery | None = None
         if tenures is not None:
             self.recovery = ReplyRecovery(

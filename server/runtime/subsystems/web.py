@@ -124,7 +124,7 @@ class Web:
         self.policies, self.journal = conflicts.policies, conflicts.journal
         self.feed, self.health, self.intake, self.lab = events.feed, failover.health, intake, lab
         self.failing, self.missed_writes = failover.failing, lambda: failover.failing.missed.counts
-        self.search = search
+        self.search, self.witness = search, failover.witness
         self.stranded = StrandedKeys(store, self.planner)
 
         self.sharing = UnsafeSharing(

@@ -70,7 +70,7 @@ def plan_settings(
             is_limit and any(present.get(each, saved.get(each)) != saved.get(each) for each in (stem, f"{stem}-policy"))
         ):
             reason = "the cluster has its own"
-        elif section == "nodes" or path == "features.rings":
+        elif section == "nodes" or path in ("features.rings", "replication.witness"):
             reason = "they describe the old cluster's nodes"
         elif is_residency(path):
             reason = "residency rules have to be set before a restore"
@@ -109,7 +109,8 @@ def add_homes(image: Image, nodes: Nodes, target: Layout, warn: Callable[[str], 
             )
         else:
             body = {"prefix": prefix, "region": move.region}
-            if move.voters and {*move.voters} <= {*target.regions}:
+            absent = {*move.voters} - {*target.regions}
+            if move.voters and (not absent or absent == {_witness_of(nodes)}):
                 body["failover"] = "automatic"
             elif move.voters:
                 warn(
@@ -118,6 +119,10 @@ def add_homes(image: Image, nodes: Nodes, target: Layout, warn: Callable[[str], 
             nodes.fetch("POST", "/v1/homes", json.dumps(body).encode())
             added.append(name_of(move.prefix))
     return added
+
+
+def _witness_of(nodes: Nodes) -> object:
+    return json.loads(nodes.fetch("GET", "/v1/health", None)).get("witness")
 
 
 @dataclass

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
@@ -14,6 +15,7 @@ from everwrite.server.services.inspection.findings import (
     rough_duration,
 )
 from everwrite.server.services.inspection.lag_checks import lag_source
+from everwrite.server.services.inspection.node_checks import CERTIFICATE_DAYS_MIN
 from everwrite.util.quantities import plural
 
 # A new cluster gets this long for its first backup.
@@ -114,6 +116,26 @@ def margins(status: Any) -> Iterator[Finding]:
             f"without {', '.join(down)}, GLOBAL_QUORUM, SERIAL and changes of the configuration stop if another "
             "region fails",
             nodes=", ".join(_absent(status, name) for name in down),
+        )
+
+
+def witness(status: Any) -> Iterator[Finding]:
+    """A witness that some data nodes do not reach, or whose certificate expires."""
+    if not (found := status.get("witness")):
+        return
+    name, errors = found["region"], found["unreachable_from"]
+    if errors:
+        nodes = ", ".join(each.partition("/")[2] for each in errors) if found["state"] == "degraded" else "any node"
+        yield Finding(
+            f"the witness {name} at {found['address']} cannot be reached from {nodes} ({min(errors.values())}), so "
+            "the loss of a region may need an operator",
+            name=name,
+        )
+    left = (found["certificate_expires"] or math.inf) - status["at_ms"] / 1000
+    if left < CERTIFICATE_DAYS_MIN * 86400:
+        yield Finding(
+            f"the certificate of the witness {name} expires in {rough_duration(max(left, 0))}",
+            "run `everwrite cluster init` again, and install the witness's bundle",
         )
 
 

@@ -12,6 +12,7 @@ from everwrite.server.common.settings.coverage import Gap
 from everwrite.server.common.settings.presets.remedies import Race
 from everwrite.server.common.settings.version import Release
 from everwrite.server.control.operations.runner import LongOperation
+from everwrite.server.control.witness.messages import WitnessView
 from everwrite.server.replication.protocol.peer import Refusal
 from everwrite.server.replication.protocol.wire.messages import Basis, Version
 
@@ -167,6 +168,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     missing_links: list[str] = []  # as REGION/NODE
     refusals: dict[str, Refusal] = {}  # by REGION/NODE, the peers that it refuses or that refuse it
     operations: list[LongOperation] | None = None  # None: its release lists none
+    witness: WitnessView | None = None
 
 
 def links_of(own_region: str, peers: Iterable[Mapping[str, Any]]) -> dict[str, Link]:
@@ -190,7 +192,7 @@ def summarize(
     last_heard: Mapping[str, tuple[float, int]],
     rules: Rules = (),
 ) -> dict[str, Any]:
-    """The `regions`, `nodes` and `links` of the cluster.
+    """The `regions`, `nodes`, `links` and `witness` of the cluster.
 
     Args:
         health: The `regions` of `GET /v1/health`.
@@ -231,7 +233,21 @@ def summarize(
         "regions": regions,
         "nodes": [_node(name, reports) for name in sorted(reports)],
         "links": [{"from": one, "to": other, **msgspec.to_builtins(link)} for (one, other), link in links.items()],
+        "witness": _witness(reports),
     }
+
+
+def _witness(reports: Mapping[str, NodeReport | str]) -> dict[str, Any] | None:
+    answered = {name: each for name, each in reports.items() if isinstance(each, NodeReport)}
+    if not (views := {name: each.witness for name, each in answered.items() if each.witness}):
+        return None
+    unaware = msgspec.structs.replace(next(iter(views.values())), error="its settings name no witness")
+    views = {name: unaware for name, each in answered.items() if each.partitions} | views
+    errors = {name: views[name].error for name in sorted(views) if views[name].error}
+    shown = msgspec.structs.asdict(min(views.values(), key=lambda view: (bool(view.error), not view.software)))
+    del shown["error"]
+    state = "healthy" if not errors else "degraded" if len(errors) < len(views) else "unhealthy"
+    return {**shown, "state": state, "unreachable_from": errors}
 
 
 def _link(reports: Sequence[NodeReport], target: str) -> Link:
@@ -263,7 +279,7 @@ def _node(name: str, reports: Mapping[str, NodeReport | str]) -> dict[str, Any]:
     report = refusal.message if refusal else reports[name]
     error, report = (report, NodeReport()) if isinstance(report, str) else (None, report)
     fields = msgspec.to_builtins(report)
-    for internal in ("ring", "links", "peers", "release", "cluster_version", "read_only"):
+    for internal in ("ring", "links", "peers", "release", "cluster_version", "read_only", "witness"):
         del fields[internal]
     fields["refusals"] = {peer: each._asdict() for peer, each in report.refusals.items()}
     fields["refused"] = refusal.kind if refusal else None

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.planning.stranded import StrandedKeys
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
+    from everwrite.server.control.witness.agent import WitnessAgent
     from everwrite.server.replication.replicator.replication import Replicator
     from everwrite.server.requests.homes.lease_agent import LeaseAgent
     from everwrite.server.requests.quorum.coordinator import Coordination
@@ -98,6 +99,7 @@ class InspectedNode(Protocol):
     operations: Operations
     sharing: UnsafeSharing
     lost_writes: LostWrites
+    witness: WitnessAgent
 
     @property
     def state(self) -> str: ...
@@ -465,6 +467,7 @@ class Inspector:
                 if (refusal := peer.refusal(trio.current_time()))
             },
             operations=node.operations.listed(),
+            witness=node.witness.view(),
             **self._placement(),
         )
 

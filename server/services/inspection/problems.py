@@ -109,6 +109,10 @@ PROBLEMS: Final = (
         f"{START}, and stop no other node until then", (Alert("MarginLost", "15m"),),
     ),
     Problem(
+        "witness", "witness", cluster.witness, "a data node does not reach the witness, or its certificate expires",
+        "start {name}, or restore its network. If it is gone for good, replace it", (Alert("WitnessLost", "15m"),),
+    ),
+    Problem(
         "no-leader", "", cluster.leaders, "partitions have no leader",
         "an election takes seconds; if this lasts, restore the links between the region's nodes",
         (Alert(

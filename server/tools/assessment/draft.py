@@ -20,6 +20,7 @@ def draft_cluster_file(
     namespace: str | None,
     machines: Machines,
     settings: Mapping[str, Any],
+    witness: str | None = None,
 ) -> str:
     """The text of a cluster file whose nodes are at `NODE.domain`, and with a `namespace` in Kubernetes.
 
@@ -51,6 +52,9 @@ def draft_cluster_file(
     for region in regions:
         nodes = (f"{region}-{number}" for number in range(machines.nodes))
         lines += ["", f"[regions.{region}]", *(f"{node} = {_quoted(f'{node}.{domain}')}" for node in nodes)]
+    if witness is not None:
+        entry = f'{witness}-0 = {{ address = {_quoted(f"{witness}-0.{domain}")}, roles = ["witness"] }}'
+        lines += ["", "# At a third site. It votes, and stores no keys.", f"[regions.{witness}]", entry]
     text = "\n".join(lines) + "\n"
     parse_cluster(text, "the cluster file")
     return text

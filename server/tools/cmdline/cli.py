@@ -18,6 +18,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
@@ -306,17 +307,24 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
     import trio
 
     from everwrite.server.common.util.cadence import BeatClock
-    from everwrite.server.runtime.node import run_node
     from everwrite.server.tools.cmdline.support.logs import log_to_stderr
-    from everwrite.server.tools.labs.node_link import LabLink
 
-    if config.certs is not None:
-        # Otherwise the first comparison with a peer would stall the event loop to load numpy.
-        importlib.import_module("everwrite.reconcile")
+    if "witness" in config.roles:
+        from everwrite.server.runtime.witness import run_witness
+
+        run = partial(run_witness, config)
+    else:
+        from everwrite.server.runtime.node import run_node
+        from everwrite.server.tools.labs.node_link import LabLink
+
+        run = partial(run_node, config, LabLink(lab_folder) if lab_folder else None, load)
+        if config.certs is not None:
+            # Otherwise the first comparison with a peer would stall the event loop to load numpy.
+            importlib.import_module("everwrite.reconcile")
     log_to_stderr()
     gc.freeze()  # a full collection would otherwise stall the event loop to traverse every module
     try:
-        trio.run(run_node, config, LabLink(lab_folder) if lab_folder else None, load, clock=BeatClock())
+        trio.run(run, clock=BeatClock())
     except* EverwriteError as group:
         error = first_of(group)
     else:
@@ -474,6 +482,7 @@ def data_option(command: Command) -> Command:
     show_default=True,
     help="Region i, node j serves Redis at base+100*i+10*j+1, HTTP at the next port, peers at the one after.",
 )
+@click.option("--witness", is_flag=True, help="Add a witness, which the commands below call `witness`.")
 @click.option("--wan/--no-wan", default=True, help="Add wide-area latency to the links between regions.")
 @click.option(
     "--topology",
@@ -493,6 +502,7 @@ def lab(
     regions: int,
     nodes: int,
     base_port: int,
+    witness: bool,
     wan: bool,
     topology: str,
     given: tuple[str, ...],
@@ -507,7 +517,7 @@ def lab(
         return
     from everwrite.server.tools.labs.plan import LabPlan
 
-    plan = LabPlan(base_port=base_port, nodes=nodes, wan=wan, regions=regions, topology=topology)
+    plan = LabPlan(base_port=base_port, nodes=nodes, wan=wan, regions=regions, topology=topology, witness=witness)
     import trio
 
     from everwrite.server.tools.labs.lab import Lab, LabOptions

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -117,7 +118,8 @@ def add_node(
 def add_region(file: Path, region: str, members: tuple[str, ...], directory: Path | None, output: str) -> None:
     """Add REGION with its nodes to FILE, and write their bundles.
 
-    Once started, they copy all data from the other regions. No other node needs a restart.
+    Once started, they copy all data from the other regions. No other node needs a restart. A single node with
+    roles=witness adds a witness.
     """
     _add(file, region, members, directory, output, new_region=True)
 
@@ -139,7 +141,7 @@ def _add(
     text, entries = read_text(file), dict(map(_node, nodes))
     before = parse_cluster(text, str(file))
     directory = directory or file.parent / before.name
-    regions = before.regions
+    regions = [*dict.fromkeys(member.region for member in before.processes)]
     if not (directory / FOUNDERS_FILE).exists():
         raise ConfigError(f"{directory}: is not a cluster directory: run `everwrite cluster init`, or give --directory")
     if new_region and region in regions:
@@ -150,15 +152,18 @@ def _add(
         )
     if len(entries) < len(nodes):
         raise ConfigError("a node is named twice")
-    if taken := [member.name for member in before.members if member.name in entries]:
+    if taken := [member.name for member in before.processes if member.name in entries]:
         raise ConfigError(f"{file}: has {', '.join(taken)} already: `everwrite cluster init` writes its bundle again")
     text = with_nodes(text, str(file), region, entries)
     after = parse_cluster(text, str(file))
-    added = {each.name for each in after.members} - {each.name for each in before.members}
+    added = {each.name for each in after.processes} - {each.name for each in before.processes}
     plan = None if address is None else _plan(address, region, [each for each in after.members if each.name in added])
     bundles = _write(after, directory, region if new_region else None)
     _replace_text(file, text)
     _report(after, directory, [bundle for bundle in bundles if bundle.node in added], output, plan)
+    if output != "json" and after.witness and not before.witness:
+        setting = f"replication.witness={region}@{after.witness.peer().address}"
+        echo_line(f"Start the witness, and then run: everwrite config set {shlex.quote(setting)}")
     if output == "json" or new_region:
         return
     data_nodes = [each for each in after.members if each.region == region and "data" in each.setting("roles")]

@@ -59,7 +59,7 @@ def show(names: tuple[str, ...], output: str) -> None:
 @click.option(
     "--failover",
     type=click.Choice(["manual", "automatic"]),
-    help="Of that home.  [default: automatic from three regions]",
+    help="Of that home.  [default: automatic from three regions, or two and a witness]",
 )
 @click.option("--dry-run", is_flag=True, help="Only explain the presets, and show what would change.")
 @node_option
@@ -87,7 +87,8 @@ def apply(
     regions = [each["region"] for each in health["regions"]]
     if unknown := {keeper, home} - {None, *regions}:
         raise ConfigError(f"there is no region {unknown.pop()!r}: there are {', '.join(sorted(regions))}")
-    home, failover = home or health["region"], failover or ("automatic" if len(regions) >= 3 else "manual")
+    voters = len(regions) + bool(health.get("witness"))
+    home, failover = home or health["region"], failover or ("automatic" if voters >= 3 else "manual")
     homed = [each["prefix"] for each in call_node(address, "GET", "/v1/homes") if each["region"]]
     keeper = keeper or (regions[0] if len(regions) == 1 else "")
     settings = settings_by_path(config["settings"])

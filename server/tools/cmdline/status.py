@@ -145,6 +145,10 @@ def _show(found: Any) -> None:
     rows = [_node_row(node, members.get((node["region"], node["node"]), {}).get("store")) for node in nodes]
     echo_line(f"cluster {found['cluster']}, as seen by {found['node']}")
     click.echo(f"\n{columns(regions)}\n\n{columns([header, *rows])}\n")
+    if witness := found.get("witness"):
+        details = [witness["state"], witness["software"], "" if witness["votes"] else "no voter of the configuration"]
+        echo_line(f"witness {witness['region']} at {witness['address']}: {', '.join(filter(None, details))}")
+        click.echo()
     if expelled := [f"{region}/{name}" for (region, name), node in members.items() if node["state"] == "expelled"]:
         echo_line(f"expelled: {', '.join(expelled)}")
         click.echo()

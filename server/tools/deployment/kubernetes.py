@@ -19,8 +19,9 @@ from everwrite.util.quantities import parse_size
 
 __all__ = ["write_chart"]
 
-_HERE: Final = Path(__file__).parent
+_HERE: Final = Path(__file__).resolve().parent  # a tree of links has the modules, but not the chart
 _CLUSTER_PORT_OFFSET: Final = 10_000
+_WITNESS_VALUES: Final = {"witness": True, "cpu": "0.05", "memory": "256Mi", "disk": "1Gi"}
 
 
 def write_chart(cluster: Cluster, directory: Path) -> Path:
@@ -30,7 +31,7 @@ def write_chart(cluster: Cluster, directory: Path) -> Path:
     update_file(target / "rollout.sh", (_HERE / "rollout.sh").read_bytes(), mode=0o755)
     for source in filter(Path.is_file, (_HERE / "chart").rglob("*")):
         update_file(target / source.relative_to(_HERE), source.read_bytes())
-    for region in cluster.regions:
+    for region in dict.fromkeys(member.region for member in cluster.processes):
         values = {
             "image": cluster.kubernetes.image or f"everwrite:{software_version()}",
             "namespace": cluster.kubernetes.namespace,
@@ -43,7 +44,7 @@ def write_chart(cluster: Cluster, directory: Path) -> Path:
 
 
 def _region(cluster: Cluster, region: str, directory: Path) -> dict[str, Any]:
-    members = [each for each in cluster.members if each.region == region]
+    members = [each for each in cluster.processes if each.region == region]
     values = {
         "replicas": len(members),
         "cpu": f"{cluster.resources.cpu:g}",
@@ -58,6 +59,8 @@ def _region(cluster: Cluster, region: str, directory: Path) -> dict[str, Any]:
         },
         "files": _encoded(file for each in members for file in _bundle_files(directory / "nodes" / each.name)),
     }
+    if members[0].is_witness:
+        return values | _WITNESS_VALUES
     if cluster.backup and (node := next((each for each in cluster.backup_nodes if each.region == region), None)):
         address = join_host_port(f"{node.name}.{NODES_SERVICE}", node.setting("http_port"))
         arguments = cluster.backup.arguments(address, tls=cluster.client_tls)

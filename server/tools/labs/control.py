@@ -120,7 +120,10 @@ class RegionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LabStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What `everwrite lab status --output json` prints. `load`: the demo load is running."""
+    """What `everwrite lab status --output json` prints. `load`: the demo load is running.
+
+    The `witness` is not among the `nodes`. `cut_from_witness`: the regions whose links to it are cut.
+    """
 
     pid: int
     data: str
@@ -130,6 +133,8 @@ class LabStatus(msgspec.Struct, frozen=True, kw_only=True):
     links: list[LinkStatus]
     load: bool = False
     load_error: str | None = None
+    witness: NodeStatus | None = None
+    cut_from_witness: list[str] = []
 
 
 def ways(status: LabStatus) -> list[LinkStatus]:

@@ -29,7 +29,7 @@ from everwrite.server.tools.labs import control as lab_control
 from everwrite.server.tools.labs.control import Answer, LabStatus, LinkStatus, NodeStatus, Request, ways
 from everwrite.server.tools.labs.demo_load import DemoLoad
 from everwrite.server.tools.labs.pace import SMALL_LAB_NODES, Pace
-from everwrite.server.tools.labs.plan import CLUSTER, LabPlan, NodePlace
+from everwrite.server.tools.labs.plan import CLUSTER, WITNESS, LabPlan, NodePlace
 from everwrite.server.tools.labs.process import Child, get_json
 from everwrite.server.tools.labs.proxy import Link
 from everwrite.server.tools.labs.regions import LabRegions
@@ -113,11 +113,15 @@ class LabNode:
         child = self.child
         if child is None or self.state in _STATE_AFTER_END:
             return
-        ready = await get_json(self.place.http_port, "/readyz", timeout_seconds=timeout_seconds)
-        report = await get_json(self.place.http_port, "/v1/status", timeout_seconds=timeout_seconds) if ready else None
+        get = partial(get_json, self.place.http_port, timeout_seconds=timeout_seconds)
+        if self.place.region == WITNESS:  # it answers no other route
+            ready, report = await get("/livez"), (200, {"node": self.place.node})
+        else:
+            ready = await get("/readyz")
+            report = await get("/v1/status") if ready else None
         if self.child is not child or self.state in _STATE_AFTER_END:
             return  # it ended meanwhile, or another process took its place
-        self.report = report[1] if report and report[0] == 200 and isinstance(report[1], dict) else {}
+        self.report = report[1] if ready and report and report[0] == 200 and isinstance(report[1], dict) else {}
         if self.report.get("node") == self.place.node:
             self.answered.set()
         if ready and ready[0] == 200 and self.report.get("node") == self.place.node:
@@ -139,7 +143,7 @@ class Lab:
         self._command = options.command or (sys.executable, "-P", "-m", "everwrite", "serve")
         self._settings = options.settings
         self._view = view
-        self._nodes = {name: LabNode(place, options.data / place.node) for name, place in options.plan.places.items()}
+        self._nodes = {place.node: LabNode(place, options.data / place.node) for place in options.plan.processes}
         self._links: dict[tuple[str, str], Link] = {}
         self._regions = LabRegions(options.plan.regions, self._answering)
         self._pace = Pace(len(self._nodes), watched=options.watched)
@@ -260,7 +264,7 @@ class Lab:
 
     def _check_ports(self) -> None:
         taken = []
-        for place in self._plan.places.values():
+        for place in self._plan.processes:
             for kind in ("redis", "http", "peer"):
                 port = getattr(place, f"{kind}_port")
                 with socket.socket() as probe:
@@ -281,12 +285,12 @@ class Lab:
             certs.init_authority(folder, cluster=CLUSTER)
         if not (folder / "tokens.key").exists():
             certs.add_token_key(folder)
-        for name, place in self._plan.places.items():
-            if not certs.node_certs(folder, name).key.exists():
-                certs.make_node(folder, region=place.region, node=name)
+        for place in self._plan.processes:
+            if not certs.node_certs(folder, place.node).key.exists():
+                certs.make_node(folder, region=place.region, node=place.node)
 
     def _make_links(self) -> None:
-        for source, target in self._plan.linked():
+        for source, target in self._plan.proxied():
             delay_seconds = self._plan.round_trip_ms(source, target) / 2000
             self._links[source.node, target.node] = Link(source.node, target.node, target.peer_port, delay_seconds)
 
@@ -303,7 +307,7 @@ class Lab:
         )
         # A setting in the lab's own environment would override the file, and all nodes would get the same port.
         environment = {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
-        environment |= self._settings
+        environment |= {} if node.place == self._plan.witness else self._settings
         command = (*self._command, "--config", str(file), "--parent-pid", str(os.getpid()))
         command += ("--lab", str(self._folder.absolute()))
         node.child = Child(command, node.log, environment)
@@ -371,15 +375,21 @@ class Lab:
     # ---- status ----
 
     def _status(self) -> LabStatus:
+        witness = self._plan.witness
+        cut = (
+            one for one, other in self._plan.proxied() if other == witness and self._links[one.node, other.node].is_cut
+        )
         return LabStatus(
             pid=os.getpid(),
             data=str(self._folder),
             wan=self._plan.wan,
             regions=self._regions.status(trio.current_time()),
-            nodes=[node.status() for node in self._nodes.values()],
+            nodes=[self._nodes[name].status() for name in self._plan.places],
             links=[self._link_status(*ends) for ends in (*self._plan.linked(), *self._plan.neighbours())],
             load=self._load.running,
             load_error=self._load.error,
+            witness=self._nodes[witness.node].status() if witness else None,
+            cut_from_witness=sorted({place.region for place in cut}),
         )
 
     def _answering(self, region: str) -> int | None:
@@ -463,7 +473,7 @@ class Lab:
         ends = {one, other}
         links = [
             self._links[source.node, target.node]
-            for source, target in self._plan.linked()
+            for source, target in self._plan.proxied()
             if {source.region, target.region} == ends
         ]
         word = "cut" if cut else "healed"

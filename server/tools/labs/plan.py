@@ -42,6 +42,8 @@ _ROUND_TRIPS_MS = (
     (150, 200, 70, 100, 260, 300, 160, 105, 115, 240),
     (190, 120, 65, 220, 300, 165, 65, 150, 230, 140, 125),
 )
+WITNESS = "witness"
+WITNESS_ROUND_TRIP_MS = 40
 # A port's last two digits but one are the node's number.
 NODES_MAX = 9
 # All nodes are on one machine: several in a region get less memory each than a node that has a machine of its own.
@@ -85,7 +87,8 @@ class LabPlan:
     """The nodes of a lab, by id, and the round trip between each two.
 
     `regions`: how many of REGIONS there are, `nodes`: in each of them, `topology`: one of TOPOLOGIES. Raises
-    `ConfigError` when these numbers or the ports are out of range.
+    `ConfigError` when these numbers or the ports are out of range. A `witness` gets the ports of the next region, and
+    is among neither the `regions` nor the `places`.
     """
 
     def __init__(
@@ -96,6 +99,7 @@ class LabPlan:
         wan: bool = True,
         regions: int = REGIONS_USUAL,
         topology: str = "mesh",
+        witness: bool = False,
     ) -> None:
         if not 2 <= regions <= len(REGIONS):
             raise ConfigError(f"--regions {regions}: must be from 2 to {len(REGIONS)}")
@@ -107,6 +111,8 @@ class LabPlan:
             allowed = f"{', '.join(TOPOLOGIES[:-1])} or {TOPOLOGIES[-1]}"
             raise ConfigError(f"--topology {topology}: must be {allowed}") from None
         last_port = base_port + 100 * (regions - 1) + 10 * (nodes - 1) + 3
+        witness_ports = [base_port + 100 * regions + k for k in (1, 2, 3)]
+        last_port = witness_ports[-1] if witness else last_port
         if base_port < 0 or last_port > 65535:
             most = 65535 - (last_port - base_port)
             raise ConfigError(f"--base-port {base_port}: must be from 0 to {most}: the last port is {last_port}")
@@ -120,10 +126,18 @@ class LabPlan:
             for j in range(nodes)
             for place in [NodePlace(region, j, *(base_port + 100 * i + 10 * j + k for k in (1, 2, 3)))]
         }
+        self.witness = NodePlace(WITNESS, 0, *witness_ports) if witness else None
+        self.processes = [*self.places.values(), *([self.witness] if self.witness else ())]
 
     def round_trip_ms(self, one: NodePlace, other: NodePlace) -> int:
         """The round trip between two nodes; 0 within a region, and everywhere without `wan`."""
-        return round_trip_ms(one.region, other.region) if self.wan else 0
+        if not self.wan:
+            return 0
+        return WITNESS_ROUND_TRIP_MS if self.witness in (one, other) else round_trip_ms(one.region, other.region)
+
+    def proxied(self) -> list[tuple[NodePlace, NodePlace]]:
+        """The pairs of `linked`, and each node with the witness, which dials nobody."""
+        return [*self.linked(), *((place, self.witness) for place in self.places.values() if self.witness)]
 
     def linked(self) -> list[tuple[NodePlace, NodePlace]]:
         """The ordered pairs of nodes in different regions."""
@@ -139,17 +153,17 @@ class LabPlan:
         """The nodes that REGION or REGION/NUMBER means. Raises `LabError` that lists what there is."""
         region, slash, number = name.partition("/")
         self.region_of(region)
-        here = [place for place in self.places.values() if place.region == region]
+        here = [place for place in self.processes if place.region == region]
         found = [place for place in here if not slash or str(place.number) == number]
         if not found:
-            known = ", ".join(f"{place.region}/{place.number}" for place in self.places.values())
+            known = ", ".join(f"{place.region}/{place.number}" for place in self.processes)
             raise LabError(f"there is no node {name}: the nodes are {known}")
         return found
 
     def region_of(self, name: str) -> str:
         """`name`, when it is a region of this lab. Raises `LabError` that lists the regions."""
-        if name not in self.regions:
-            raise LabError(f"there is no region {name}: the regions are {', '.join(self.regions)}")
+        if name not in (known := dict.fromkeys(place.region for place in self.processes)):
+            raise LabError(f"there is no region {name}: the regions are {', '.join(known)}")
         return name
 
     def config(self, place: NodePlace, link_ports: Mapping[str, int], *, join: bool = False) -> NodeConfig:
@@ -178,6 +192,11 @@ class LabPlan:
             certs=Certs(certs / "ca.pem", certs / f"{place.node}.pem", certs / f"{place.node}.key"),
             token_keys=certs / "tokens.key",
         )
+        if place == self.witness:
+            return msgspec.structs.replace(config, roles=("witness",), peers=(), topology="mesh", token_keys=None)
+        if (witness := self.witness) is not None:
+            port = link_ports.get(witness.node, witness.peer_port)
+            config = msgspec.structs.replace(config, witness=f"{witness.region}@127.0.0.1:{port}")
         index_bytes = max(config.index_bytes // (len(self.regions) * self.nodes), SHARED_INDEX_BYTES_MIN)
         config = msgspec.structs.replace(config, index_bytes=index_bytes)
         if self.nodes == 1:

@@ -18,7 +18,7 @@ __all__ = ["settings_for"]
 # What differs from node to node, or what the lab itself goes by.
 _OWN: Final = {
     "cluster", "region", "node", "data", "redis_port", "http_port", "peer_port", "peers", "topology", "join",
-    "token_keys", "certs.ca", "certs.cert", "certs.key",
+    "token_keys", "certs.ca", "certs.cert", "certs.key", "witness",
 }  # fmt: skip
 
 

@@ -112,11 +112,16 @@ def link_state(link: LinkStatus) -> str:
 
 def _tables(status: LabStatus) -> list[tuple[tuple[str, ...], list[tuple[str, ...]]]]:
     """The columns and rows of each table. What stands third in a row is the state."""
+    cuts = [(f"{region} -> witness", "-", "cut", "-") for region in status.cut_from_witness]
     return [
         (REGION_COLUMNS, list(map(region_row, status.regions))),
-        (NODE_COLUMNS, list(map(node_row, status.nodes))),
-        (LINK_COLUMNS, list(map(link_row, ways(status)))),
+        (NODE_COLUMNS, list(map(node_row, _processes(status)))),
+        (LINK_COLUMNS, [*map(link_row, ways(status)), *cuts]),
     ]
+
+
+def _processes(status: LabStatus) -> list[NodeStatus]:
+    return [*status.nodes, *([status.witness] if status.witness else ())]
 
 
 def status_text(status: LabStatus) -> str:
@@ -190,9 +195,9 @@ class PlainView:
 
     def _changes(self, status: LabStatus) -> list[str]:
         lines = []
-        states = {node.node: node.state for node in status.nodes}
+        states = {node.node: node.state for node in _processes(status)}
         states |= {link_name(way): link_state(way) for way in ways(status)}
-        details = {node.node: "; ".join(node.reasons) for node in status.nodes}
+        details = {node.node: "; ".join(node.reasons) for node in _processes(status)}
         details |= {row[0]: f"lag {row[3]}" for row in map(link_row, ways(status))}
         for region in status.regions:
             # Clients get there little by little more, which is no news.

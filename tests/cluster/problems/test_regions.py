@@ -6,8 +6,10 @@ import shutil
 import pytest
 
 import everwrite
+from everwrite.server.common.settings import certs
 from everwrite.server.services.inspection import node_checks
 from tests.cluster.problems.site import NAMES, SECONDS, clears
+from tests.cluster.processes import Node
 from tests.support import eventually
 
 REGION = "eu-0", "eu-1", "eu-2"
@@ -24,6 +26,25 @@ def test_a_lost_node(site):
     site.see_end("node-down")
     site.follow(margin)
     site.see_end("margin")
+
+
+@pytest.mark.slow
+@clears("witness")
+def test_a_lost_witness(site):
+    site.build("eu-0", "us-0")
+    files = certs.make_node(site.folder / "certs", region="tie", node="tie-0")
+    (site.folder / "tie-0").mkdir()
+    options = f"--certs-ca={files.ca}", f"--certs-cert={files.cert}", f"--certs-key={files.key}"
+    witness = Node(site.folder / "tie-0", "--region=tie", "--roles=witness", *options)
+    site.must("config", "set", f"replication.witness=tie@127.0.0.1:{witness.peer_port}")
+    problem = site.see("witness", "cannot be reached from any node")
+    assert site.run("status", "--wait=0").exit_code == 0
+    try:
+        site.follow(problem, {"start tie": witness.launch})
+        site.see_end("witness")
+        assert f"witness tie at 127.0.0.1:{witness.peer_port}: healthy" in site.must("status")
+    finally:
+        witness.end()
 
 
 @pytest.mark.soak

@@ -9,6 +9,7 @@ TOPOLOGIES = {"mesh": "mesh", "hub": "hub: r1, r2", "hierarchical": "hierarchica
 TRANSPORTS = ("direct", "wide area", "kafka")
 RELEASES = ("current", "mixed")
 CONSUMERS = ("feed", "sink")
+WITNESSES = ("absent", "present")
 REPLICAS = 3
 # The rows that a plan with default settings may draw. Each of its regions has three nodes.
 DEFAULT_ROWS = {
@@ -30,3 +31,4 @@ class Shape:
     automatic: bool
     regional: bool
     was_sharded: bool
+    witness: bool

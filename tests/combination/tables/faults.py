@@ -46,6 +46,7 @@ TARGETS = {
     "follower": Target(_follower, lambda shape: shape.nodes >= REPLICAS, 2),
     "region": Target(lambda cluster, rng: cluster.up(rng.choice(cluster.up()).region), lambda shape: True, 3),
     "home": Target(_home, lambda shape: shape.automatic, 11),
+    "witness": Target(lambda cluster, rng: [cluster.witness], lambda shape: shape.witness, 7),
 }
 
 
@@ -59,9 +60,12 @@ class Fault(NamedTuple):
 FAULTS = {}
 
 
-def fault(name, needs=lambda shape, target: True, *, masked=False, loses_votes=False):
+def fault(name, needs=lambda shape, target: True, *, masked=False, loses_votes=False, at_witness=False):
+    def is_possible(shape, target):
+        return needs(shape, target) and (at_witness or target != "witness")
+
     def register(function):
-        FAULTS[name] = Fault(contextmanager(function), needs, masked, loses_votes)
+        FAULTS[name] = Fault(contextmanager(function), is_possible, masked, loses_votes)
         return function
 
     return register
@@ -72,49 +76,60 @@ def has_links(shape, target):
 
 
 def _outbound(cluster, victims):
-    return {(victim.name, node.name) for victim in victims for node in cluster.nodes if node not in victims}
+    return {(victim.name, node.name) for victim in victims for node in cluster.processes if node not in victims}
 
 
 def _inbound(cluster, victims):
     return {pair[::-1] for pair in _outbound(cluster, victims)}
 
 
-@fault("kill", masked=True)
+@fault("kill", masked=True, at_witness=True)
 def kill(cluster, victims, rng):
     cluster.kill(victims)
     yield
     cluster.start(victims)
 
 
-@fault("pause", masked=True)
+@fault("pause", masked=True, at_witness=True)
 def pause(cluster, victims, rng):
     cluster.signal(victims, signal.SIGSTOP)
     yield
     cluster.signal(victims, signal.SIGCONT)
 
 
-@fault("cut", has_links, masked=True)
+@fault("cut", has_links, masked=True, at_witness=True)
 def cut(cluster, victims, rng):
     cluster.network.block(_inbound(cluster, victims) | _outbound(cluster, victims))
     yield
     cluster.network.heal(reset=rng.random() < 0.7)
 
 
-@fault("cut inbound", has_links, masked=True)
+@fault("cut inbound", has_links, masked=True, at_witness=True)
 def cut_inbound(cluster, victims, rng):
     cluster.network.block(_inbound(cluster, victims))
     yield
     cluster.network.heal(reset=rng.random() < 0.5)
 
 
-@fault("cut outbound", has_links, masked=True)
+@fault("cut outbound", has_links, masked=True, at_witness=True)
 def cut_outbound(cluster, victims, rng):
     cluster.network.block(_outbound(cluster, victims))
     yield
     cluster.network.heal(reset=rng.random() < 0.5)
 
 
-@fault("slow links", has_links)
+@fault("cut one link", lambda shape, target: shape.witness and target in ("home", "witness"), at_witness=True)
+def cut_one_link(cluster, victims, rng):
+    """Both ends still reach the third site."""
+    other = rng.choice(sorted({node.region for node in cluster.processes} - {victims[0].region}))
+    cluster.note(f"the link to {other}")
+    pairs = {(victim.name, node.name) for victim in victims for node in cluster.processes if node.region == other}
+    cluster.network.block(pairs | {pair[::-1] for pair in pairs})
+    yield
+    cluster.network.heal(reset=rng.random() < 0.7)
+
+
+@fault("slow links", has_links, at_witness=True)
 def slow_links(cluster, victims, rng):
     cluster.network.throttle(_inbound(cluster, victims) | _outbound(cluster, victims), SLOW)
     yield

@@ -5,6 +5,7 @@ is `quiet`. It enters `fault` once, around the part that the step's fault is to 
 """
 
 import re
+import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -242,6 +243,18 @@ def replace_region(run, rng, fault):
     add_region(run, rng, fault)
 
 
+@operation("replace witness", needs=lambda shape: shape.witness)
+def replace_witness(run, rng, fault):
+    cluster = run.cluster
+    cluster.wait_voters()
+    cluster.kill([cluster.witness])
+    shutil.rmtree(cluster.witness.folder / "data")
+    cluster.start([cluster.witness])
+    with fault:
+        run.load.advance()
+    cluster.wait_voters()
+
+
 @operation("change topology", "config set", needs=lambda shape: shape.regions > 2)
 def change_topology(run, rng, fault):
     topology = rng.choice([*TOPOLOGIES.values()])
@@ -279,7 +292,7 @@ def take_over(run, rng, fault, disturbed):
     cluster = run.cluster
     region = rng.choice(cluster.regions[1:])
     place = rng.choice([lane for lane in run.plan.lanes if lane.is_regional and not lane.is_cache]).place(region)
-    lost = cluster.up(place.region) if len(cluster.regions) > 2 else []
+    lost = cluster.up(place.region) if len(cluster.regions) > 2 or cluster.witness else []
     before = run.ledger.settled[place]
     cluster.must("config", "lead", FIRST_REGION, at=FIRST_REGION)
     effects = plans.effects_of(run, "database", "take-over", *place, f"--as={ALIAS_DATABASE}", at=FIRST_REGION)

@@ -16,13 +16,16 @@ from typing import Any, Final
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of
+from everwrite.server.control.witness.voter import Witness
 from everwrite.server.requests.homes.home_table import HomeTable
-from everwrite.server.requests.homes.lease_grantor import HomeGrantor, HomeVote
+from everwrite.server.requests.homes.lease_grantor import HomeGrantor, HomeLeaseRequest, HomeVote
 from everwrite.server.requests.homes.lease_holder import TICK_SECONDS, HomeHolder, Round, Standing
 from everwrite.server.requests.homes.moves import Move, Order
 
 PREFIX: Final = b"jobs:"
 FAILOVER_SECONDS: Final = 10.0
+# The first name, so that it would have the first turn in elections.
+WITNESS: Final = "W"
 
 
 class _Store:
@@ -80,6 +83,9 @@ class Node:
     def timestamp(self) -> int:
         return int((1 + self.world.now + self.skew) * 1000) << 16
 
+    def vote(self, request: HomeLeaseRequest) -> HomeVote:
+        return self.grantor.answer(self.clock(), request, [node.name for node in self.world.regions[self.region]])
+
     def writes(self) -> bool:
         """Whether a write would run here now, also at the end of a pause."""
         return self.alive and self.table.home_of(PREFIX) is None
@@ -104,7 +110,7 @@ class Node:
             self.store.applied[self.store.store_id] = self.timestamp()
         linked = [node for node in world.nodes if node.alive and world.passes(node, self)]
         if not self.lagging:
-            source = world.rng.choice(linked)
+            source = world.rng.choice([node for node in linked if node.region != WITNESS])
             self.store.applied = merge(self.store.applied, source.store.applied)
             self.table.learn(source.table.known())
         for move in self.table.served():
@@ -116,37 +122,60 @@ class Node:
         reachable = {node.region for node in linked}
         if 2 * len(near) <= len(world.regions[self.region]):
             reachable.remove(self.region)
-        if (sent := self.holder.tick(self.clock(), Standing(reachable, rank=near.index(self)))) is not None:
+        standing = Standing(reachable, rank=near.index(self), witness=WITNESS)
+        if (sent := self.holder.tick(self.clock(), standing)) is not None:
             for region in sent.regions:
                 votes: dict[str, HomeVote] = {}
                 for voter in world.regions[region]:
                     world.send(self, voter, partial(self._ask, voter, sent, votes, self.run))
 
     def _ask(self, voter: Node, sent: Round, votes: dict[str, HomeVote], run: int) -> None:
-        vote = voter.grantor.answer(voter.clock(), sent.request, [n.name for n in self.world.regions[voter.region]])
+        vote = voter.vote(sent.request)
 
         def count_vote() -> None:
-            votes[voter.name] = vote
+            votes[vote.members[0] if voter.region == WITNESS else voter.name] = vote
             self.holder.receive(self.clock(), sent, voter.region, votes)
 
         if self.run == run:
             self.world.send(voter, self, count_vote)
 
 
-class World:
-    """Three to five regions of one or three nodes. The home begins in `a`."""
+class WitnessNode(Node):
+    """It gets no log, and nobody gets its own."""
 
-    def __init__(self, seed: int) -> None:
+    def start(self) -> None:
+        self.alive, self.run, self.offset = True, self.run + 1, self.world.rng.uniform(-1000, 1000)
+        self.store.entries, self.store.applied = dict(self.store.committed), {self.store.store_id: self.run}
+        self.witness = Witness(self.store, WITNESS, self.clock(), None, lambda _votes: None)
+        self.table, self.grantor = self.witness._table, self.witness._grantor
+
+    def vote(self, request: HomeLeaseRequest) -> HomeVote:
+        return self.witness.vote_on_leases(self.clock(), request)
+
+    def writes(self) -> bool:
+        return False
+
+
+class World:
+    """Three to five regions of one or three nodes, or two of three and a `witness`. The home begins in `a`."""
+
+    def __init__(self, seed: int, *, witness: bool = False) -> None:
         self.seed, self.rng, self.now = seed, random.Random(seed), 0.0
         self.elections: list[Move] = []
         self.cuts: set[tuple[str, str]] = set()
         self.loss, self.delay_max = 0.0, 0.15
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = count(1)
+        self.data_regions = "ab" if witness else "abcde"[: self.rng.choice([3, 3, 4, 5])]
         self.regions = {
-            region: [Node(self, region, at, next(self._numbers)) for at in range(self.rng.choice([1, 1, 3]))]
-            for region in "abcde"[: self.rng.choice([3, 3, 4, 5])]
+            region: [
+                Node(self, region, at, next(self._numbers))
+                for at in range(3 if witness else self.rng.choice([1, 1, 3]))
+            ]
+            for region in self.data_regions
         }
+        if witness:
+            self.regions[WITNESS] = [WitnessNode(self, WITNESS, 0, next(self._numbers))]
         self.nodes = [node for nodes in self.regions.values() for node in nodes]
         self._served: dict[str, Order] = {}
         self._last: str | None = None
@@ -187,8 +216,9 @@ class World:
 
     def move(self, region: str, *, force: bool) -> None:
         """An operator's move. Its second step, and with `force` its first, reaches only some nodes."""
-        running = [node for node in self.nodes if node.alive and node.paused_until <= self.now]
-        if not running or not (force or running == self.nodes):
+        data_nodes = [node for node in self.nodes if node.region != WITNESS]
+        running = [node for node in data_nodes if node.alive and node.paused_until <= self.now]
+        if not running or not (force or running == data_nodes):
             return
         told = self.rng.sample(running, self.rng.randint(1, len(running)))
         stopped = told if force else running
@@ -196,7 +226,7 @@ class World:
         by = next(self._numbers)
         for node in stopped:
             node.grantor.adopt(Move(PREFIX, epoch, by, region))
-        cut = merge(*(node.store.applied for node in stopped))
+        cut = merge({}, *(node.store.applied for node in stopped if node.region != WITNESS))
         move = Move(PREFIX, epoch, by, region, cut, voters=tuple(self.regions), acknowledged=not force)
         for node in told:
             node.grantor.adopt(move)
@@ -266,12 +296,12 @@ def _fault(world: World) -> None:
             for node in world.nodes:
                 node.lagging = node.region != world.home() and rng.random() < 0.5
         case kind:
-            world.move(rng.choice([*world.regions]), force=kind == "force")
+            world.move(rng.choice(world.data_regions), force=kind == "force")
 
 
-def storm(seed: int, episodes: int = 8) -> World:
+def storm(seed: int, episodes: int = 8, *, witness: bool = False) -> World:
     """Bursts of random faults. Once they are healed, the loss of the home must be over within FAILOVER_SECONDS."""
-    world = World(seed)
+    world = World(seed, witness=witness)
     world.run(7)
     assert world.home() == "a", f"seed {seed}: the first home does not serve"
     for _ in range(episodes):

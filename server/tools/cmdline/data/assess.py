@@ -56,6 +56,9 @@ def _regions(ctx: click.Context, param: click.Parameter, text: str) -> list[str]
 @click.command()
 @click.argument("source")
 @click.option("--regions", required=True, metavar="A,B", callback=_regions, help="The regions of the new cluster.")
+@click.option(
+    "--witness", metavar="NAME", callback=_optional_name, help="Add a witness, so that two regions fail over."
+)
 @click.option("--name", default="everwrite", show_default=True, callback=_name, help="The new cluster's name.")
 @click.option("--domain", help="Each node's address is NODE.DOMAIN.  [default: db.example, or the pods' domain]")
 @click.option("--kubernetes", "namespace", metavar="NAME", callback=_optional_name, help="The namespace of its pods.")
@@ -80,6 +83,7 @@ def _regions(ctx: click.Context, param: click.Parameter, text: str) -> list[str]
 def assess(
     source: str,
     regions: list[str],
+    witness: str | None,
     name: str,
     domain: str | None,
     namespace: str | None,
@@ -104,17 +108,20 @@ def assess(
     from everwrite.server.tools.assessment.sizing import size_cluster
     from everwrite.server.tools.assessment.trial import Volumes
 
+    if witness in regions:
+        raise click.BadParameter("the witness needs a name that is not among --regions", param_hint="--witness")
     at = source_of(source, **files)
     # A mistake in these should not cost a pass over the source.
     _check_target(file, at, force)
-    draft_cluster_file(name, regions, domain, namespace, size_cluster(Volumes(), None)[1], {})
+    draft_cluster_file(name, regions, domain, namespace, size_cluster(Volumes(), None)[1], {}, witness)
     with reporting(output, quiet=True) as report:
         found = assessing.assess(at, assessing.Options(sample, rate, watch, reads, writes), report)
-    _write(file, draft_cluster_file(name, regions, domain, namespace, found.machines, found.settings))
+    _write(file, draft_cluster_file(name, regions, domain, namespace, found.machines, found.settings, witness))
     if output == "json":
-        click.echo(json.dumps({**_as_json(found), "regions": regions, "cluster_file": str(file)}, indent=2))
+        shown = {**_as_json(found), "regions": regions, "witness": witness, "cluster_file": str(file)}
+        click.echo(json.dumps(shown, indent=2))
         return
-    for line in _report(found, len(regions)):
+    for line in _report(found, len(regions), witness):
         echo_line(line)
     echo_line(f"Wrote {file}. Check its addresses, and run: everwrite cluster init {shlex.quote(str(file))}")
 
@@ -145,7 +152,7 @@ def _as_json(found: Assessment) -> dict[str, Any]:
     }
 
 
-def _report(found: Assessment, regions: int) -> Iterator[str]:
+def _report(found: Assessment, regions: int, witness: str | None) -> Iterator[str]:
     types = ", ".join(f"{count:,} {name}" for name, count in found.types.items())
     databases = ", ".join(map(str, found.databases))
     yield f"Keys: {found.keys:,}" + f" ({types}) in database {databases}" * bool(found.keys)
@@ -165,12 +172,12 @@ def _report(found: Assessment, regions: int) -> Iterator[str]:
     yield from _section("Prefixes to decide: by default all regions write them, and the writes merge", prefixes)
     carried = [(name, json.dumps(value, ensure_ascii=False)) for name, value in found.settings.items()]
     yield from _section("Settings in the cluster file", carried)
-    yield from _section("Sizes", list(_sizes(found, regions)))
+    yield from _section("Sizes", list(_sizes(found, regions, witness)))
     yield from _section("Not seen", [(text, "") for text in found.not_seen])
     yield ""
 
 
-def _sizes(found: Assessment, regions: int) -> Iterator[tuple[str, str]]:
+def _sizes(found: Assessment, regions: int, witness: str | None) -> Iterator[tuple[str, str]]:
     from everwrite.server.common.planning.sizes import bytes_text as size
 
     sizes, machines, load = found.sizes, found.machines, found.load
@@ -188,8 +195,10 @@ def _sizes(found: Assessment, regions: int) -> Iterator[tuple[str, str]]:
         yield "traffic", f"{size(sizes.import_traffic_bytes)} to each other region for the import, and then {rate}"
     each = f"{machines.cpu_cores} cores, {size(machines.memory_bytes)} of memory, {size(machines.disk_bytes)} of disk"
     yield "machines", f"{machines.nodes} nodes in each region, each with {each}"
-    if regions == 2:
-        yield "regions", "with only two, homes cannot fail over automatically"
+    if witness is not None:
+        yield "witness", f"one process in {witness}, with a fraction of a core, 256 MiB of memory, 1 GiB of disk"
+    elif regions == 2:
+        yield "regions", "with only two, homes cannot fail over automatically: add --witness NAME for a third site"
 
 
 def _section(heading: str, rows: list[tuple[str, str]], otherwise: str = "") -> Iterator[str]:

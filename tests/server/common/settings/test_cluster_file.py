@@ -306,3 +306,30 @@ def test_one_line_runs_several_groups_on_the_same_hosts(ew):
 def test_hosts_that_cannot_run_several_nodes_are_refused(old, new, message):
     with pytest.raises(ConfigError, match=f"nodes_per_host: {message}"):
         parse_cluster(HOSTS.replace(old, new), "cluster.toml")
+
+
+def test_a_witness_gets_a_bundle_without_client_secrets_and_the_nodes_name_it(ew):
+    run(ew, "init")
+    said = ew.output("cluster", "add-region", "cluster.toml", "tie", "tie-0=10.0.3.10,roles=witness")
+    assert "everwrite config set replication.witness=tie@10.0.3.10:7381" in said
+    files = {path.name for path in Path("shop/nodes/tie-0").iterdir()}
+    assert files == {"ca.pem", "everwrite.service", "tie-0.key", "tie-0.pem", "tie-0.toml"}
+    witness, node = (load(Path(f"shop/nodes/{name}/{name}.toml")).config for name in ("tie-0", "eu-0"))
+    assert (witness.roles, witness.peers, witness.witness) == (("witness",), (), "none")
+    assert (node.witness, {peer.region for peer in node.peers}) == ("tie@10.0.3.10:7381", {"us"})
+    assert "tie" not in Path("shop/founders.json").read_text() + Path("shop/monitoring/prometheus.yml").read_text()
+
+
+@pytest.mark.parametrize(
+    ("lines", "problem"),
+    [
+        ('w = { address = "w", roles = ["witness"] }\nx = "x"', "must be the only node of its region"),
+        ('w = { address = "w", roles = ["witness"] }\nx = { address = "x", roles = ["witness"] }', "at most one"),
+        ('w = { address = "w", roles = ["witness"], rack = "a" }', "rack: does not apply to a witness"),
+        ('w = { address = "w", roles = ["witness", "data"] }', "a witness has no other role"),
+        ('w = { address = "w", roles = ["witness"] }\n[backup]\ndestination = "/b"\nregions = ["tie"]', "no region"),
+    ],
+)
+def test_a_wrong_witness_is_refused(tmp_path, lines, problem):
+    with pytest.raises(ConfigError, match=problem):
+        bundles.write_bundles(parse_cluster(f"{FILE}[regions.tie]\n{lines}\n", "cluster.toml"), tmp_path)

@@ -71,7 +71,7 @@ def test_an_exchange_outlasts_a_short_outage(monkeypatch, refusals, result):
         yield Refetch(b"", b"z", b"", b"", answered=1)
         return "done"
 
-    monkeypatch.setattr(fetching, "_connect", connect)
+    monkeypatch.setattr(fetching, "dial", connect)
     monkeypatch.setattr(fetching, "_answer", answer)
     monkeypatch.setattr(fetching, "REDIAL_SECONDS", 0)
     assert trio.run(fetching.ask_peer, None, None, exchange()) == result

@@ -98,8 +98,13 @@ def test_the_cluster_file_is_accepted_and_names_stay_text(run, tmp_path):
     assert ("name=bad" in output, "name=good" in output) == (True, False)
     assert "If it is a lock" in output
     assert "a file has none" in output
+    assert "add --witness NAME" in output
+    again = "assess", tmp_path / "dump.rdb", "--regions=eu,us", "--name=shop", "--force"
+    assert run(*again, "--witness=eu").exit_code == 2
+    assert "one process in tie" in run(*again, "--witness=tie").stdout
     assert run("cluster", "init", "cluster.toml").exit_code == 0
     node = tomllib.loads((tmp_path / "shop/nodes/us-2/us-2.toml").read_text())
+    assert node["witness"] == "tie@tie-0.db.example:7381"
     assert node["presets"] == ["celery", 'celery=em"ails\U0001f4e7']
 
 

@@ -80,7 +80,8 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /readyz, port: https, scheme: {{ $region.scheme }}}
+            # A witness is never ready for clients.
+            httpGet: {path: {{ if $region.witness }}/livez{{ else }}/readyz{{ end }}, port: https, scheme: {{ $region.scheme }}}
             periodSeconds: 2
             timeoutSeconds: 2
           lifecycle:

@@ -17,6 +17,7 @@ spec:
     - {name: peers, port: 7381, targetPort: peers}
     - {name: https, port: 7380, targetPort: https}
 {{- range $name, $region := .Values.regions }}
+{{- if not $region.witness }}
 ---
 apiVersion: v1
 kind: Service
@@ -34,6 +35,7 @@ spec:
     {{- if $region.ports.sentinel }}
     - {name: sentinel, port: 26379, targetPort: sentinel}
     {{- end }}
+{{- end }}
 {{- range $node, $exposed := $region.exposed }}
 ---
 apiVersion: v1

@@ -1,0 +1,1 @@
+"""The witness: a third site that votes, and stores no keys."""

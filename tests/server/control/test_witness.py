@@ -1,0 +1,126 @@
+"""A witness's votes, its part in region health, and the changes that the planner refuses around it."""
+
+import random
+
+import msgspec
+import pytest
+
+import everwrite
+from everwrite.errors import ProtocolError
+from everwrite.server.common.planning.changes import Change, Conditions
+from everwrite.server.common.planning.invariants import violations
+from everwrite.server.common.settings.effective_rules import ClusterState, Home
+from everwrite.server.common.settings.global_config import WITNESS_NODE, Council, Document, Letter, Roll, voter
+from everwrite.server.common.settings.version import Release
+from everwrite.server.control.region_health.health import Finding, Health, HealthReport, State
+from everwrite.server.control.witness.messages import Poll, PollReply
+from everwrite.server.control.witness.refusals import _command_size
+from everwrite.server.control.witness.voter import Witness
+from everwrite.server.replication.protocol.wire.request_kinds import CONFIG, FETCH, HEALTH
+from everwrite.server.requests.homes.lease_grantor import HomeLeaseRequest
+from everwrite.server.requests.homes.moves import Move
+
+A, B = voter("a", "a-0", 1), voter("b", "b-0", 2)
+
+
+@pytest.fixture
+def store(tmp_path):
+    with everwrite.open(tmp_path, "os") as store:
+        yield store
+
+
+def poll(witness, now, region="a", finding=Finding.WELL, **fields):
+    asked = Poll(finding, ["a", "b"], **{"founded": (0, 0), "epoch": 0} | fields)
+    reply = witness.answer(now, (region, f"{region}-0"), HEALTH, msgspec.msgpack.encode(asked))
+    return msgspec.msgpack.decode(reply, type=PollReply)
+
+
+def is_chosen(witness, proposer, before, after):
+    """Whether a proposer that reaches only the witness gets a document chosen."""
+    sent = []
+    council = Council(proposer, None, len, sent.append, lambda *_: None, lambda: Roll(()), random.Random(1))
+    council.learn(before)
+    council.propose(0.0, after)
+    while sent:
+        if WITNESS_NODE in (letter := sent.pop()).to and letter.vote:
+            replies = witness.answer(0.0, ("", ""), CONFIG, msgspec.msgpack.encode(letter))
+            for reply in msgspec.msgpack.decode(replies, type=list[Letter]):
+                council.receive(0.0, reply)
+    return council.document == after
+
+
+def test_it_votes_for_one_side_also_after_a_restart_or_a_rollback(store):
+    first, saved = Document.first(1, 1, "a", [A, B, voter("w", WITNESS_NODE, store.store_id)]), []
+    of_a, of_b = first.with_settings({"features.alerts": False}, 2, "a/a-0"), first.led_by("b")
+    witness = Witness(store, "w", 0.0, None, saved.append)
+    assert is_chosen(witness, A, first, of_a)
+    seen = poll(witness, 0.0).votes
+    assert not is_chosen(Witness(store, "w", 0.0, saved[-1], len), B, first, of_b)
+    assert is_chosen(Witness(store, "w", 0.0, None, len), B, first, of_b), "the rollback goes unnoticed without a poll"
+    poll(rolled_back := Witness(store, "w", 0.0, None, len), 0.0, votes=seen)
+    assert not is_chosen(rolled_back, B, first, of_b)
+
+
+def test_polls_carry_documents_and_moves_between_regions_that_are_cut_off(store):
+    witness, first = Witness(store, "w", 0.0, None, len), Document.first(1, 1, "a", [A, B])
+    old, new = Move(b"p", 1, 1, "a", {}, voters=("a", "b", "w")), Move(b"p", 2, 2, "b", {})
+    poll(witness, 0.0, "b", document=first.led_by("b"), moves=[new])
+    assert poll(witness, 0.0, founded=first.founded, epoch=1, moves=[old]).document == first.led_by("b")
+    assert poll(witness, 0.0, founded=(9, 9), epoch=1).document is None
+    vote = witness.vote_on_leases(10.0, HomeLeaseRequest([old], []))
+    assert (vote.granted, vote.newer) == ([], [new])
+    vote = witness.vote_on_leases(10.0, HomeLeaseRequest([Move(b"p", 3, 2, "b")], []))
+    assert (vote.granted, vote.applied, bool(store.applied)) == ([b"p"], {}, True)
+
+
+def test_it_refuses_other_and_malformed_requests(store):
+    witness = Witness(store, "w", 0.0, None, len)
+    for kind in FETCH, HEALTH, CONFIG:
+        with pytest.raises(ProtocolError, match=f"of kind {kind}"):
+            witness.answer(0.0, ("a", "a-0"), kind, b"\xc1")
+
+
+@pytest.mark.parametrize(
+    ("a_hears_witness", "witness_hears_b", "state"),
+    [(True, False, State.UNHEALTHY), (True, True, State.HEALTHY), (False, False, State.HEALTHY)],
+)
+def test_it_breaks_the_tie_about_a_silent_region(store, a_hears_witness, witness_hears_b, state):
+    witness, health = Witness(store, "w", 0.0, None, len), Health("a", "a-0", 0.0)
+    health.set_witness("w")
+    changes = []
+    for now in (step / 2 for step in range(30)):
+        if now < 5:
+            health.heard(now, HealthReport("b", "b-0", True, Finding.WELL, (), 0.0, {}, {}))
+        if now < 5 or witness_hears_b:
+            poll(witness, now, "b")
+        if now < 5 or a_hears_witness:
+            opinions = poll(witness, now).regions
+            health.heard(now, HealthReport("w", WITNESS_NODE, True, Finding.WELL, (), 0.0, opinions, {}))
+        health.heard(now, HealthReport("a", "a-0", True, Finding.WELL, (), 0.0, health.sees(now), {}))
+        changes += health.look(now, ["a", "b"])
+    assert (health.states(), health.regions()) == ({"a": State.HEALTHY, "b": state}, ["a", "b"])
+    assert health.unheard(now) == ([] if a_hears_witness else ["b"])
+    assert {change.region for change in changes} <= {"b"}
+    assert health.turn(now, "b") == 0
+
+
+def test_the_planner_counts_it_only_from_cluster_version_0_6():
+    def refusal(change, settings=None, homes=None, **now):
+        return next(
+            violations(ClusterState(settings or {}, ["a", "b"], homes=homes or {}), change, Conditions(**now)), ""
+        )
+
+    named, automatic = {"replication.witness": "w@h:1"}, {b"p": Home("a", automatic=True)}
+    assert refusal(Change(named)) == refusal(Change(homes=automatic), named) == ""
+    assert refusal(Change(homes=automatic), witness="w@h:1") == ""
+    assert "upgrade finalize" in refusal(Change(named), version=Release(0, 5))
+    assert "add a witness" in refusal(Change(homes=automatic), witness="w@h:1", version=Release(0, 5))
+    assert "add a witness" in refusal(Change(homes=automatic), {"replication.witness": "none"}, witness="w@h:1")
+    assert "--failover manual" in refusal(Change({}), named, automatic)
+    assert "no region w" in refusal(Change(named | {"buckets.p.regions": "a,w"}), named)
+
+
+def test_commands_are_counted_only_when_they_are_complete():
+    command = b"*2\r\n$3\r\nGET\r\n$3\r\na\r\n\r\n"
+    assert {_command_size(command[:size]) for size in range(len(command))} == {0}
+    assert (_command_size(command * 2), _command_size(b"PING\r\nPI")) == (len(command), 6)
