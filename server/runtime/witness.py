@@ -128,8 +128,8 @@ async def run_witness(config: NodeConfig, *, task_status: trio.TaskStatus[None] 
                 opened.callback(close_all, sockets)
                 ports.append(sockets[0].getsockname()[1])
                 nursery.start_soon(accepting.serve, handler, trio_listeners(sockets))
-            for part in filter(None, (voting, voting.certificates, tls)):
-                nursery.start_soon(part.run)
+            for task in (voting.run, voting.certificates.run, *([tls.run] if tls else ())):
+                nursery.start_soon(task)
             if threading.current_thread() is threading.main_thread():
                 await nursery.start(_heed_signals, voting.certificates, nursery.cancel_scope)
             logger.info("the witness %s is ready: peers on port %d [event=ready]", config.region, ports[0])

@@ -135,8 +135,8 @@ class WitnessAgent:
             document, moves = self._configuration.document, [m for m in self._homes.known() if not m.drained]
             poll = Poll(
                 health.found[0], [self._config.region, *self._regions()], document.founded, document.epoch,
-                self._reply and self._reply.votes, None if held == (document.founded, document.epoch) else document,
-                [] if moves == told else moves,
+                self._reply.votes if self._reply else None,
+                None if held == (document.founded, document.epoch) else document, [] if moves == told else moves,
             )  # fmt: skip
             outcome = await link.ask(HEALTH, msgspec.msgpack.encode(poll), ANSWER_SECONDS)
             if outcome.data is None:

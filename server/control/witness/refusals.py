@@ -34,11 +34,11 @@ class ClientRefusals:
 
     async def redis(self, stream: trio.SocketStream) -> None:
         """Refuse each command, since clients ignore the errors of those that set up a connection."""
-        await self._serve(stream, self._tls and self._tls.redis_context(), self._refuse_commands)
+        await self._serve(stream, self._tls.redis_context() if self._tls else None, self._refuse_commands)
 
     async def http(self, stream: trio.SocketStream) -> None:
         """Answer /livez, and refuse all else. That includes /readyz, so that no load balancer sends clients here."""
-        await self._serve(stream, self._tls and self._tls.http_context(), self._refuse_request)
+        await self._serve(stream, self._tls.http_context() if self._tls else None, self._refuse_request)
 
     async def _serve(
         self,

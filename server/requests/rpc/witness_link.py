@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from everwrite.errors import EverwriteError, PeerError, first_of
+from everwrite.errors import EverwriteError, PeerError
 from everwrite.server.common.settings.node_config import NodeConfig
 from everwrite.server.common.settings.witness_settings import WitnessAddress
 from everwrite.server.replication.protocol.peer import PeerAddress
@@ -77,7 +77,7 @@ class WitnessLink:
                     cause = await use()
                     nursery.cancel_scope.cancel()
         except* (*CONNECTION_ERRORS, EverwriteError, trio.TooSlowError) as group:
-            cause = str(first_of(group)) or "it does not answer in time"
+            cause = str(group.exceptions[0]) or "it does not answer in time"
         finally:
             self._tls, self.is_up = None, False
             while self._calls:

@@ -115,13 +115,14 @@ class LabNode:
             return
         get = partial(get_json, self.place.http_port, timeout_seconds=timeout_seconds)
         if self.place.region == WITNESS:  # it answers no other route
-            ready, report = await get("/livez"), (200, {"node": self.place.node})
+            ready = await get("/livez")
+            report = (200, {"node": self.place.node}) if ready else None
         else:
             ready = await get("/readyz")
             report = await get("/v1/status") if ready else None
         if self.child is not child or self.state in _STATE_AFTER_END:
             return  # it ended meanwhile, or another process took its place
-        self.report = report[1] if ready and report and report[0] == 200 and isinstance(report[1], dict) else {}
+        self.report = report[1] if report and report[0] == 200 and isinstance(report[1], dict) else {}
         if self.report.get("node") == self.place.node:
             self.answered.set()
         if ready and ready[0] == 200 and self.report.get("node") == self.place.node:
