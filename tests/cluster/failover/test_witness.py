@@ -113,7 +113,7 @@ class Clients:
 
 
 def assert_one_writer(clients, home, failed_at):
-    """`failed_at`: when the old home was lost; None if it stayed. Returns the longest pause of the homed writes."""
+    """`failed_at`: when the old home was lost; None if it stayed. Returns the longest pause in the last home."""
     before = [each for each in clients.counted if failed_at is None or each[2] == home or each[0] < failed_at]
     after = [each for each in clients.counted if each not in before]
     for history in before, after:
@@ -122,7 +122,7 @@ def assert_one_writer(clients, home, failed_at):
         assert max(began for began, *_ in before) < min(ended for _, ended, *_ in after), "two homes have overlapped"
     for (_, until, holder), (since, _, successor) in pairwise(sorted(clients.locked)):
         assert holder == successor or until <= since + 0.002, "two regions have held the lock"
-    ends = sorted(ended for _, ended, *_ in clients.counted)
+    ends = sorted(ended for _, ended, region, _ in clients.counted if (region == home) == (failed_at is None))
     return max(later - earlier for earlier, later in pairwise([*ends, time.monotonic()]))
 
 
