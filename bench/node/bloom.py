@@ -30,8 +30,9 @@ KEY = b"seen"
 BATCH = 20_000
 # The error rate, the capacity, whether it scales, and the items.
 FILTERS = [
-    (0.01, 200_000, True, 200_000),
-    (0.01, 132_000, False, 132_000),
+    (0.01, 157_000, True, 157_000),  # the least capacity for its number of blocks, which is the worst case
+    (0.01, 168_000, False, 168_000),
+    (0.1, 200_000, True, 200_000),
     (0.0001, 200_000, True, 200_000),
     (0.01, 100, True, 200_000),
 ]

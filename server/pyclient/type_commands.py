@@ -303,8 +303,8 @@ def bloom_reserve(
     key: bytes, /, error_rate: float, capacity: int, *, scaling: bool = True, **options: Unpack[Options]
 ) -> Command[None]:
     """Create an empty filter for `capacity` items. Raises ServerError if the key has one."""
-    args = (repr(float(error_rate)), operator.index(capacity), *["NONSCALING"] * (not scaling))
-    return _on(key, "BF.RESERVE", args, nothing, options)
+    args: list[Arg] = [float(error_rate), operator.index(capacity)]
+    return _on(key, "BF.RESERVE", args if scaling else [*args, "NONSCALING"], nothing, options)
 
 
 def bloom_add(key: bytes, /, *items: bytes, **options: Unpack[Options]) -> Command[list[bool]]:

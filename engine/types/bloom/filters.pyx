@@ -147,10 +147,10 @@ cdef size_t _run_count(Slice value, int width) noexcept nogil:
     return 0
 
 
-cdef size_t _keep_absorbed(Element* block, int width, size_t new_count) noexcept nogil:
+cdef size_t _keep_absorbed(Element* block, int width, size_t new_count, uint64_t* counts) noexcept nogil:
     """Leave the writes that a run of `new_count` absorbs, and return the size of their union at most.
 
-    Afterwards each run of this width is longer than all shorter ones together.
+    Afterwards each run of this width is longer than all shorter ones together. `counts` has room for each write.
     """
     cdef ElementDot write
     cdef size_t i, at, count, sorted_size = 0, total = new_count, absorbed_total = new_count
@@ -161,17 +161,16 @@ cdef size_t _keep_absorbed(Element* block, int width, size_t new_count) noexcept
         write = block.dots[i]
         count, at = _run_count(write.value, width), sorted_size
         if count:
-            while at and _run_count(block.dots[at - 1].value, width) > count:
-                block.dots[at] = block.dots[at - 1]
+            while at and counts[at - 1] > count:
+                block.dots[at], counts[at] = block.dots[at - 1], counts[at - 1]
                 at -= 1
-            block.dots[at] = write
+            block.dots[at], counts[at] = write, count
             sorted_size += 1
     block.size = 0
     for i in range(sorted_size):
-        count = _run_count(block.dots[i].value, width)
-        if count <= total:
-            block.size, absorbed_total = i + 1, total + count
-        total += count
+        if counts[i] <= total:
+            block.size, absorbed_total = i + 1, total + counts[i]
+        total += counts[i]
     return absorbed_total
 
 
@@ -200,7 +199,9 @@ cdef int _put_block(Keyspace keys, Adding* adding, Layer layer, const NewItem* i
     cdef int status = 0 if keys.absent else keys.load_element(Kind.KIND_BLOOM, name)
     if status < 0:
         return status
-    cdef size_t total = _keep_absorbed(&keys.element, layer.width, count)
+    if buffer_reserve(&adding.fingerprints, keys.element.size * sizeof(uint64_t)) < 0:
+        return Status.ERR_MEMORY
+    cdef size_t total = _keep_absorbed(&keys.element, layer.width, count, <uint64_t*>adding.fingerprints.data)
     adding.value.size = 0
     if buffer_reserve(&adding.fingerprints, 3 * total * sizeof(uint64_t)) < 0:
         return Status.ERR_MEMORY

@@ -61,12 +61,16 @@ cdef inline size_t _lay_out_run(FingerprintRun* run) noexcept nogil:
 
 
 cdef bint fingerprints_open(Slice value, FingerprintRun* run) noexcept nogil:
-    cdef Reader r = reader_of(value)
-    run.width = get_u8(&r)
-    run.count = get_varint(&r)
-    if r.failed or not WIDTH_MIN <= run.width <= WIDTH_MAX or not 0 < run.count <= <size_t>RUN_COUNT_MAX:
+    cdef Reader r
+    if value.size > 2 and value.data[1] < 128:      # nearly every run; an add opens each of its block several times
+        run.width, run.count, run.bits = value.data[0], value.data[1], slice_of(value.data + 2, value.size - 2)
+    else:
+        r = reader_of(value)
+        run.width = get_u8(&r)
+        run.count = get_varint(&r)
+        run.bits = slice_of(r.at, 0 if r.failed else reader_left(&r))
+    if not WIDTH_MIN <= run.width <= WIDTH_MAX or not 0 < run.count <= <size_t>RUN_COUNT_MAX:
         return False
-    run.bits = slice_of(r.at, reader_left(&r))
     return run.count <= 1ULL << run.width and _lay_out_run(run) == run.bits.size
 
 

@@ -30,7 +30,7 @@ from tests.support.volumes import fill, volume
 
 NOW_MS = 1_700_000_000_000
 KEY = b"large"
-KINDS = ["set", "map", "sorted set", "sequence", "stream", "json"]
+KINDS = ["set", "map", "sorted set", "sequence", "stream", "json", "bloom"]
 PART_BYTES = 500
 
 
