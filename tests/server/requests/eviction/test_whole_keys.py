@@ -16,17 +16,17 @@ from tests.support.stores import collect_garbage, exchange, join_state, replayed
 CREATE = """
     hset hash user ada seen 0 / hset counts a 1 b 2 / sadd set a / rpush list a / zadd ranks 1 a / xadd stream 1 f v
     json.set json $ '{"a":1}' / pfadd sketch a / incrby counter 5 / set number 5 / setbit bits 1 1
-    set text old / set edited old / set patched old
+    set text old / set edited old / set patched old / bf.add filter a
 """
 UPDATE = """
     eval "return redis.call('exists', 'hash') == 1 and redis.call('hset', 'hash', 'seen', 1)" 0
     hincrby counts a 1 / sadd set b / rpushx list b / zincrby ranks 1 b / xadd stream 2 f v
     json.set json $.b 2 / pfadd sketch b / incr counter / incr number / setbit bits 99 1
-    set text new / append edited er / setrange patched 1 d
+    set text new / append edited er / setrange patched 1 d / bf.add filter b
 """
 READ = """
     hgetall hash / hgetall counts / smembers set / lrange list 0 -1 / zrange ranks 0 -1 withscores / xrange stream - +
-    json.get json / pfcount sketch / mget counter number bits text edited patched
+    json.get json / pfcount sketch / mget counter number bits text edited patched / bf.mexists filter a b
 """
 
 
@@ -90,7 +90,7 @@ def test_no_part_of_an_evicted_key_survives(three, ttl, evicts_first):
 
     west.run(CREATE)
     settle(*three)
-    assert east.run("hlen hash / get counter / hget counts a / ttl hash / dbsize") == [2, b"5", b"1", -1, 14]
+    assert east.run("hlen hash / get counter / hget counts a / ttl hash / dbsize") == [2, b"5", b"1", -1, 15]
 
 
 def test_a_key_that_is_filled_again_has_nothing_of_its_predecessor(three):
@@ -159,7 +159,7 @@ def test_a_volatile_policy_spares_a_key_that_has_no_ttl_elsewhere(volatile, comm
     settle(east, third, west)
     for region in volatile:
         assert region.run(READ) == expected
-        assert for_each_key(region, "ttl") == [-1] * 14
+        assert for_each_key(region, "ttl") == [-1] * 15
 
 
 @pytest.mark.slow

@@ -49,6 +49,7 @@ TYPES = {
         ("json.set k $.m@ 1", "json.numincrby k $.n @0", "json.arrappend k $.l @", "json.arrpop k $.l 0"),
         "json.get k $",
     ),
+    "bloom": Type("bf.madd k x f@", ("bf.add k @", "bf.madd k y@ z@"), "bf.card k"),
     "hyperloglog": Type("pfadd k x f@", ("pfadd k @", "pfadd k y@ z@"), "pfcount k"),
     "maximum": Type("ew.setmax k @", ("ew.setmax k 1@", "ew.setmax k 2@"), "ew.getmax k"),
     "minimum": Type("ew.setmin k 9@", ("ew.setmin k 1@", "ew.setmin k 2@"), "ew.getmin k"),
