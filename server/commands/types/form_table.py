@@ -8,11 +8,13 @@ from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.commands.rdb import hyperloglog, payloads, redis_bloom
 from everwrite.server.commands.rdb.commands import Command
 from everwrite.server.commands.rdb.values import Entry, Value
+from everwrite.server.commands.types.bloom.view import BloomView
 from everwrite.server.commands.types.forms import Form
 from everwrite.server.commands.types.hashes.form import HashForm
 from everwrite.server.commands.types.hyperloglog.form import SketchForm, restore_command
 from everwrite.server.commands.types.json.form import JsonForm
 from everwrite.server.commands.types.lists.form import ListForm
+from everwrite.server.commands.types.pages import View
 from everwrite.server.commands.types.sets.form import SetForm
 from everwrite.server.commands.types.sorted_sets.form import SortedSetForm
 from everwrite.server.commands.types.streams.form import StreamForm
@@ -31,6 +33,7 @@ TYPES: Final[tuple[Form[Any], ...]] = (
 )
 BY_NAME: Final = {each.name: each for each in TYPES}
 BY_KIND: Final = {kind: each for each in (*TYPES, SketchForm()) for kind in each.kinds}
+VIEWS: Final[dict[str, View]] = {**BY_KIND, "bloom": BloomView()}
 # By a type's name in the feed. An export reads a type without a form as the one that TYPE names, if that has one.
 BY_EVENT: Final = {
     EVENT_NAMES[KIND_NUMBERS[kind]]: BY_KIND.get(kind) or BY_NAME.get(REDIS_NAMES[KIND_NUMBERS[kind]].encode())

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from everwrite.server.commands.rdb.commands import Command, with_items
 from everwrite.server.commands.rdb.key_reader import KeyReader, Words
+from everwrite.server.commands.types.pages import View
 
 if TYPE_CHECKING:
     from everwrite.feed.events import Change
     from everwrite.server.commands.handlers.store_calls import StoreCall
     from everwrite.server.commands.types.lists.export import ListIndex
-    from everwrite.server.commands.types.pages import Page, PageReader
     from everwrite.types.content import KeyContent
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
@@ -59,7 +59,7 @@ class Export:
         return (b"SET", self.key, value, b"PXAT", expiry_ms) if expiry_ms else (b"SET", self.key, value)
 
 
-class Form(Generic[V]):
+class Form(View, Generic[V]):
     """A value is a `holder` of `rdb.values`. A type needs `parse`, `write`, `footprint` and `edits`."""
 
     name: bytes  # the reply of TYPE
@@ -67,8 +67,6 @@ class Form(Generic[V]):
     holder: type[V]
     whole: tuple[bytes | None, ...]  # the command that reads a value, with None for the key
     size_command = b"EXISTS"  # counts the elements; with it, a type needs the methods from `length` to `look_up`
-    # The commands that `page` runs, with None for the key. A user sees pages with the right to the first one.
-    page_commands: tuple[tuple[bytes | None, ...], ...] = ()
     module = ""  # that Redis needs for it; `probe` is one of its commands, and takes a key
     probe = b""
     compares_copies = False  # `replacement` needs `Export.known` also for a whole value
@@ -134,14 +132,6 @@ class Form(Generic[V]):
         # The servers scan in different orders, so each side's members are looked up in the other.
         yield from ((page, self.look_up(target, page)) for page in self.pages(source))
         yield from ((self.look_up(source, page), page) for page in self.pages(target))
-
-    async def page(self, reader: PageReader, position: bytes) -> Page:
-        """A bounded part of a key, for people. Raises `ConfigError`."""
-        raise NotImplementedError
-
-    def layout(self, value: bytes) -> Page | None:
-        """A short value for people, if it is not best shown as it is."""
-        return None
 
     def read_state(self, key: bytes, ask: Ask) -> object:
         """The `Export.state` of a copy in the target, to be encoded; None if the target cannot tell."""

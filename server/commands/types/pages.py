@@ -1,4 +1,4 @@
-"""A page of a key's value, as the dashboard shows it. `Form.page` makes one, and the dashboard knows no type."""
+"""A page of a key's value, as the dashboard shows it. A `View` makes one, and the dashboard knows no type."""
 
 from __future__ import annotations
 
@@ -11,7 +11,17 @@ from everwrite.errors import ConfigError
 if TYPE_CHECKING:
     from everwrite.replica.store import Store
 
-__all__ = ["PAGE_BYTES", "PAGE_ROWS", "Page", "PageReader", "offset_of", "ranked_page", "text_page", "whole_characters"]
+__all__ = [
+    "PAGE_BYTES",
+    "PAGE_ROWS",
+    "Page",
+    "PageReader",
+    "View",
+    "offset_of",
+    "ranked_page",
+    "text_page",
+    "whole_characters",
+]
 
 PAGE_ROWS: Final = 20
 PAGE_BYTES: Final = 4096
@@ -48,6 +58,21 @@ class Page:
     is_escaped: bool = False  # its texts have backslash escapes of their own
     next: bytes | None = None
     last: bytes | None = None
+
+
+class View:
+    """How a type is shown. A type without one is shown by its value in `why`."""
+
+    # The commands that `page` runs, with None for the key. A user sees pages with the right to the first one.
+    page_commands: tuple[tuple[bytes | None, ...], ...] = ()
+
+    async def page(self, reader: PageReader, position: bytes) -> Page:
+        """A bounded part of a key. Raises `ConfigError`."""
+        raise NotImplementedError
+
+    def layout(self, value: bytes) -> Page | None:
+        """A short value that has no pages, if it is not best shown as it is."""
+        return None
 
 
 def offset_of(position: bytes) -> int:

@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from everwrite.errors import ConfigError
-from everwrite.server.commands.types.form_table import BY_KIND
-from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader, whole_characters
+from everwrite.server.commands.types.form_table import BY_KIND, VIEWS
+from everwrite.server.commands.types.pages import PAGE_ROWS, Page, PageReader, View, whole_characters
 from everwrite.types.table import KIND_NUMBERS, KINDS, types_with
 from everwrite.util.json_bytes import SHOWN_VALUE_BYTES_MAX, shown_bytes
 
 if TYPE_CHECKING:
     from everwrite.replica.store import Store
-    from everwrite.server.commands.types.forms import Form
 
 __all__ = ["key_page", "key_report", "readable"]
 
@@ -33,9 +32,9 @@ Run = Callable[[list[bytes]], Awaitable[Any]]
 def readable(key: bytes, allows: Callable[[list[bytes]], bool]) -> list[str]:
     """The types whose pages a user may see, and the further commands for these that the user may run."""
     found = []
-    for kind, form in BY_KIND.items():
-        allowed = [each for each in form.page_commands if allows([key if word is None else word for word in each])]
-        if allowed and allowed[0] == form.page_commands[0]:
+    for kind, view in VIEWS.items():
+        allowed = [each for each in view.page_commands if allows([key if word is None else word for word in each])]
+        if allowed and allowed[0] == view.page_commands[0]:
             found += [kind, *(name.decode() for name, *_ in allowed[1:] if name)]
     return [*dict.fromkeys(found)]
 
@@ -43,10 +42,10 @@ def readable(key: bytes, allows: Callable[[list[bytes]], bool]) -> list[str]:
 async def key_page(store: Store, key: bytes, cursor: bytes, rights: Sequence[str], run: Run) -> dict[str, Any]:
     """The `page` of a key at a cursor, which is TYPE:POSITION. Raises `ConfigError`."""
     name, _, position = cursor.partition(b":")
-    if (kind := name.decode(errors="replace")) not in BY_KIND or kind not in rights:
+    if (kind := name.decode(errors="replace")) not in VIEWS or kind not in rights:
         raise ConfigError("the cursor is not one of this key, or the user may not read its type")
-    form = BY_KIND[kind]
-    return {"page": _shown_page(kind, await form.page(_reader(store, key, form, rights, run), position))}
+    view = VIEWS[kind]
+    return {"page": _shown_page(kind, await view.page(_reader(store, key, view, rights, run), position))}
 
 
 async def key_report(
@@ -65,7 +64,7 @@ async def key_report(
         return {"region": region, "node": node, "origin": f"{origin:016x}", "at_ms": timestamp >> 16}
 
     kind, visible, substates = why["type"], why["visible"], why["substates"]
-    form = BY_KIND.get(kind)
+    form, view = BY_KIND.get(kind), VIEWS.get(kind)
     size, value, page = None, why.get("value"), None
     elements: list[Sequence[bytes]] | None = None
     if form is not None and "value" not in why:
@@ -74,21 +73,22 @@ async def key_report(
     with suppress(ConfigError):
         if form is not None and kind in types_with("summary"):  # which counts as an element
             size = await run([form.size_command, why["key"]])
-        if form is not None and kind in rights:
+        if view is not None and kind in rights:
             is_whole = kind in types_with("whole")
-            if is_whole and size is not None and size <= _WHOLE_VALUES_MAX:
+            if form is not None and is_whole and size is not None and size <= _WHOLE_VALUES_MAX:
                 size, value = None, await run([why["key"] if word is None else word for word in form.whole])
             if _is_long(value) or not isinstance(value, bytes | list):
-                page = await form.page(_reader(store, why["key"], form, rights, run), b"")
+                page = await view.page(_reader(store, why["key"], view, rights, run), b"")
             if size is not None and page is not None:
                 elements = [] if is_whole else [row[:_CELLS_MAX] for row in page.rows[:PAGE_ROWS]]
     if page is None and isinstance(value, dict):
         page = Page(facts=[(str(name), _text(each)) for name, each in value.items()])
-    elif page is None and form is not None and isinstance(value, bytes | int) and not _is_long(value):
-        page = form.layout(_text(value))
+    elif page is None and view is not None and isinstance(value, bytes | int) and not _is_long(value):
+        page = view.layout(_text(value))
     values = [] if value is None else value if isinstance(value, list) else [value]
-    # A partial preview proves nothing, so the newest write stands in for the elements.
-    content = visible if size is not None and size > len(elements or ()) else elements
+    # A partial preview or a count proves nothing, so the newest write stands in for the elements.
+    is_partial = size > len(elements or ()) if size is not None else kind in types_with("tallied")
+    content = visible if is_partial else elements
     return {
         "type": kind,
         "values": [shown_bytes(_text(each)) for each in values],
@@ -114,8 +114,8 @@ def _text(value: object) -> bytes:
     return value if isinstance(value, bytes) else str(value).encode()
 
 
-def _reader(store: Store, key: bytes, form: Form[Any], rights: Sequence[str], run: Run) -> PageReader:
-    denied = {name for name, *_ in form.page_commands[1:] if name and name.decode() not in rights}
+def _reader(store: Store, key: bytes, view: View, rights: Sequence[str], run: Run) -> PageReader:
+    denied = {name for name, *_ in view.page_commands[1:] if name and name.decode() not in rights}
 
     async def run_allowed(name: bytes, *arguments: object) -> Any:
         words = [name, *(key if each is None else _text(each) for each in arguments)]

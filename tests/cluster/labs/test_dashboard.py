@@ -177,3 +177,26 @@ def test_a_sharded_region_shows_leaders_keys_and_rebalancing(tmp_path):
         expect(page.locator("#toast")).to_have_text("Cancelled ring:eu-west.")
         expect(page.locator("#operations")).to_be_hidden()
         expect(page.locator("#events")).to_contain_text("ring operation for eu-west was cancelled")
+
+
+def test_a_witness_is_shown_beside_the_regions(tmp_path):
+    lab = Lab(tmp_path, regions=2, options=["--witness"])
+    with ExitStack() as stack, browser_page() as page:
+        stack.callback(lab.end)
+        page.goto(address(lab.start()))
+        state = page.locator("#map [data-witness] .state")
+        expect(state).to_have_text("witness, healthy")
+        expect(page.locator("#tiles")).to_contain_text("2 of 2 nodes reachable")
+        # Each sample looks at the links, and only one that was up can go down.
+        seen = page.locator("#timeline .ticks b")
+        expect(seen).not_to_have_text(seen.inner_text())
+        expect(seen).not_to_have_text(seen.inner_text())
+        lab.control("kill", "witness")
+        expect(state).to_have_text("witness, unhealthy")
+        expect(page.locator('[data-link="eu-west witness"]')).to_contain_class("bad")
+        expect(page.locator("#events")).to_contain_text("link from us-east to witness is down")
+        page.goto(address(lab) + "#nodes")
+        expect(page.locator("#nodes [data-witness]")).to_contain_text("Unreachable from eu-west/eu-west-0")
+        page.goto(address(lab))
+        press(page, "Heal all")
+        expect(state).to_have_text("witness, healthy")

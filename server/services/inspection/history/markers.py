@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.server.common.settings.global_settings import differences, is_internal, is_setting
 from everwrite.server.common.settings.version import software_version
+from everwrite.server.services.inspection.cluster_status import links_of
 from everwrite.server.services.inspection.history.timeline import Event
 from everwrite.util.quantities import plural
 
@@ -38,6 +39,7 @@ class Markers:
         self._name = f"{node.config.region}/{node.config.node}"
         self._is_ready: bool | None = None  # None before the first look
         self._health_event: object = None
+        self._links: dict[str, bool] = {}  # whether each is up, once it has been
         self._elections = self._leases_lost = self._version = self._term = 0
         self._resyncs: dict[str, tuple[int, bool]] = {}
         self._operations: set[str] | None = None
@@ -47,6 +49,7 @@ class Markers:
         """`peers`: the result of `Replicator.statuses`."""
         yield from self._readiness(now_ms)
         yield from self._health()
+        yield from self._link_events(now_ms, peers)
         yield from self._leadership(now_ms)
         yield from self._resync_events(now_ms, peers)
         yield from self._settings(now_ms)
@@ -74,6 +77,18 @@ class Markers:
                 detail = "; ".join(event["reasons"]) or event["signal"]
                 yield Event(event["at_ms"], "health", f"{event['region']} is {event['after']}", detail)
         self._health_event = events[-1] if events else None
+
+    def _link_events(self, now_ms: int, peers: Sequence[Mapping[str, Any]]) -> Iterator[Event]:
+        region = self._node.config.region
+        # Only the cause, since the message of a replication error may quote a key.
+        links = {other: (link.connected, link.error_cause) for other, link in links_of(region, peers).items()}
+        if (witness := self._node.witness.view()) is not None:
+            links[witness.region] = bool(witness.software) and not witness.error, witness.error
+        for other, (is_up, error) in links.items():
+            if is_up != self._links.get(other, is_up):
+                yield Event(now_ms, "health", f"link from {region} to {other} is {'up' if is_up else 'down'}", error)
+            if is_up or other in self._links:
+                self._links[other] = is_up
 
     def _leadership(self, now_ms: int) -> Iterator[Event]:
         figures = self._node.ring.leadership().statistics()

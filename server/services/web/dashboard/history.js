@@ -50,8 +50,8 @@ function zoomLink(from, to) {
 }
 
 function toneOf({ kind, title }) {
-  if (kind === "health") return healthTone(title.split(" ").at(-1));
-  if (/ (is not ready|lost its leadership)$/.test(title)) return "warn";
+  if (/ (is down|is not ready|lost its leadership)$/.test(title)) return "warn";
+  if (kind === "health") return title.endsWith(" is up") ? "good" : healthTone(title.split(" ").at(-1));
   return kind === "node" ? "idle" : "info";
 }
 

@@ -81,7 +81,8 @@ export function renderLab(state) {
   chosen.region ??= regions.findLast((region) => region !== state.cluster.region);
   everCut ||= lab.cut.length > 0;
   const ends = chosen.link.split(" ");
-  const down = lab.nodes.some((node) => !node.running);
+  const down = lab.nodes.some((node) => !node.running) ||
+    Object.keys(state.cluster.witness?.unreachable_from ?? {}).length > 0;
   const broken = down || lab.cut.length > 0;
   const last = regions.every((region) => region === chosen.region || running(lab, region).length === 0);
   render(byId("lab-controls"),

@@ -183,6 +183,7 @@ def test_resyncs_are_marked_also_between_two_samples(tmp_path):
 
         def titles(sent, is_running, received):
             peer = {"region": "eu", "node": "0", "sent_resyncs": sent, "resyncing": is_running}
+            peer |= {"sending": True, "via": None, "lag_seconds": 0, "lag_changes": 0}
             events = server.call(lambda: [*markers.find(START_MS, [peer | {"received_resyncs": received}])])
             return [event.title.replace("local/local-0", "here") for event in events if event.kind == "resync"]
 

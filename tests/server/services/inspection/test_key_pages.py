@@ -111,6 +111,14 @@ def test_a_small_document_is_indented_and_a_large_one_is_browsed(server):
     assert replica(server, "doc", second["next"])["error"] == "the document no longer has this value"
 
 
+def test_types_without_elements_are_shown_by_their_figures(server):
+    write(server, ("PFADD", "sketch", "a", "b"), ("BF.RESERVE", "filter", 0.01, 5000), ("BF.ADD", "filter", "a"))
+    assert replica(server, "sketch")["page"]["facts"] == [["Distinct elements", {"text": "about 2"}]]
+    facts = dict(replica(server, "filter")["page"]["facts"])
+    assert (facts["Capacity"], facts["Number of items inserted"]) == ({"text": "5,000"}, {"text": "1"})
+    assert replica(server, "filter", user="narrow")["page"] is None
+
+
 def test_each_part_of_a_page_needs_the_right_to_its_command(server):
     write(
         server,
