@@ -24,6 +24,7 @@ from everwrite.crdt.state cimport (
     head_encode,
     head_row,
 )
+from everwrite.crdt.ttl.field_ends cimport is_field_end
 from everwrite.fs.files cimport Files
 from everwrite.keys.changes.change_log cimport FRAME_HOLDINGS, FRAME_PIECE, FRAME_PURGE
 from everwrite.keys.keyspace cimport Keyspace
@@ -340,7 +341,8 @@ cdef class SalvageStore(StoreMapping):
                         self._note(found, key, kind, element.dots[i].dot.origin, element.dots[i].dot.timestamp)
                     for i in range(element.row_count):
                         stamp = max(element.rows[i].counter, element.rows[i].floor)
-                        self._note(found, key, kind, element.rows[i].origin, stamp)
+                        if not is_field_end(element.rows[i].origin):
+                            self._note(found, key, kind, element.rows[i].origin, stamp)
                 status = self.keyspace.lsm.next(it)
             for key, kinds in found.items():
                 name = key

@@ -13,6 +13,7 @@ from everwrite.crdt.state cimport (
     element_encode, element_key, element_live, head_collection, head_encode, head_find, head_is_cleared, head_row,
 )
 from everwrite.crdt.ttl.expired_fields cimport FieldUpdate, after_field_update, before_field_update
+from everwrite.crdt.ttl.field_ends cimport is_field_end
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.delete_wins cimport forget_stable_delete
@@ -98,6 +99,8 @@ cdef int _cover_element(Keyspace keys, const Element* element) noexcept nogil:
         failed |= _cover(keys, element.dots[i].dot.origin, element.dots[i].dot.timestamp)
     for i in range(element.row_count):
         origin, floor = element.rows[i].origin, element.rows[i].floor
+        if is_field_end(origin):
+            continue
         # A reset can arrive before the increment that it has seen. Only a stable floor can be of a collected row.
         if not vector_covers(&keys.horizon.top, origin, floor):
             floor = 0

@@ -24,6 +24,7 @@ from everwrite.crdt.state cimport (
     SPACE_SYSTEM, SPACE_USER, Element, ElementDot, Head, Row, element_decode, element_encode, element_free,
     element_init, head_decode, head_encode, head_free, head_init,
 )
+from everwrite.crdt.ttl.field_ends cimport is_field_end
 from everwrite.keys.data_type cimport DataType
 from everwrite.keys.elements cimport encode_state
 from everwrite.keys.keyspace cimport Keyspace
@@ -292,6 +293,7 @@ cdef class Restamper:
         cdef size_t i
         values = []     # keeps the new ones alive
         check(element_decode(&self.element, stored))
+        _drop_field_ends(&self.element)
         for i in range(self.element.size):
             write = &self.element.dots[i]
             if (value := (<DataType>DATA_TYPES[kind]).restamped_value(write, self)) is not None:
@@ -344,6 +346,16 @@ cdef class Restamper:
         if isinstance(item, int) and self.cutoff < item <= self.newest and item not in self.known_origins:
             return self.timestamp(0, item)
         return item
+
+
+cdef void _drop_field_ends(Element* element) noexcept:
+    """Like the lifetime record, the marks only guide repairs."""
+    cdef size_t i, kept = 0
+    for i in range(element.row_count):
+        if not is_field_end(element.rows[i].origin):
+            element.rows[kept] = element.rows[i]
+            kept += 1
+    element.row_count = kept
 
 
 cdef uint64_t _newest_in(const Head* head) noexcept nogil:

@@ -7,32 +7,29 @@ it. docs/internals/formats/state.md has the bytes and the rules. Functions that 
 Invariant: each field is a maximum or a union, so the join is associative, commutative and idempotent.
 """
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport int64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.state cimport Head, Lifetimes, TtlWrite
 from everwrite.util.coding cimport Buffer, Reader, Slice
-from everwrite.util.hashing cimport hash64
 
 cdef enum:
     ENDS_PER_ORIGIN = 3
-    FIELD_ENDS_PER_ORIGIN = 16
     ENDED_STATE_BYTES_MAX = 4096
 
 cdef enum EndCause:
     KEY_EXPIRY = 0
     KEY_EVICTION = 1
-    FIELD_EXPIRY = 2
 
 
 cdef struct LifetimeEnd:
-    # A change that has removed the content of an expired key, or an expired field.
+    # A change that has removed the content of an expired key.
     Dot dot
     Dot ttl                 # the write whose TTL had passed
     Dot previous            # the newest end that its writer had seen, unless that was stable
     int cause               # an `EndCause`
     # The parts of the key's full state before it; of a large key only elements with unstable writes, and no head.
-    # Empty if all of it was stable. Of a field, the `field_fingerprint` of its name.
+    # Empty if all of it was stable.
     Slice state
 
 
@@ -71,10 +68,6 @@ cdef bint ttl_holds(const Head* head, TtlWrite result) noexcept nogil
 
 cdef inline TtlWrite no_ttl_write() noexcept nogil:
     return TtlWrite(Dot(0, 0), 0, 0)
-
-
-cdef inline uint64_t field_fingerprint(Slice name) noexcept nogil:
-    return hash64(name, 0)
 
 
 cdef inline bint has_passed(TtlWrite write, int64_t now_ms) noexcept nogil:

@@ -145,7 +145,7 @@ cdef Slice _read_record(Lifetimes* record, Reader* r) noexcept nogil:
     cdef Reader each = reader_of(ends)
     while next_lifetime_end(&each, &end):
         r.failed |= dot_compare(end.dot, last) <= 0 or end.state.size > ENDED_STATE_BYTES_MAX
-        r.failed |= end.cause > FIELD_EXPIRY or (end.cause == FIELD_EXPIRY and end.state.size != sizeof(uint64_t))
+        r.failed |= end.cause > KEY_EVICTION
         last = end.dot
     r.failed |= each.failed
     return ends
@@ -237,14 +237,11 @@ cdef inline Dot _newer_dot(Dot a, Dot b) noexcept nogil:
 
 
 cdef bint _is_superseded_end(const Lifetimes* record, const LifetimeEnd* end, Reader rest) noexcept nogil:
-    """Whether a delete has followed the end of a key, or its origin has made too many later ones."""
-    cdef bint is_field = end.cause == FIELD_EXPIRY
+    """Whether a delete has followed an end, or its origin has made too many later ones."""
     cdef LifetimeEnd later
     cdef int count = 0
     while next_lifetime_end(&rest, &later):
-        count += later.dot.origin == end.dot.origin and (later.cause == FIELD_EXPIRY) == is_field
-    if is_field:
-        return count >= FIELD_ENDS_PER_ORIGIN
+        count += later.dot.origin == end.dot.origin
     return count >= ENDS_PER_ORIGIN or dot_compare(end.dot, record.deletion) < 0
 
 

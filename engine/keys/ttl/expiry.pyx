@@ -113,7 +113,7 @@ cdef int _remove_fields(
             break
         status = Status.OK if removed else delta_begin(keys)
         if status == Status.OK:
-            status = put_field_end(keys, name)
+            status = put_field_end(keys, name, bound != NULL)
         removed += 1
     walk_free(&walk, keys.lsm)
     if status >= 0 and removed:

@@ -13,10 +13,10 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Buffer, Slice
 
 cdef bint records_lifetimes(Keyspace keys) noexcept nogil     # a store that has never met another one does not
+cdef bint marks_field_ends(Keyspace keys) noexcept nogil      # see crdt/ttl/field_ends.pxd
 cdef int record_delete(Keyspace keys, int64_t repeated_ms) noexcept nogil    # with the expiry time that it repeats
 # The update drops the TTL of an empty key, or ends the lifetime of an expired one.
 cdef int record_restart(Keyspace keys) noexcept nogil
-cdef int record_field_end(Keyspace keys, Slice field) noexcept nogil      # loads the field's TTL
 cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nogil
 cdef int record_ttl_repair(Keyspace keys, TtlWrite restored) noexcept nogil
 # The update removes this store's part of the lifetime `ttl`. `previous` and `state`: as in a `LifetimeEnd`.

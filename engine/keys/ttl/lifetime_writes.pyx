@@ -13,16 +13,15 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.field_expiry cimport field_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
-    ENDED_STATE_BYTES_MAX, FIELD_EXPIRY, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl, field_fingerprint,
-    is_repaired, lifetimes_encode, lifetimes_free, lifetimes_init, next_lifetime_end, put_lifetime_end,
-    start_lifetimes, ttl_after_resets,
+    ENDED_STATE_BYTES_MAX, KEY_EVICTION, KEY_EXPIRY, LifetimeEnd, explicit_ttl, is_repaired, lifetimes_encode,
+    lifetimes_free, lifetimes_init, next_lifetime_end, put_lifetime_end, start_lifetimes, ttl_after_resets,
 )
 from everwrite.crdt.ttl.ttl_writes cimport add_reset_context
 from everwrite.keys.elements cimport encode_elements
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of, slice_of, store_u64,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of,
 )
 from everwrite.util.status cimport Status
 
@@ -47,6 +46,10 @@ cdef bint records_lifetimes(Keyspace keys) noexcept nogil:
     return keys.key.data[0] == SPACE_USER and (
         keys.head.has_lifetimes or (keys.writes_lifetimes and (keys.has_other_regions or _has_met_other_stores(keys)))
     )
+
+
+cdef bint marks_field_ends(Keyspace keys) noexcept nogil:
+    return records_lifetimes(keys) and _has_other_writers(keys)
 
 
 cdef Dot _dot_of_delta(Keyspace keys) noexcept nogil:
@@ -112,22 +115,6 @@ cdef int record_restart(Keyspace keys) noexcept nogil:
     return _put_lifetimes(keys, &record) or status
 
 
-cdef int record_field_end(Keyspace keys, Slice field) noexcept nogil:
-    cdef Lifetimes record
-    cdef uint8_t name[8]
-    if not (records_lifetimes(keys) and _has_other_writers(keys)):
-        return Status.OK
-    cdef int status = keys.load_element(KIND_FIELD_TTL, field)
-    if status <= 0 or keys.element.size == 0:
-        return min(status, 0)
-    store_u64(name, field_fingerprint(field))
-    cdef Dot ttl = keys.element.dots[keys.element.size - 1].dot
-    cdef LifetimeEnd end = LifetimeEnd(_dot_of_delta(keys), ttl, Dot(0, 0), FIELD_EXPIRY, slice_of(name, 8))
-    lifetimes_init(&record)
-    status = put_lifetime_end(&record.ends, &end)
-    return _put_lifetimes(keys, &record) or status
-
-
 cdef int record_conditional_ttl(Keyspace keys, int64_t deadline_ms) noexcept nogil:
     """The head forgets a conditional write as soon as a newer delete arrives."""
     cdef Lifetimes record
@@ -161,7 +148,7 @@ cdef Dot newest_lifetime_end(Keyspace keys) noexcept nogil:
     if keys.head.has_lifetimes:
         ends = reader_of(buffer_slice(&keys.head.lifetimes.ends))
         while next_lifetime_end(&ends, &end):
-            newest = newest if end.cause == FIELD_EXPIRY else end.dot
+            newest = end.dot
     return newest
 
 

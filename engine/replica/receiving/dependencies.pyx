@@ -15,6 +15,7 @@ from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_merge, vector_raise,
 )
 from everwrite.crdt.state cimport SPACE_USER, TTL_EVICTED
+from everwrite.crdt.ttl.field_ends cimport is_field_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.receiving.staging cimport context_of
 from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of, slice_of
@@ -109,6 +110,7 @@ cdef int _scan_change(Keyspace keys, const Change* change, DependencyScan* scan)
     cdef size_t i
     cdef int status = 0
     cdef bint evicts
+    cdef Dot floor
     while status == 0 and part_next(&parts, &part) == 1:
         evicts = part.tag == PART_EXPIRY and part.flags & TTL_EVICTED
         if evicts or part.tag in (PART_REGISTER, PART_EDIT, PART_DEADLINE_OVER):
@@ -116,7 +118,9 @@ cdef int _scan_change(Keyspace keys, const Change* change, DependencyScan* scan)
         for i in range(part.dot_count if part_builds_on(&part) else 0):
             status = status or _scan_dot(keys, change, dot_at(part.dots, i), scan)
         for i in range(part.floor_count):
-            status = status or _scan_dot(keys, change, dot_at(part.floors + FLOOR_RECORD_BYTES * i, 0), scan)
+            floor = dot_at(part.floors + FLOOR_RECORD_BYTES * i, 0)
+            if not is_field_end(floor.origin):
+                status = status or _scan_dot(keys, change, floor, scan)
     return status
 
 

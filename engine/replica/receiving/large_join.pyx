@@ -12,6 +12,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.swept cimport offer_sweep, withdraw_sweep
 from everwrite.replica.log.frames cimport StagedPieces, log_pieces
 from everwrite.replica.space.horizon cimport Settler
+from everwrite.replica.ttl.field_conflicts cimport has_field_ends
 from everwrite.replica.ttl.renumbering_repairs cimport may_renumber
 from everwrite.replica.receiving.shadow_key cimport ParsedState, ShadowKey
 from everwrite.replica.receiving.staging cimport head_of_state
@@ -62,7 +63,7 @@ cdef class LargeJoin:
     cdef Reader unchecked
     cdef Slice last_checked             # an element's part
     cdef size_t checked_elements
-    cdef bint may_renumber
+    cdef bint may_conflict              # its elements may call for a repair
     cdef StagedPieces pieces
     cdef ShadowKey copy
     cdef size_t expected_entries        # of the shadow; 0: not estimated yet
@@ -171,7 +172,7 @@ cdef class LargeJoin:
         if change_validate(bytes_slice(window), True, &newest) < 0:
             raise _malformed_state()
         change_parse(bytes_slice(window), &change)
-        self.may_renumber |= may_renumber(&change)
+        self.may_conflict = self.may_conflict or may_renumber(&change) or has_field_ends(&change)
         self.unchecked, self.last_checked = r, last
         return True
 
@@ -243,8 +244,8 @@ cdef class LargeJoin:
 
     cdef int merge(self, Settler settler, bint logs) except? -1:
         cdef Keyspace keys = self.keys, shadow = self.copy.shadow
-        # The merge reads the elements only to find renumbered items.
-        cdef Slice body = self.parsed.change.body if logs or self.may_renumber else bytes_slice(self.head)
+        # The merge reads the elements only to find renumbered items and ended fields.
+        cdef Slice body = self.parsed.change.body if logs or self.may_conflict else bytes_slice(self.head)
         cdef uint64_t conflicts_lww = keys.conflicts_lww + shadow.conflicts_lww
         cdef bint notes = keys.notes.wanted
         cdef int status

@@ -9,7 +9,7 @@ from libc.stdint cimport uint64_t
 from everwrite.crdt.change cimport PART_HEAD, REGISTER_TOMBSTONE, Part, part_next, put_register
 from everwrite.crdt.clock cimport vector_dict
 from everwrite.crdt.element_cursor cimport walk_element
-from everwrite.crdt.ttl.lifetimes cimport FIELD_EXPIRY, LifetimeEnd, next_lifetime_end
+from everwrite.crdt.ttl.lifetimes cimport LifetimeEnd, next_lifetime_end
 from everwrite.crdt.state cimport (
     KIND_LAST, SPACE_USER, Element, Head, Row, element_decode, head_context_dict, head_deadline, head_decode, head_kind,
     head_live_kinds, row_live,
@@ -112,7 +112,7 @@ cdef bint _ends_are_old(Keyspace keys, dict cuts) except -1:
     cdef Reader ends = reader_of(buffer_slice(&keys.head.lifetimes.ends))
     while next_lifetime_end(&ends, &end):
         parts = reader_of(end.state)
-        while end.cause != FIELD_EXPIRY and part_next(&parts, &part) == 1:
+        while part_next(&parts, &part) == 1:
             if part.tag == PART_HEAD:
                 if head_decode(&keys.theirs, part.value) < 0 or _string_is_old(cuts, &keys.theirs):
                     return True

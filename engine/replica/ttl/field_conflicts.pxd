@@ -7,5 +7,6 @@ from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 
+cdef bint has_field_ends(const Change* state) noexcept nogil      # needs no key; see crdt/ttl/field_ends.pxd
 cdef bint may_end_fields(Keyspace keys, const Change* change) noexcept nogil
 cdef int queue_field_leftovers(ExpiryConflicts conflicts, const Change* change) noexcept with gil

@@ -1,38 +1,26 @@
 """Increments of fields whose lifetime has ended; see field_conflicts.pxd."""
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, PART_ELEMENT, PART_ELEMENT_STATE, PART_LIFETIMES, Change, Part, part_next,
-)
-from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.ttl.field_expiry cimport field_deadline, fields_due
-from everwrite.crdt.ttl.lifetimes cimport (
-    FIELD_ENDS_PER_ORIGIN, FIELD_EXPIRY, LifetimeEnd, field_fingerprint, next_lifetime_end,
-)
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, PART_ELEMENT_STATE, Change, Part, part_next
+from everwrite.crdt.clock cimport Dot, Vector, dot_compare
 from everwrite.crdt.state cimport (
-    KIND_FIELD_TTL, KIND_MAP, Element, Head, Row, element_decode, head_context, head_count, row_live, rows_find,
+    KIND_FIELD_TTL, KIND_MAP, ContextWalk, Element, Row, context_next, context_walk, element_decode, element_free,
+    element_init, head_count, head_find, rows_find,
 )
+from everwrite.crdt.ttl.field_ends cimport field_end_origin, is_field_end
+from everwrite.crdt.ttl.field_expiry cimport field_deadline, fields_due
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.ttl.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.ttl.expiry_repairs cimport (
-    Leftovers, checked, copied, has_write, load_their_head, own_increment_removals,
+    Leftovers, checked, copied, has_unstable_updates, load_their_head, own_increment_removals,
 )
-from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, load_u64, reader_of
+from everwrite.util.coding cimport Reader, Slice, reader_of
 from everwrite.util.status cimport Status
-
-from collections import Counter
-
-from everwrite.replica.ttl.expiry_repairs import entries_of
 
 
 cdef inline int64_t _time_of_merge(Keyspace keys, const Change* change) noexcept nogil:
     return max(keys.clock.now_ms(), <int64_t>(change.dot.timestamp >> 16))
-
-
-cdef inline bint _is_new_field_end(Keyspace keys, const LifetimeEnd* end) noexcept nogil:
-    return end.cause == FIELD_EXPIRY and keys.key_context(end.dot.origin) < end.dot.timestamp
 
 
 cdef bint _only_ends_fields(const Change* change) noexcept nogil:
@@ -41,25 +29,36 @@ cdef bint _only_ends_fields(const Change* change) noexcept nogil:
     cdef Part part
     cdef bint ttl = False
     while part_next(&r, &part) == 1:
-        if part.tag != PART_LIFETIMES and (part.tag != PART_ELEMENT or part.flags):
+        if part.tag != PART_ELEMENT or part.flags:
             return False
-        ttl |= part.tag == PART_ELEMENT and part.kind == KIND_FIELD_TTL
+        ttl |= part.kind == KIND_FIELD_TTL
     return ttl
 
 
+cdef bint has_field_ends(const Change* state) noexcept nogil:
+    cdef Reader r = reader_of(state.parts)
+    cdef bint found = False
+    cdef Element element
+    cdef Part part
+    cdef size_t i
+    element_init(&element)
+    while not found and part_next(&r, &part) == 1:
+        if part.tag == PART_ELEMENT_STATE and part.kind == KIND_MAP and element_decode(&element, part.value) >= 0:
+            for i in range(element.row_count):
+                found |= is_field_end(element.rows[i].origin)
+    element_free(&element)
+    return found
+
+
 cdef bint may_end_fields(Keyspace keys, const Change* change) noexcept nogil:
-    cdef LifetimeEnd end
     if not change.flags & CHANGE_FULL_STATE:
         return keys.head.field_deadline and fields_due(&keys.head, _time_of_merge(keys, change)) and (
             _only_ends_fields(change)
         )
-    if not (head_count(&keys.head, KIND_MAP) and load_their_head(keys, change) and keys.theirs.has_lifetimes):
+    if not (head_count(&keys.head, KIND_MAP) and has_unstable_updates(keys) and load_their_head(keys, change)):
         return False
-    cdef Reader ends = reader_of(buffer_slice(&keys.theirs.lifetimes.ends))
-    while next_lifetime_end(&ends, &end):
-        if _is_new_field_end(keys, &end):
-            return True
-    return False
+    # A head lists this kind at least until the last removal of a TTL is stable.
+    return head_find(&keys.theirs, KIND_FIELD_TTL) != NULL and has_field_ends(change)
 
 
 cdef int queue_field_leftovers(ExpiryConflicts conflicts, const Change* change) noexcept with gil:
@@ -92,69 +91,55 @@ cdef list _ended_by_delta(Keyspace keys, const Change* change):
 
 
 cdef list _ended_by_state(Keyspace keys, const Change* change):
-    """The same for the state in `keys.theirs`, which may also include the TTLs that have passed."""
-    cdef Reader ends = reader_of(buffer_slice(&keys.theirs.lifetimes.ends))
-    cdef LifetimeEnd end
-    ttls, names, counts = {}, [], Counter()
-    while next_lifetime_end(&ends, &end):
-        if _is_new_field_end(keys, &end):
-            ttls[load_u64(end.state.data)] = end.ttl.origin, end.ttl.timestamp
-            counts[end.dot.origin] += 1
-    for name, _ in entries_of(keys, KIND_MAP):
-        if (ttl := ttls.get(field_fingerprint(bytes_slice(name)))) is None:
-            continue
-        if _would_apply(keys, bytes_slice(name), Dot(ttl[0], ttl[1])) or _has_expired_here(
-            keys, bytes_slice(name), _time_of_merge(keys, change)
-        ):
-            names.append(name)
-    if max(counts.values()) < FIELD_ENDS_PER_ORIGIN:
-        return names
-    return sorted({*names, *_reset_by_state(keys, change)})
-
-
-cdef list _reset_by_state(Keyspace keys, const Change* change):
-    """For a record that is full: the fields that have expired here, and that the state may have ended."""
+    """The same for a state, which may also include the TTLs that have passed."""
+    cdef const Element* theirs = &keys.their_element
     cdef Reader r = reader_of(change.parts)
+    cdef uint64_t settled = _newest_stable(keys.background())
+    cdef const Row* mark
     cdef Part part
+    cdef size_t i
     names = []
     while part_next(&r, &part) == 1:
         if part.tag != PART_ELEMENT_STATE or part.kind != KIND_MAP:
             continue
-        if _has_expired_here(keys, part.name, _time_of_merge(keys, change)):
-            checked(keys, element_decode(&keys.their_element, part.value))
-            if _is_written_in_time(keys, part.name, &keys.their_element):
-                continue
-            if _resets_element(&keys.element, &keys.their_element, &keys.theirs):
+        checked(keys, element_decode(&keys.their_element, part.value))
+        for i in range(theirs.row_count):
+            mark = &theirs.rows[i]
+            # This store may have collected an older mark.
+            if is_field_end(mark.origin) and mark.floor > settled and _ends_field(keys, change, part.name, mark):
                 names.append(copied(part.name))
+                break
     return names
 
 
-cdef bint _is_written_in_time(Keyspace keys, Slice name, const Element* theirs) except -1:
-    """Whether `theirs` has a write from before the expiry of the loaded field, which an end would have removed."""
-    cdef int64_t deadline = field_deadline(keys.lsm, keys.loaded_key(), name, &keys.element)
-    return theirs.size != 0 and <int64_t>(theirs.dots[0].dot.timestamp >> 16) < deadline
-
-
-cdef bint _resets_element(const Element* mine, const Element* theirs, const Head* their_head) noexcept nogil:
-    cdef const Row* row
-    cdef Dot dot
+cdef uint64_t _newest_stable(const Vector* horizon) noexcept nogil:
+    """Every member has reported after each stable update, so this store has all updates up to this timestamp."""
+    cdef uint64_t newest = 0
     cdef size_t i
-    for i in range(mine.size):
-        dot = mine.dots[i].dot
-        if head_context(their_head, dot.origin) >= dot.timestamp and not has_write(theirs, dot):
-            return True
-    for i in range(mine.row_count):
-        row = rows_find(theirs.rows, theirs.row_count, mine.rows[i].origin)
-        if row != NULL and row_live(&mine.rows[i]) and row.floor > mine.rows[i].floor:
-            return True
-    return False
+    for i in range(horizon.size):
+        newest = max(newest, horizon.dots[i].timestamp)
+    return newest
+
+
+cdef bint _ends_field(Keyspace keys, const Change* change, Slice name, const Row* mark) except -1:
+    """Whether the end of a mark is new here, and the field would have expired by the time that it arrived by log."""
+    checked(keys, keys.load_element(KIND_MAP, name))
+    cdef const Row* held = rows_find(keys.element.rows, keys.element.row_count, mark.origin)
+    if held != NULL and held.floor >= mark.floor:
+        return False
+    return _has_expired_here(keys, name, _time_of_merge(keys, change)) or _would_apply(
+        keys, name, Dot(mark.origin, <uint64_t>mark.floor_total)
+    )
 
 
 cdef bint _would_apply(Keyspace keys, Slice name, Dot ttl) except -1:
-    """Whether the TTL write `ttl` is new here, and newer than the field's writes and TTLs."""
+    """Whether a TTL is new here, and newer than the field's writes and TTLs. `ttl` has the origin of a mark."""
+    cdef ContextWalk walk = context_walk(&keys.head, keys.background())
+    cdef Dot seen
     cdef int kind
-    if keys.key_context(ttl.origin) >= ttl.timestamp:
-        return False
+    while context_next(&walk, &seen):
+        if field_end_origin(seen.origin) == ttl.origin and seen.timestamp >= ttl.timestamp:
+            return False
     for kind in (KIND_MAP, KIND_FIELD_TTL):
         checked(keys, keys.load_element(kind, name))
         if keys.element.size and dot_compare(keys.element.dots[keys.element.size - 1].dot, ttl) > 0:

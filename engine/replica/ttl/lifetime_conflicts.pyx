@@ -16,8 +16,8 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.ttl.field_expiry cimport ttl_deadline
 from everwrite.crdt.ttl.lifetimes cimport (
-    FIELD_EXPIRY, KEY_EVICTION, LifetimeEnd, explicit_ttl, has_passed, head_lifetimes, is_repaired, lifetimes_decode,
-    newest_reset, newest_ttl_write, next_lifetime_end, no_ttl_write,
+    KEY_EVICTION, LifetimeEnd, explicit_ttl, has_passed, head_lifetimes, is_repaired, lifetimes_decode, newest_reset,
+    newest_ttl_write, next_lifetime_end, no_ttl_write,
 )
 from everwrite.keys.deltas cimport takes_updates
 from everwrite.keys.keyspace cimport Keyspace
@@ -213,7 +213,7 @@ cdef bint _brings_new_end(Keyspace keys, const Change* change) noexcept nogil:
         return False
     cdef Reader ends = reader_of(buffer_slice(&record.ends))
     while next_lifetime_end(&ends, &end):
-        if end.cause != FIELD_EXPIRY and _is_new_update(keys, end.dot):
+        if _is_new_update(keys, end.dot):
             return True
     return False
 
@@ -235,7 +235,7 @@ cdef list _new_ends(Keyspace keys, const Lifetimes* record):
     cdef NewEnd found
     ends = []
     while next_lifetime_end(&r, &end):
-        if end.cause != FIELD_EXPIRY and _is_new_update(keys, end.dot):
+        if _is_new_update(keys, end.dot):
             found = NewEnd()
             found.dot, found.ttl, found.previous = end.dot, end.ttl, end.previous
             found.evicted, found.state = end.cause == KEY_EVICTION, copied(end.state)

@@ -22,6 +22,7 @@ cdef int begin_fields(
 # The part that replaces a field's TTL (0: removes it, if there is one). Overwrites `keys.element`.
 cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int bound=*) noexcept nogil
 # The parts that remove a TTL that has run out, and the field if the TTL applies to it. Overwrites `keys.element`.
-cdef int put_field_end(Keyspace keys, Slice field) noexcept nogil
+# `is_stable`: no other replica can have concurrent updates of the field.
+cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil
 # The parts that delete the loaded field. The TTL of a number stays until the delete is stable.
 cdef int put_field_removal(Keyspace keys, Slice field) noexcept nogil

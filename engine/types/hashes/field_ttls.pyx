@@ -3,14 +3,15 @@
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.clock cimport vector_get
+from everwrite.crdt.clock cimport Dot, vector_get
+from everwrite.crdt.ttl.field_ends cimport field_end_origin, is_field_end
 from everwrite.crdt.ttl.field_expiry cimport field_deadline, fields_due, next_indexed, walk_field_index
 from everwrite.crdt.state cimport (
     KIND_FIELD_TTL, KIND_MAP, MAX_KEY, Element, Row, element_live, head_count, rows_insert, show_element,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.ttl.lifetime_writes cimport record_field_end
+from everwrite.keys.ttl.lifetime_writes cimport marks_field_ends
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport Slice, empty_slice, slice_of, store_u64
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
@@ -93,6 +94,8 @@ cdef int _is_stably_deleted(Keyspace keys, Slice field) noexcept nogil:
     if status < 0 or element_live(&keys.element):
         return min(status, 0)
     for i in range(keys.element.row_count):
+        if is_field_end(keys.element.rows[i].origin):
+            continue
         if keys.element.rows[i].floor > vector_get(keys.background(), keys.element.rows[i].origin):
             return 0
     # A TTL can arrive before its field.
@@ -141,10 +144,28 @@ cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int boun
     return put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE if deadline_ms else 0, written, 0, True)
 
 
-cdef int put_field_end(Keyspace keys, Slice field) noexcept nogil:
+cdef int _load_with_end_mark(Keyspace keys, Slice field) noexcept nogil:
+    """Load a field that has a TTL, and add a row whose reset is the mark of its end. 1, or an error."""
+    cdef Element* element = &keys.element
+    cdef int status = keys.load_element(KIND_FIELD_TTL, field)
+    if status < 0:
+        return status
+    cdef Dot ttl = element.dots[element.size - 1].dot
+    if (status := keys.load_element(KIND_MAP, field)) < 0:
+        return status
+    cdef Row* mark = rows_insert(&element.rows, &element.row_count, &element.row_capacity, field_end_origin(ttl.origin))
+    if mark == NULL:
+        return Status.ERR_MEMORY
+    mark.counter, mark.total = keys.clock.last, <int64_t>ttl.timestamp
+    return 1
+
+
+cdef int put_field_end(Keyspace keys, Slice field, bint is_stable) noexcept nogil:
     cdef int64_t status = keys.load_element(KIND_MAP, field)
     if status > 0:
         status = _loaded_deadline(keys, field)
+    if status > 0 and not is_stable and marks_field_ends(keys):
+        status = _load_with_end_mark(keys, field)
     if status > 0:
         status = put_element(keys, KIND_MAP, field, 0, empty_slice(), 0, True)
     return <int>status if status < 0 else put_field_ttl(keys, field, 0)
@@ -163,7 +184,6 @@ cdef int begin_fields(
     Keyspace keys, Slice key, const Slice* names, size_t count, size_t step, bint creates
 ) noexcept nogil:
     cdef int kind = keys.begin_as(key, KIND_MAP)
-    cdef bint has_expired
     cdef int status
     cdef size_t i
     for i in range(count):
@@ -171,14 +191,7 @@ cdef int begin_fields(
             break
         status = _has_ended(keys, names[i * step], creates) if names[i * step].size <= <size_t>MAX_KEY else 0
         if status > 0:
-            has_expired = keys.load_element(KIND_MAP, names[i * step]) > 0 and element_live(&keys.element)
-            status = delta_begin(keys)
-            if status == Status.OK:
-                status = put_field_end(keys, names[i * step])
-            if status == Status.OK and has_expired:
-                status = record_field_end(keys, names[i * step])
-            if status == Status.OK:
-                status = delta_end(keys)
+            status = delta_begin(keys) or put_field_end(keys, names[i * step], False) or delta_end(keys)
             kind = keys.begin_as(key, KIND_MAP)
         if status < 0:
             return status

@@ -7,9 +7,11 @@ import pytest
 
 import everwrite
 from everwrite.bindings import access
+from everwrite.replica.repair.exchange import join_in_steps
 from everwrite.replica.space.erasing import OTHER_STORES, delete_if_old, has_old_writes
 from everwrite.storage import manifest
 from tests.support.compiled import patch_compiled
+from tests.support.small_parts import use_small_parts
 from tests.support.stores import collect_garbage, exchange, join_state, open_store, replayed, send_changes
 
 KEY = b"k"
@@ -106,6 +108,56 @@ def test_expired_increments_of_any_number_of_fields_are_removed(deliver, count):
     deliver(b, a)
     a.repair_expiry(wait=False)
     assert dict(a.map(KEY)) == dict.fromkeys(names, b"100") | {b"extended": b"11"}
+
+
+def counting_fields(count):
+    """Two stores that have both incremented the fields. Only the second one knows that they expire at second 10."""
+    a, b = sharing(2, keys=())
+    names = [b"%d" % number for number in range(count)]
+    for name in names:
+        a.map(KEY).increment(name, 10)
+        b.map(KEY).increment(name, 1)
+        access.field_expire_at(b, KEY, name, NOW_MS + 10_000)
+    at(20, a, b)
+    return a, b, names
+
+
+@pytest.mark.parametrize("deliver", [send_changes, resync])
+def test_increments_end_with_any_number_of_fields_whose_ttl_they_never_had(deliver):
+    a, b, names = counting_fields(100)
+    for name in names:
+        b.map(KEY).increment(name, 100)
+    b.map(KEY)[b"0"] = b"overwritten"
+    deliver(b, a)
+    a.repair_expiry(wait=False)
+    assert dict(a.map(KEY)) == dict.fromkeys(names, b"100") | {b"0": b"overwritten"}
+    assert a.verify().ok
+
+
+def test_a_state_that_is_joined_in_steps_ends_fields_too(monkeypatch):
+    use_small_parts(monkeypatch, 500)
+    a, b, names = counting_fields(100)
+    for name in names:
+        b.map(KEY).increment(name, 100)
+    join_in_steps(a)
+    steps = 0
+    for batch in b.resync_batches(a.applied):
+        while (joining := a.apply_batch(batch)) is not None:
+            steps += joining.step()
+    a.repair_expiry(wait=False)
+    assert (dict(a.map(KEY)), steps > 0) == (dict.fromkeys(names, b"100"), True)
+
+
+@pytest.mark.parametrize("count", [3, 100])
+def test_the_marks_of_ended_fields_are_collected(count):
+    a, b, names = counting_fields(count)
+    for name in names:
+        b.map(KEY).increment(name, 100)
+    del b[KEY]
+    exchange(a, b)
+    collect_garbage(a, b)
+    assert a.why(KEY)["context"] == b.why(KEY)["context"] == {}
+    assert len(b.key_state(STATE)) < 100
 
 
 @pytest.mark.parametrize("deliver", [send_changes, resync])

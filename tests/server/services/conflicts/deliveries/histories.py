@@ -57,6 +57,27 @@ TYPES = {
     "multi-value register": Type("ew.setmulti k @", ("ew.setmulti k 1@",), "ew.getmulti k"),
     "bounded counter": Type("ew.bcounter k min 0 add @0", ("ew.bcounter k min 0 add @",), "ew.bcounter k"),
 }
+_FIELDS = [f"f{number}" for number in range(20)]
+_ALL_FIELDS = f"fields {len(_FIELDS)} {' '.join(_FIELDS)}"
+_COUNT_ALL = " / ".join(f"hincrby k {field} @" for field in _FIELDS)
+_FILLER = " ".join(f"{number:0>200}" for number in range(30))
+# These are slower, and are drawn only by name.
+LARGE_TYPES = {
+    "many field ttls": Type(
+        _COUNT_ALL,
+        (
+            _COUNT_ALL,
+            f"hpexpire k 15000 {_ALL_FIELDS}",
+            f"{_COUNT_ALL} / hpexpire k 15000 {_ALL_FIELDS}",
+            f"hpersist k {_ALL_FIELDS}",
+            "hset k f0 1@",
+            "hdel k f0 f1",
+        ),
+        f"hgetall k / hpttl k {_ALL_FIELDS}",
+    ),
+    "large set": TYPES["set"]._replace(fill=f"sadd k x f@ {_FILLER}"),
+}
+_EVERY_TYPE = TYPES | LARGE_TYPES
 
 
 class Step(NamedTuple):
@@ -75,7 +96,7 @@ class History(NamedTuple):
 
     @property
     def reads(self) -> tuple[str, ...]:
-        return ("type k", *TYPES[self.type].read.split(" / "), "pttl k")
+        return ("type k", *_EVERY_TYPE[self.type].read.split(" / "), "pttl k")
 
     @classmethod
     def parse(cls, kind: str, text: str) -> History:
@@ -117,7 +138,7 @@ def _operation(draw: Random, kind: Type) -> str:
 def random_history(draw: Random, regions: int, name: str = "") -> History:
     """A history in which some steps are idle, of the type `name` or of any."""
     name = name or draw.choice(list(TYPES))
-    kind, activity = TYPES[name], draw.choice((0.5, 0.8))
+    kind, activity = _EVERY_TYPE[name], draw.choice((0.5, 0.8))
     setup = draw.choice(["", kind.fill, *(f"{kind.fill} / pexpire k {ttl}" for ttl in TTLS_MS)])
     steps = (
         Step(draw.randrange(regions), _operation(draw, kind)) if draw.random() < activity else None

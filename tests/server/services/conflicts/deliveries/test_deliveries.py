@@ -49,11 +49,20 @@ def test_every_way_of_delivery_gives_the_same(tmp_path, count, meetings, policy)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("count", "meetings"), SCHEDULES.values(), ids=SCHEDULES)
+def test_every_way_of_delivery_ends_any_number_of_fields_alike(tmp_path, count, meetings):
+    draw = Random(0)
+    histories = [random_history(draw, count, "many field ttls") for _ in range(sized(60, 600))]
+    assert differences(tmp_path, histories, count, meetings, "lww") == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["set", "large set"])
 @pytest.mark.parametrize("way", [log, states])
-def test_a_member_that_its_region_still_shows_stays_as_long_as_the_set(tmp_path, way):
+def test_a_member_that_its_region_still_shows_stays_as_long_as_the_set(tmp_path, way, kind):
     """The other region has not seen it, so only the TTL of the whole key can remove it."""
     draw = Random(0)
-    histories = [random_history(draw, 2, "set") for _ in range(sized(1000, 20_000))]
+    histories = [random_history(draw, 2, kind) for _ in range(sized(1000, 20_000))]
     with new_world(tmp_path, 2, "lww") as world:
         results = world.run(histories, LAST_MEETING, way)
     lost = []
