@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-__all__ = ["Damaged", "Dependency", "Guard", "Joining", "LateWrite", "Need", "Prerequisite"]
+__all__ = ["Damaged", "Dependency", "Guard", "Joining", "LateWrite", "LaterTransactions", "Need", "Prerequisite"]
 
 
 class Need(NamedTuple):
@@ -30,6 +30,12 @@ class Dependency(NamedTuple):
 
     origin: int
     timestamp: int
+
+
+class LaterTransactions(NamedTuple):
+    """A change needs a pulled state that includes transactions beyond its group: by origin, the newest one."""
+
+    positions: Mapping[int, int]
 
 
 class Damaged:

@@ -18,6 +18,7 @@ from everwrite.replica.log.frame_iterator cimport (
     LogFrame, Pieces, assemble_frame, next_body, next_change, next_dot, open_frame, pieces_free, pieces_init,
 )
 from everwrite.replica.log.frames cimport replay_frame
+from everwrite.replica.receiving.fused_groups cimport ends_fused_group
 from everwrite.replica.sharding.holdings cimport FILLED
 from everwrite.replica.log.log_reader cimport read_log
 from everwrite.replica.store cimport Store
@@ -178,24 +179,28 @@ cdef class Replay:
         cdef LogFrame frame = open_frame(payload), ahead
         cdef Change change
         cdef Slice body
-        cdef bint within = True
+        cdef uint64_t last = 0, upto = 0    # of the frame's changes, and of the last of its groups within the cut
         cdef int found
         check(assemble_frame(&frame, &self.pieces, self.keys.lsm))
         ahead = frame
         while (found := next_change(&ahead, &change)) == 1:
-            within &= change.dot.timestamp <= self.cut
+            last = max(last, change.dot.timestamp)
+            if last <= self.cut and ends_fused_group(&change):
+                upto = last
+        if last <= self.cut:
+            upto = self.cut
         if found < 0 or not FRAME_CHANGES <= frame.kind <= FRAME_LAST:
             raise self._damaged()
         if frame.kind != FRAME_JOIN:
             while next_body(&frame, &body) == 1:
-                self._change(body, within)
+                self._change(body, upto)
             return 0
         with room_for(self.keys, <object>self.pieces.spool):
             while next_body(&frame, &body) == 1:
-                self._change(body, within)
+                self._change(body, upto)
         return 0
 
-    cdef int _change(self, Slice body, bint within) except -1:
+    cdef int _change(self, Slice body, uint64_t upto) except -1:
         cdef Change change
         cdef uint64_t newest = 0
         if change_parse(body, &change) < 0 or change_validate(body, is_state(&change), &newest) < 0:
@@ -207,9 +212,11 @@ cdef class Replay:
                 self._merge(&change)
             else:
                 self.held_keys.add(slice_bytes(change.key))
-        elif within and self.held_keys and slice_bytes(change.key) in self.held_keys:
+        elif change.dot.timestamp > upto:
+            pass
+        elif self.held_keys and slice_bytes(change.key) in self.held_keys:
             self.held_changes.append((change.dot.timestamp, slice_bytes(body)))
-        elif within:
+        else:
             self._merge(&change)
         return 0
 

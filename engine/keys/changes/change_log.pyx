@@ -157,9 +157,10 @@ cdef int _index_transaction(ChangeLog log) noexcept nogil:
             continue
         if reserved_range_of(slice_of(change.key.data + 1, change.key.size - 1)) == 0:
             continue  # a record of EW.ONCE, which no client reads
-        if first.key.size == 0:
+        # The last change of each key counts, because a received group may be several of its origin's transactions.
+        if first.key.size == 0 or slice_equal(change.key, first.key):
             first = change
-        elif not slice_equal(change.key, first.key):
+        else:
             several = True
             if log.transactions.add(change.key, change.dot) < 0:
                 return Status.ERR_MEMORY

@@ -42,7 +42,7 @@ from everwrite.wal.format cimport WAL_HEADER_BYTES
 from everwrite.crdt.batch import decode_scope, is_claim
 from everwrite.crdt.clock import merge
 from everwrite.crdt.horizons import decode_horizon
-from everwrite.crdt.need import Need
+from everwrite.crdt.need import LaterTransactions, Need
 from everwrite.crdt.parts import as_body
 from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, StorageError
 from everwrite.replica.log.frames import log_basis_floor
@@ -402,7 +402,7 @@ cdef class BatchApplier:
         return True
 
     cdef object _apply_groups(self, const uint8_t* data, size_t size):
-        """Apply groups in order; None, or the first `Need` or the `Joining` of one that has to wait."""
+        """Apply groups in order; None, or the `Need`, `LaterTransactions` or `Joining` of one that has to wait."""
         cdef Reader r = reader_of(slice_of(data, size))
         cdef Slice body
         cdef int status
@@ -433,6 +433,8 @@ cdef class BatchApplier:
                 needs = self._group_needs(body, set(), used)
             if needs:
                 return needs[0]
+            if later := _transactions_beyond(self.keys, body, [states[key][3] for key in states if key in used]):
+                return LaterTransactions(later)
             for key in used if (fences := self.keys.fences) is not None else ():
                 if fences.refusal(states[key][0], origin := origins[key]):
                     # The link starts again, and pulls the key once its sender is repaired.
@@ -651,6 +653,22 @@ cdef object _write_after(const Change* change, const Head* stored, before):
             no_base = part.tag == PART_REGISTER and part.flags  # a tombstone, or a fold, which may lose
             before = None if no_base or dot_compare(stored.dot, change.dot) > 0 else <object>change.dot
     return before
+
+
+cdef dict _transactions_beyond(Keyspace keys, Slice body, list vectors):
+    """The positions of these vectors that the store lacks even after it has applied a group."""
+    cdef Reader group = reader_of(body)
+    cdef Change change
+    if not any(vectors):
+        return {}
+    wanted = {}
+    for each in vectors:
+        wanted = merge(wanted, each)
+    reached = vector_dict(&keys.applied)
+    while reader_left(&group):
+        change_parse(get_slice(&group), &change)
+        reached[change.dot.origin] = max(reached.get(change.dot.origin, 0), change.dot.timestamp)
+    return {origin: timestamp for origin, timestamp in wanted.items() if reached.get(origin, 0) < timestamp}
 
 
 cdef dict _origins_by_key(Slice body):

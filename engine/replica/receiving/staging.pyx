@@ -234,7 +234,10 @@ cdef class Staging:
             self.keys.unlock()
 
     def keep(self, bytes key, state, origin=0, timestamp=0):
-        """Keep a valid state for the group that needs it: that of the given update, if it was pulled."""
+        """Keep a valid state for the group that needs it: that of the given update, if it was pulled.
+
+        The last item of its entry is for `note_transactions`.
+        """
         cdef Change change
         change_parse(spooled_slice(state), &change)
         self.drop_kept(key, (0, origin))
@@ -242,12 +245,24 @@ cdef class Staging:
         context = context_of(&change)
         if type(state) is bytes and self.kept_bytes >= SPILL_BYTES:
             state = self.scratch.keep(self.keys.lsm, state)
-        self.kept.setdefault(key, {})[origin] = state, context, max(timestamp, context.get(origin, 0))
+        self.kept.setdefault(key, {})[origin] = state, context, max(timestamp, context.get(origin, 0)), {}
         self.kept_bytes += memory_of(state)
         while self.kept_bytes > KEPT_BYTES:
             # Asked for by a link that has gone, most likely. Whoever still needs it asks again.
             oldest = next(iter(self.kept))
             self.drop_kept(oldest, list(self.kept[oldest]))
+
+    def note_transactions(self, bytes key, origin, dict positions):
+        """The state that was pulled for a change of `origin` must not be joined before these positions are applied."""
+        if (kept := self.kept.get(key, {}).get(origin)) is not None:
+            kept[3].update(positions)
+
+    def waive_transactions(self, origin, timestamp):
+        """Let the kept states be joined ahead of an origin's transactions up to a timestamp."""
+        for states in self.kept.values():
+            for _, _, _, positions in states.values():
+                if positions.get(origin, 0) <= timestamp:
+                    positions.pop(origin, None)
 
     cdef forget_idle(self):
         """Let go of states and parts that nobody has added to for long: the link that asked for them has gone."""

@@ -2,7 +2,9 @@
 
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, PART_ELEMENT_STATE, Change, Part, part_next
+from everwrite.crdt.change cimport (
+    CHANGE_FULL_STATE, PART_ELEMENT, PART_ELEMENT_STATE, PART_SEEN, Change, Part, part_next,
+)
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare
 from everwrite.crdt.state cimport (
     KIND_FIELD_TTL, KIND_MAP, ContextWalk, Element, Row, context_next, context_walk, element_decode, element_free,
@@ -29,6 +31,8 @@ cdef bint _only_ends_fields(const Change* change) noexcept nogil:
     cdef Part part
     cdef bint ttl = False
     while part_next(&r, &part) == 1:
+        if part.tag == PART_SEEN:
+            continue
         if part.tag != PART_ELEMENT or part.flags:
             return False
         ttl |= part.kind == KIND_FIELD_TTL

@@ -217,7 +217,7 @@ cdef bint _refills_evicted(Keyspace keys, const Change* change) noexcept nogil:
         return mark != NULL and not mark.count and mark.newest.timestamp > keys.key_context(mark.newest.origin)
     while part_next(&r, &part) == 1:
         if part.tag == PART_DEADLINE_OVER:
-            return part_next(&r, &part) == 1 and part.tag == PART_SEEN
+            return part_next(&r, &part) == 1 and part.tag == PART_SEEN and part.dot_count == 0
     return False
 
 

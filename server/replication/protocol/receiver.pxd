@@ -21,6 +21,7 @@ cdef class Receiver:
     cdef public bint takes_prerequisites  # a pull may be answered with the state from before the update
     cdef object on_blocked              # called with the link when it begins to wait for its `dependency`
     cdef public object route, waived
+    cdef public object lookahead        # None, or the `Lookahead` that keeps pulled states from showing too early
     cdef readonly object dependency
     cdef readonly object settings, wanted, arriving, delay_ms, level
 

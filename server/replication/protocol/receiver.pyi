@@ -5,6 +5,7 @@ from everwrite.api.database import Database
 from everwrite.crdt.horizons import Horizon
 from everwrite.crdt.need import Damaged, Dependency
 from everwrite.errors import EverwriteError
+from everwrite.server.replication.protocol.catchup.lookahead import Lookahead
 from everwrite.server.replication.protocol.failure_detector import FailureDetector
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -48,6 +49,7 @@ class Receiver:
     relays: int
     relays_missed: int
     waived: frozenset[int] | None
+    lookahead: Lookahead | None
     @property
     def dependency(self) -> Damaged | Dependency | None: ...
     def __init__(
@@ -76,6 +78,10 @@ class Receiver:
     def remind(self, committed: Mapping[int, int]) -> bytes | None: ...
     @property
     def pending(self) -> int: ...
+    @property
+    def unapplied_bytes(self) -> int: ...
+    @property
+    def is_pulling(self) -> bool: ...
     @property
     def resyncing(self) -> bool: ...
     @property

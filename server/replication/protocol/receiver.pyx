@@ -17,7 +17,7 @@ from everwrite.server.replication.protocol.session cimport Session
 
 from collections import deque
 
-from everwrite.crdt.need import Damaged, Dependency, Joining, Prerequisite
+from everwrite.crdt.need import Damaged, Dependency, Joining, LaterTransactions, Prerequisite
 from everwrite.crdt.parts import position_of
 from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, StorageError, TooLargeError, shown_key
 from everwrite.replica.repair.exchange import check_part_follows, join_in_steps
@@ -321,6 +321,16 @@ cdef class Receiver:
         return self._pending + held + (self._paused.changes if self._paused is not None else 0)
 
     @property
+    def unapplied_bytes(self):
+        """The size of the batches that have arrived and are not applied yet."""
+        return self._held_bytes + (len(self._paused.data) if self._paused is not None else 0)
+
+    @property
+    def is_pulling(self):
+        """Whether a pull has yet to be answered."""
+        return bool(self._asked)
+
+    @property
     def resyncing(self):
         """Whether whole states are arriving, instead of the log or between its batches."""
         return self._interleaved or self.replaying or self.session.state.in_resync
@@ -401,6 +411,9 @@ cdef class Receiver:
                 self._need = self.apply_states(self, data)
             elif data and self.waived is not None:
                 self._need = self._store.apply_in_order(data, self.waived)
+                while type(self._need) is LaterTransactions:
+                    obstacle = self.lookahead.apply(self._need.positions, data, self._backlog)
+                    self._need, data = obstacle or (self._store.apply_in_order(data, self.waived), data)
             elif data:
                 self._need = self._store.apply_batch(data)
         except REFUSALS as error:
@@ -487,7 +500,10 @@ cdef class Receiver:
         self._state_bytes += len(message.state)
         check_part_follows(self._store, message.state)
         taken = self.confirm_part(0, message.state)
-        if not self._store.supply_state(Prerequisite(*asked) if self.takes_prerequisites else asked, message.state):
+        whole = self._store.supply_state(Prerequisite(*asked) if self.takes_prerequisites else asked, message.state)
+        if self.lookahead is not None:
+            self.lookahead.note(asked, message.transactions, is_whole=whole)
+        if not whole:
             return taken + self._wait([])  # a part of a large state: the others follow
         self._asked.popleft()
         self._states += 1

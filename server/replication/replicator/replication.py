@@ -191,7 +191,7 @@ class Replicator:
         )
         self.hub_routes: Gateways | None = None  # for the data path, while changes pass through other regions
         self._backfills = Backfills(self._gateways, path.send)
-        self._log_order = LogOrder(store, self._backfills, self._emit, self._unsteady)
+        self._log_order = LogOrder(store, identity.region, self._backfills, self._emit, self._unsteady)
         self._fill_horizon = FillHorizon(store)
         self.refetches = RefetchSource(self.membership, is_damaged)
         self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region, self._fill_horizon)
@@ -201,6 +201,7 @@ class Replicator:
         )  # fmt: skip
         self.recording = StateRecording(store, self.membership, path.links, self._can_record, self._unsteady)
         self.version.once_at(Release(0, 6), self.recording.enable)
+        self.version.once_at(Release(0, 6), self._log_order.enable_lookahead)
         self.tenures: Tenures | None = None
         holder = Holder(identity.node, self.settings.lease_duration)
         if setup.version is not None and setup.database is not None:

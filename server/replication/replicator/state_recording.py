@@ -16,7 +16,7 @@ from typing import Final
 
 from everwrite.api.database import Database
 from everwrite.crdt.batch import CLAIM_RECORD, CLAIMS, RECORDS, peek_batch
-from everwrite.crdt.need import Dependency, Joining, Need
+from everwrite.crdt.need import Dependency, Joining, LaterTransactions, Need
 from everwrite.errors import ReadOnlyError, StorageError
 from everwrite.replica.receiving.state_records import apply_and_record, has_deferred_joins, join_deferred, set_recording
 from everwrite.server.replication.protocol.causes import REPAIR_RETRY_SECONDS, awaits_repair
@@ -148,10 +148,10 @@ class StateRecording:
             return False
         return any(origin >> 16 == hello.store_id for origin in self._store.applied_dict())
 
-    def _apply(self, link: Receiver, data: bytes) -> Dependency | Joining | Need | None:
+    def _apply(self, link: Receiver, data: bytes) -> Dependency | Joining | LaterTransactions | Need | None:
         assert self._database is not None
         kind, id_ = peek_batch(data)
-        cause: Dependency | Joining | Need | None
+        cause: Dependency | Joining | LaterTransactions | Need | None
         if kind not in RECORDS and id_ not in self._unrecorded and self._records_from(link):
             cause = apply_and_record(self._database, data)
             self._received[link] = id_

@@ -7,10 +7,13 @@ import pytest
 
 import everwrite
 from everwrite.bindings import access, contents
+from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
 from everwrite.crdt.partitions import PartitionSet
+from everwrite.crdt.parts import as_body
 from everwrite.errors import CorruptionError, NotAnIntegerError, WrongTypeError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.integrity.log_archive import Replay, read_frames
+from everwrite.replica.receiving.fused_groups import fuse_groups
 from everwrite.replica.store import take_timestamp
 from tests.support.sampling import seeds
 from tests.support.stores import join_state, send_changes
@@ -152,3 +155,25 @@ def test_undecodable_frames_are_an_error(new_store):
     for damaged in (frames[:-1], frames[:9] + b"\0" + frames[10:], frames[:11] + b"\2" + frames[12:]):
         with pytest.raises(CorruptionError):
             Replay(new_store(), EVERYTHING, 0, 0, 1 << 40, START_MS).feed(damaged)
+
+
+def slow_transaction(author, start_ms, value):
+    """A batch with one group, whose two writes are a millisecond apart."""
+    after, group = author.last_timestamp, b""
+    for now_ms, key in enumerate(KEYS[:2], start_ms):
+        author.set_time(now_ms)
+        before = author.applied
+        author.put(key, value)
+        group += decode_batch(*author.changes(before)).body[1:]  # without its length
+    return decode_batch(encode_batch(CHANGES, [(author.origin, after, author.last_timestamp)], 2, as_body([group])))
+
+
+def test_a_fused_group_is_cut_between_the_groups_that_it_was_made_of(new_store):
+    author, source = new_store(), new_store()
+    batches = [slow_transaction(author, START_MS + 10 * number, b"%d" % number) for number in range(1, 4)]
+    fused = fuse_groups(batches, author.origin, 0, author.last_timestamp)
+    assert source.apply_batch(fused) is None
+    assert source.digest() == author.digest()
+    assert source.transaction_positions([source.key_state(b"\2k0")])[author.origin] >> 16 == START_MS + 30
+    for cut_ms, value in ((11, b"1"), (20, b"1"), (21, b"2"), (31, b"3")):
+        assert shown(replayed(source, new_store(), START_MS + cut_ms)) == dict.fromkeys(KEYS[:2], value)

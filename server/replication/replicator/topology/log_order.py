@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from everwrite.api.database import Database
 from everwrite.crdt.need import Damaged
+from everwrite.server.replication.protocol.catchup.lookahead import Lookahead
 from everwrite.server.replication.protocol.effects import Effect, Resume
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
@@ -72,11 +73,13 @@ class LogOrder:
     def __init__(
         self,
         store: Database,
+        region: str,
         backfills: Backfills,
         emit: Callable[[Effect], None],
         on_blocked: Callable[[], None],
     ) -> None:
         self.waits = self.waivers = 0
+        self._region, self._looks_ahead = region, False
         self._store, self._backfills, self._emit, self._on_blocked = store, backfills, emit, on_blocked
         self._streams: dict[int, _Stream] = {}
         self._active: dict[int, _Stream] = {}  # blocked, or with waivers that expire
@@ -92,6 +95,14 @@ class LogOrder:
             self._streams[link.session.connection] = _Stream(link, is_local)
         if ordered and link.waived is None:
             link.waived = frozenset()
+        if ordered and self._looks_ahead and link.lookahead is None:
+            link.lookahead = Lookahead(self._store, link, self._region, is_local=is_local)
+
+    def enable_lookahead(self) -> None:
+        """All nodes can read fused groups from now on."""
+        self._looks_ahead = True
+        for stream in self._streams.values():
+            self.add(stream.link, is_local=stream.is_local, ordered=stream.link.waived is not None)
 
     def link_lost(self, connection: int) -> None:
         """Forget a connection."""

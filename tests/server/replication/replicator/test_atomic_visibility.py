@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +15,7 @@ import everwrite
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.common.placement.topology import TopologyView
+from everwrite.server.replication.protocol.catchup.lookahead import Lookahead
 from everwrite.server.replication.protocol.ring.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.partial_copies import GRACE_SECONDS
@@ -24,6 +26,7 @@ from tests.simulation.scenarios.transactions import run_pipeline
 from tests.support.compiled import patch_compiled
 from tests.support.replication import Network, Node, RingMemory, errors
 from tests.support.sampling import seeds
+from tests.support.stores import replayed
 
 ACCOUNTS = (b"x", b"y", b"z", b"w")
 
@@ -62,9 +65,12 @@ class BankNode(Node):
 
     def append(self, key: str, text: str) -> None:
         """Make an edit, which a receiver with a concurrent write has to pull."""
+        self.execute(("APPEND", key, text))
+
+    def execute(self, *commands: tuple[object, ...]) -> None:
         self.db.set_time(self.clock_ms())
         node: Any = SimpleNamespace(store=SimpleNamespace(database=self.db, commit=self.db.commit))
-        run_pipeline(node, [("APPEND", key, text)])
+        run_pipeline(node, commands)
 
     def count(self, name: str) -> int:
         return self.replicator.statistics()[name]
@@ -341,23 +347,111 @@ def test_an_interrupted_resync_is_reported_while_its_sender_is_away() -> None:
     assert b.balances() == [-10, 10, 0, 0]
 
 
-@pytest.mark.slow
-def test_a_pulled_state_with_a_later_transaction_is_reported_until_the_log_has_brought_that() -> None:
-    bank = Bank(1, 1, settings=ReplicationSettings(window_bytes=20_000))
-    bank.tears_if_reported = True
-    a, b = bank.all
+def edit_behind_cut(*sizes: int, overwriter: int = 0, **options: Any) -> tuple[Bank, BankNode, BankNode]:
+    """Region a has edited x, and a node of b has overwritten the edit's base. They cannot hear each other."""
+    bank = Bank(*sizes, **options)
+    a, b = bank.all[0], bank.of("b")[overwriter]
     a.db[b"x"] = b"0" * 2000
     a.call("local_write")
-    bank.reaches("b", a, 1.0)
-    bank.cut("a0", "b0")
+    bank.run(1.0)
+    bank.set_delay("a", "b", None)
+    for node in bank.of("b"):
+        bank.break_connections(a.name, node.name)
     b.db[b"x"] = b"0"
+    b.call("local_write")
     bank.run(0.1)
     a.append("x", "0")
+    return bank, a, b
+
+
+def pull_with_transfer(size: int, overwriter: int = 0) -> Bank:
+    bank, a, b = edit_behind_cut(1, size, overwriter=overwriter)
     fill_between_accounts(a)
     a.transfer(b"x", b"y", 10)
-    bank.heal("a0", "b0", 0.02)
-    bank.run_until(lambda: b.balances() == [-10, 10, 0, 0], seconds=20.0)
-    assert (b.was_torn, b.db.stats()["pulls"] > 0, b.partial(GRACE_SECONDS)) == (True, True, ())
+    bank.set_delay("a", "b", 0.02)
+    bank.reaches("b", a, 20.0)
+    assert (b.balances(), any(node.db.stats()["pulls"] for node in bank.of("b"))) == ([-10, 10, 0, 0], True)
+    return bank
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "overwriter"), [(1, 0), (3, 0), (3, 1), (3, 2)])
+def test_a_pulled_state_is_shown_with_the_later_transaction_that_it_includes(size: int, overwriter: int) -> None:
+    bank = pull_with_transfer(size, overwriter)
+    assert not any("illegal_message" in errors(node) or node.partial() for node in bank.all)
+    assert len({node.db.digest() for node in bank.all}) == 1
+    assert all(replayed(node.db).digest() == node.db.digest() for node in bank.of("b"))
+
+
+@pytest.mark.slow
+def test_a_pull_tears_a_transaction_without_the_lookahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Lookahead, "note", lambda *_, **__: None)
+    with pytest.raises(AssertionError, match="torn"):
+        pull_with_transfer(1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_a_pulled_state_waits_for_the_transaction_of_a_third_region(is_cut: bool) -> None:
+    """That transaction overwrites the pulled edit, so each of the two logs waits for the other."""
+    bank, a, b = edit_behind_cut(1, 1, 1)
+    c = bank.all[2]
+    bank.set_delay("b", "c", None)
+    a.call("local_write")
+    bank.reaches("c", a, 1.0)
+    c.transfer(b"x", b"y", 10)
+    bank.reaches("a", c, 1.0)
+    bank.set_delay("a", "b", 0.02)
+    bank.set_delay("b", "c", None if is_cut else 0.3)
+    bank.run_until(lambda: b.db.stats()["pulls"] > 0, seconds=20.0)
+    bank.reaches("b", c, 2.0)
+    assert b.balances() == [-10, 10, 0, 0]
+
+
+@pytest.mark.slow
+def test_a_pulled_transaction_beyond_the_window_is_reported_until_the_log_has_brought_it() -> None:
+    bank, a, b = edit_behind_cut(1, 1, settings=ReplicationSettings(window_bytes=20_000))
+    bank.tears_if_reported = True
+    fill_between_accounts(a)
+    a.transfer(b"x", b"y", 10)
+    bank.set_delay("a", "b", 0.02)
+    bank.run_until(lambda: b.db.stats()["pulls"] > 0, seconds=20.0)
+    bank.run_until(lambda: b.balances() == [-10, 10, 0, 0], seconds=2.0)
+    assert (b.was_torn, b.partial(GRACE_SECONDS)) == (True, ())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(100, 4))
+def test_transactions_that_append_to_contended_strings_are_shown_whole(seed: int, monkeypatch) -> None:
+    """Region a appends a number to a journal and stores it beside it, while the others write the journals too."""
+    journals = [f"journal {number}" for number in range(3)]
+
+    def checked_call(node: BankNode, name: str, *arguments: object) -> None:
+        call(node, name, *arguments)
+        for key in () if node.name.startswith("a") else journals:
+            if last := re.search(rb"<(\d+)>(\.*)$", node.db.get(key.encode()) or b""):
+                stored = int(node.db.get(f"last of {key}".encode()) or 0)
+                assert int(last[1]) == stored or (last[2] and int(last[1]) < stored), f"torn: {last[0]}, {stored}"
+
+    call, rng = BankNode.call, random.Random(seed)
+    monkeypatch.setattr(BankNode, "call", checked_call)
+    bank = Bank(*[(1, 1), (1, 3), (1, 1, 1), (3, 3)][seed % 4], seed=seed)
+    a, others = bank.all[0], [node for node in bank.all if not node.name.startswith("a")]
+    a.execute(*[("SET", key, "." * 2000) for key in journals])
+    for number in range(1, 100):
+        key = rng.choice(journals)
+        a.execute(("MULTI",), ("APPEND", key, f"<{number}>"), ("SET", f"last of {key}", number), ("EXEC",))
+        a.call("local_write")
+        if rng.random() < 0.3:
+            writer = rng.choice(others)
+            writer.execute(rng.choice([("APPEND", rng.choice(journals), "."), ("SET", key, "." * 2000)]))
+            writer.call("local_write")
+        if rng.random() < 0.1:
+            bank.set_delay("a", "b", rng.choice([0.005, 0.02, 0.1]))
+        bank.run(rng.choice([0.002, 0.01, 0.05]))
+    bank.run_until(lambda: len({node.db.digest() for node in bank.all}) == 1, seconds=5.0)
+    assert any(node.db.stats()["pulls"] for node in others)
+    assert [errors(node) for node in bank.all] == [{}] * len(bank.all), [errors(node) for node in bank.all]
 
 
 @pytest.mark.slow
