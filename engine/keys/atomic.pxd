@@ -5,7 +5,8 @@ they come, but logged as one frame at the end; until then all of it can be taken
 Thread safety: needs the lock, from the beginning to the end.
 What is kept beside the entries goes back in `atomic_rollback`: the counts, the applied vector and the digest's leaves.
 Invariants: nothing of the group is in the log before `atomic_end`; after a rollback memory
-holds what it held at the beginning, but for the clock, which never goes back.
+holds what it held at the beginning, but for the clock, which never goes back. A rollback reads no table file,
+so it fails only for want of memory.
 """
 
 from everwrite.keys.keyspace cimport Counts, Keyspace
@@ -15,6 +16,7 @@ cdef struct Savepoint:
     # A place within an open group.
     Counts counts
     size_t notes
+    size_t head_changes                # bytes
     size_t group_size
     size_t borrowed_count
     size_t borrowed_bytes

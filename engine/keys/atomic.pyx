@@ -1,16 +1,15 @@
 """All or nothing: see atomic.pxd."""
 
 from everwrite.crdt.clock cimport vector_lower
-from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, no_sum
-from everwrite.crdt.state cimport SPACE_USER, Sum, head_decode, head_kind
-from everwrite.keys.keyspace cimport Counts, Keyspace
-from everwrite.storage.lsm cimport Pin, pin_init, pin_release
-from everwrite.storage.memtable cimport (
-    Entry, entry_key, entry_removed, entry_value, memtable_overwrite, memtable_restore,
-)
-from everwrite.storage.undo cimport WAS_MISSING, WAS_PATCHED, WAS_VALUE, Note, undo_clear, undo_value
-from everwrite.util.coding cimport Slice, slice_of
-from everwrite.util.status cimport Status, fault_corrupt
+from everwrite.crdt.digest cimport no_sum, sum_subtract
+from everwrite.keys.keyspace cimport Counts, HeadChange, Keyspace
+from everwrite.storage.memtable cimport Entry, memtable_overwrite, memtable_restore, memtable_withdraw
+from everwrite.storage.undo cimport WAS_MISSING, WAS_PATCHED, WAS_REMOVED, Note, undo_clear, undo_value
+from everwrite.util.coding cimport Slice, buffer_free
+from everwrite.util.status cimport Status
+
+cdef enum:
+    KEPT_HEAD_CHANGE_BYTES = 128 << 10
 
 
 cdef int atomic_begin(Keyspace keys) noexcept nogil:
@@ -32,9 +31,7 @@ cdef int atomic_end(Keyspace keys) noexcept nogil:
     if status < 0:
         atomic_rollback(keys)
         return status
-    keys.atomic = False
-    keys.lsm.active.undo = NULL
-    undo_clear(&keys.undo)
+    _close_group(keys)
     return Status.OK
 
 
@@ -42,10 +39,8 @@ cdef int atomic_rollback(Keyspace keys) noexcept nogil:
     cdef int status
     keys.log.grouping = False
     keys.log.drop_group()
-    keys.lsm.active.undo = NULL
-    status = _restore(keys, 0)
-    undo_clear(&keys.undo)
-    keys.atomic = False
+    status = _restore(keys, 0) or _restore_digest(keys, 0)
+    _close_group(keys)
     _restore_counts(keys, &keys.counts)
     return keys.errors.fail(status) if status < 0 else Status.OK
 
@@ -60,6 +55,7 @@ cdef int atomic_finish(Keyspace keys, int status) noexcept nogil:
 cdef void atomic_mark(Keyspace keys, Savepoint* savepoint) noexcept nogil:
     _save_counts(keys, &savepoint.counts)
     savepoint.notes = keys.undo.count
+    savepoint.head_changes = keys.head_changes.size
     savepoint.group_size = keys.log.group.size
     savepoint.borrowed_count = keys.log.borrowed_count
     savepoint.borrowed_bytes = keys.log.borrowed_bytes
@@ -70,12 +66,18 @@ cdef int atomic_rewind(Keyspace keys, const Savepoint* savepoint) noexcept nogil
     keys.log.group.size = savepoint.group_size
     keys.log.borrowed_count = savepoint.borrowed_count
     keys.log.borrowed_bytes = savepoint.borrowed_bytes
-    keys.lsm.active.undo = NULL
-    status = _restore(keys, savepoint.notes)
-    keys.undo.count = savepoint.notes
-    keys.lsm.active.undo = &keys.undo
+    status = _restore(keys, savepoint.notes) or _restore_digest(keys, savepoint.head_changes)
     _restore_counts(keys, &savepoint.counts)
     return keys.errors.fail(status) if status < 0 else Status.OK
+
+
+cdef void _close_group(Keyspace keys) noexcept nogil:
+    keys.atomic = keys.head_change_lost = False
+    keys.lsm.active.undo = NULL
+    undo_clear(&keys.undo)
+    keys.head_changes.size = 0
+    if keys.head_changes.capacity > KEPT_HEAD_CHANGE_BYTES:
+        buffer_free(&keys.head_changes)
 
 
 cdef void _save_counts(Keyspace keys, Counts* counts) noexcept nogil:
@@ -105,60 +107,31 @@ cdef void _restore_counts(Keyspace keys, const Counts* counts) noexcept nogil:
 
 
 cdef int _restore(Keyspace keys, size_t kept) noexcept nogil:
-    """Undo all notes but the first `kept`."""
+    """Undo and drop all notes but the first `kept`."""
     cdef Note* note
     cdef Slice old
-    cdef Slice key
-    cdef Pin pin
-    cdef size_t i = keys.undo.count
-    cdef int present
-    cdef int status = Status.OK
-    cdef bint may_miss = keys.lsm.cache.allow_misses(False)
-    pin_init(&pin)
-    while i > kept and status >= 0:
-        i -= 1
-        note = &keys.undo.notes[i]
-        present = note.before == WAS_VALUE or note.before == WAS_PATCHED
-        if present:
-            old = undo_value(&keys.undo, note)
-        elif note.before == WAS_MISSING:
-            # An entry can't leave its table again: what older tables hold is copied to it.
-            key = entry_key(<Entry*>note.entry)
-            present = keys.lsm.get_below(key, &pin, &old)
-        status = present if present < 0 else _restore_entry(keys, note, present == 0, old)
-    pin_release(&pin)
-    keys.lsm.cache.allow_misses(may_miss)
-    return status
+    while keys.undo.count > kept:
+        keys.undo.count -= 1
+        note = &keys.undo.notes[keys.undo.count]
+        if note.before == WAS_MISSING:
+            memtable_withdraw(keys.lsm.active, <Entry*>note.entry)
+            continue
+        old = undo_value(&keys.undo, note)
+        if note.before == WAS_PATCHED:
+            memtable_overwrite(keys.lsm.active, <Entry*>note.entry, note.offset, old, note.value_size)
+        elif memtable_restore(keys.lsm.active, <Entry*>note.entry, note.before == WAS_REMOVED, old) < 0:
+            return Status.ERR_MEMORY
+    return Status.OK
 
 
-cdef int _restore_entry(Keyspace keys, const Note* note, bint removed, Slice old) noexcept nogil:
-    cdef Entry* e = <Entry*>note.entry
-    cdef Slice key = entry_key(e)
-    cdef DigestKey place
-    cdef Sum now
-    cdef Sum then
-    cdef int live_now = 0, status = Status.OK
-    if key.data[0] == SPACE_USER:
-        place = digest_key(key)
-        status = live_now = _item(keys, e, place, &now)
-    if status >= 0 and note.before == WAS_PATCHED:
-        memtable_overwrite(keys.lsm.active, e, note.offset, old, note.value_size)
-    elif status >= 0:
-        status = memtable_restore(keys.lsm.active, e, removed, old)
-    if status >= 0 and key.data[0] == SPACE_USER:
-        status = _item(keys, e, place, &then)
-        keys.replace_head(
-            slice_of(key.data + 1, key.size - 1), keys.leaf_to_write(key, place), now, then, max(status, 0) - live_now
-        )
-    return min(status, 0)
-
-
-cdef int _item(Keyspace keys, const Entry* e, DigestKey place, Sum* item) noexcept nogil:
-    """A head's part of the digest. 1 if its key is live, 0, or an error."""
-    item[0] = no_sum()
-    if entry_removed(e):
-        return Status.OK
-    if head_decode(&keys.theirs, entry_value(e)) < 0:
-        return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
-    item[0] = head_item(&keys.theirs, place)
-    return head_kind(&keys.theirs) != 0
+cdef int _restore_digest(Keyspace keys, size_t kept) noexcept nogil:
+    """Undo and drop all head changes but those in the first `kept` bytes."""
+    cdef const HeadChange* made
+    cdef HeadChange inverse
+    while keys.head_changes.size > kept:
+        keys.head_changes.size -= sizeof(HeadChange)
+        made = <const HeadChange*>(keys.head_changes.data + keys.head_changes.size)
+        inverse = HeadChange(no_sum(), made.leaf, -made.live_change, made.reserved)
+        sum_subtract(&inverse.difference, made.difference)
+        keys.apply_head_change(&inverse)
+    return Status.ERR_MEMORY if keys.head_change_lost else Status.OK

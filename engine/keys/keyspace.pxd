@@ -28,7 +28,7 @@ from everwrite.keys.races.assumptions cimport ASSUMED_POP, Assumptions
 from everwrite.storage.lsm cimport Lsm, Pin
 from everwrite.storage.undo cimport Undo
 from everwrite.storage.walk cimport Walk
-from everwrite.util.coding cimport Buffer, Slice, buffer_slice, slice_of
+from everwrite.util.coding cimport Buffer, Slice, buffer_slice, put_bytes, slice_of
 from everwrite.util.status cimport Status, fault_key
 from everwrite.util.threads cimport pthread_mutex_t, pthread_mutex_trylock, pthread_mutex_unlock
 
@@ -76,6 +76,14 @@ cdef struct Counts:
     uint64_t timestamp                 # the newest of this store's own updates
     uint64_t changes_end
     ExpiredTotals expired
+
+
+cdef struct HeadChange:
+    # What `replace_head` has added to the digest and to the counts of live keys.
+    Sum difference
+    uint32_t leaf
+    int live_change
+    int reserved           # the index into `reserved_keys`, or -1
 
 
 cdef struct Notes:
@@ -239,6 +247,8 @@ cdef class Keyspace:
     cdef bint atomic                   # a group is open
     cdef size_t coalesces_from          # an offset in the group; 0: off. See coalescing.pxd.
     cdef Undo undo
+    cdef Buffer head_changes            # of the open group, oldest first
+    cdef bint head_change_lost          # for want of memory, so that the group cannot be undone
     cdef Counts counts
 
     cdef inline void assume_pop(self, Slice key) noexcept nogil:
@@ -278,12 +288,17 @@ cdef class Keyspace:
 
         `before` and `after` are its `head_item`. `live_change` is 1 if the key now exists, -1 if no longer, else 0.
         """
-        cdef int reserved = reserved_range_of(key) if live_change else -1
-        sum_subtract(&self.leaves[leaf], before)
-        sum_add(&self.leaves[leaf], after)
-        self.live_keys += <uint64_t><int64_t>live_change
-        if reserved >= 0:
-            self.reserved_keys[reserved] += <uint64_t><int64_t>live_change
+        cdef HeadChange change = HeadChange(after, leaf, live_change, reserved_range_of(key) if live_change else -1)
+        sum_subtract(&change.difference, before)
+        self.apply_head_change(&change)
+        if self.atomic and put_bytes(&self.head_changes, &change, sizeof(change)) < 0:
+            self.head_change_lost = True
+
+    cdef inline void apply_head_change(self, const HeadChange* change) noexcept nogil:
+        sum_add(&self.leaves[change.leaf], change.difference)
+        self.live_keys += <uint64_t><int64_t>change.live_change
+        if change.reserved >= 0:
+            self.reserved_keys[change.reserved] += <uint64_t><int64_t>change.live_change
 
     # Write what was appended to the log file and, with `sync`, to the device.
     cdef int write_log(self, bint sync) noexcept nogil

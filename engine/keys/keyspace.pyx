@@ -204,6 +204,7 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.bitmap)
     action(&keys.unfolded.keys)
     action(&keys.defeated)
+    action(&keys.head_changes)
     action(&keys.sizes.unmeasured)
     action(&keys.notes.taken)
     action(&keys.notes.standing)

@@ -3,6 +3,7 @@
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free
 
+from everwrite.storage.huge_pages cimport HUGE_PAGE, huge_page_free, huge_page_new, huge_pages_are_scarce
 from everwrite.storage.table_format cimport LINE_SIZE, Block
 from everwrite.util.pins cimport counted_hold, counted_init, counted_release
 from everwrite.util.threads cimport (
@@ -16,28 +17,18 @@ from everwrite.util.threads cimport (
 cdef extern from *:
     """
     #include <stdlib.h>
-    #include <sys/mman.h>
     static void* ew_frame_memory(size_t alignment, size_t size) {
         void* at = NULL;
         return posix_memalign(&at, alignment, size) == 0 ? at : NULL;
     }
-    static void ew_frame_pages(void* at, size_t size) {
-    #ifdef MADV_HUGEPAGE
-        madvise(at, size, MADV_HUGEPAGE);
-    #else
-        (void)at; (void)size;
-    #endif
-    }
     """
     void* ew_frame_memory(size_t alignment, size_t size) noexcept nogil
-    void ew_frame_pages(void* at, size_t size) noexcept nogil
 
 
 cdef enum:
     # Some lines more than a page: else the headers of all blocks would fall in one set of the processor's cache.
     FRAME = 4224
-    SLAB = 2 << 20
-    SLAB_FRAMES = SLAB // FRAME
+    SLAB_FRAMES = HUGE_PAGE // FRAME
     # Times the duration of a slab's page fault: 0.1 ms on hardware, but many milliseconds in some virtual machines.
     GROWTH_REST = 15
     FAULT_NS_MAX = 10_000_000          # a longer one was preempted
@@ -50,7 +41,7 @@ cdef void _pool_drop(void* memory) noexcept nogil:
     while pool.slabs != NULL:
         # The links of slabs lie in their first frames, which are never handed out.
         following = (<void**>pool.slabs)[0]
-        free(pool.slabs)
+        huge_page_free(pool.slabs)
         pool.slabs = following
     pthread_mutex_destroy(&pool.mutex)
     free(pool)
@@ -76,9 +67,8 @@ cdef void* _take_frame(BlockPool* pool) noexcept nogil:
         pool.free_frames = (<void**>frame)[0]
     else:
         if pool.slab_at == SLAB_FRAMES:
-            slab = ew_frame_memory(SLAB, SLAB)
+            slab = huge_page_new()
             if slab != NULL:
-                ew_frame_pages(slab, SLAB)
                 began = ew_monotonic_ns()
                 (<void**>slab)[0] = pool.slabs
                 pool.grow_at_ns = began + (GROWTH_REST + 1) * min(ew_monotonic_ns() - began, <uint64_t>FAULT_NS_MAX)
@@ -94,7 +84,7 @@ cdef void* _take_frame(BlockPool* pool) noexcept nogil:
 cdef bint block_pool_rests(BlockPool* pool) noexcept nogil:
     if pool.grow_at_ns and pool.grow_at_ns <= ew_monotonic_ns():
         pool.grow_at_ns = 0
-    return pool.grow_at_ns != 0
+    return pool.grow_at_ns != 0 or huge_pages_are_scarce()
 
 
 cdef void _block_drop(void* memory) noexcept nogil:

@@ -41,6 +41,7 @@ cdef struct RangeTree:
 
 cdef class EntryFilter:
     # Must depend on its arguments alone, and an entry that is hidden at `now_ms` must be hidden at every later time.
+    # It never hides an empty value.
     cdef bint hides(self, Slice key, Slice value, int64_t now_ms) noexcept nogil
 
 

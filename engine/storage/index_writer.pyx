@@ -12,6 +12,7 @@ from libc.string cimport memcpy, memset
 cimport cython
 
 from everwrite.fs.files cimport Files, OpenMode
+from everwrite.storage.huge_pages cimport free_to_system
 from everwrite.storage.table_format cimport (
     LINE_HEADER,
     LINE_SIZE,
@@ -155,7 +156,7 @@ cdef class IndexWriter:
             free(self.runs[i].memory)
         free(self.runs)
         free(self.heap)
-        buffer_free(&self.entries)
+        free_to_system(self.entries.data, self.entries.capacity)
         buffer_free(&self.page)
         if self.file >= 0:
             self.files.close(self.file)
@@ -200,7 +201,7 @@ cdef class IndexWriter:
                 _sort_entries(entries + start + at, parts[j] - at)
                 at = parts[j]
             start = ends[i]
-        free(between)
+        free_to_system(between, count * sizeof(IndexEntry))
         return Status.OK
 
     cdef int _new_run(self) noexcept nogil:

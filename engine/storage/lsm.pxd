@@ -64,8 +64,6 @@ cdef class Lsm(LsmFiles):
     cdef int find(
         self, Slice key, uint64_t key_hash, uint64_t fixed_hash, Entry** e, Pin* pin, Slice* value
     ) noexcept nogil
-    # As get, of what lies below the active memory table.
-    cdef int get_below(self, Slice key, Pin* pin, Slice* value) noexcept nogil
     # While set, what is looked up is going to be written: its block needs no copy in the cache.
     cdef void set_overwriting(self, bint value) noexcept nogil
     # While `cached_only`, get, seek and next answer Status.WOULD_BLOCK instead of waiting for a device, so that a

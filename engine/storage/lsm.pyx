@@ -48,6 +48,7 @@ cdef struct LsmIterator:
     Version* version
     unsigned long long epoch           # of the versions when these two were taken
     size_t active_count                # keys of `active` when its place was last looked up
+    size_t withdrawals                 # of `active` at the last seek
     Merge merge
     bint standing
     Buffer resume                      # the key at which the current move started
@@ -182,17 +183,6 @@ cdef class Lsm(LsmFiles):
             found = 0 if version == NULL else self._find_below(version, key, key_hash, &places, pin, value)
         if version != NULL:
             self._return_version(version)
-        return found
-
-    cdef int get_below(self, Slice key, Pin* pin, Slice* value) noexcept nogil:
-        cdef Version* version = self._take_filled()
-        cdef Prefetched places
-        cdef int found
-        if version == NULL:
-            return 0
-        _prefetch_tables(version.tables, key, 0, &places)
-        found = self._find_below(version, key, hash64(key, self.seed), &places, pin, value)
-        self._return_version(version)
         return found
 
     cdef int _find_below(
@@ -439,7 +429,7 @@ cdef class Lsm(LsmFiles):
             status = self._renew(it)
             if status < 0:
                 return status
-        it.active_count = it.active.count
+        it.active_count, it.withdrawals = it.active.count, it.active.withdrawals
         return Status.OK
 
     cdef int seek(self, LsmIterator* it, Slice key) noexcept nogil:
@@ -540,6 +530,7 @@ cdef inline int _step(Lsm lsm, LsmIterator* it, bint backwards) noexcept nogil:
     if (
         it.detached
         or it.epoch != ew_load(&lsm.versions.epoch)
+        or it.withdrawals != it.active.withdrawals
         or (from_landing and _trusted_range(lsm, it, buffer_slice(&it.landing), backwards) != NULL)
     ):
         return _move_from(lsm, it, lsm.key(it), backwards, False)

@@ -7,8 +7,8 @@ needs it, so that a load of new keys never pays for an order that nobody reads.
 Thread safety: find, put, remove, seek and next are serialised by the caller. A table that
 takes no more writes may be searched and iterated by several threads at once (the making of
 its order has a mutex of its own).
-Invariants: an entry never moves and is never unlinked while its table lives; a removed key
-stays as a marker, because it must hide older values in the tables below.
+Invariants: an entry never moves, and its key stays readable while its table lives, even once it is withdrawn; a removed
+key stays as a marker, because it must hide older values in the tables below.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
@@ -83,6 +83,7 @@ cdef struct Memtable:
     size_t memory                      # bytes in use: entries, external values, index, order
     size_t count                       # keys, removed ones included
     size_t removed
+    size_t withdrawals                 # so far; a cursor must seek again after one
     Entry** pending                    # keys not in the tree yet
     unsigned long long pending_count
     size_t pending_capacity
@@ -139,6 +140,8 @@ cdef void memtable_overwrite(Memtable* t, Entry* e, size_t offset, Slice part, s
 cdef int memtable_remove(Memtable* t, uint64_t key_hash, Slice key) noexcept nogil
 # Make an entry of this table what it was: removed, or with an old value. ERR_MEMORY: nothing has changed.
 cdef int memtable_restore(Memtable* t, Entry* e, bint removed, Slice value) noexcept nogil
+# Undo the insertion of an entry: the tables below tell its key's value again. Newer entries are withdrawn first.
+cdef void memtable_withdraw(Memtable* t, Entry* e) noexcept nogil
 # All entries, a part at a time: *slots is an array of `count` slots, of which some are 0. Set *place to 0 first, and
 # leave it alone then. 1; 0: that was the last part. Between two parts the table may be written to.
 cdef int memtable_walk(Memtable* t, uint64_t* place, const uint64_t** slots, size_t* count) noexcept nogil

@@ -5,8 +5,9 @@ from libc.stdlib cimport free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
 from everwrite.storage.dead_ranges cimport DeadRanges
+from everwrite.storage.huge_pages cimport HUGE_PAGE, huge_page_free, huge_page_new
 from everwrite.storage.lsm_files cimport LsmFiles
-from everwrite.storage.memtable_order cimport order_free, order_update
+from everwrite.storage.memtable_order cimport order_free, order_remove, order_update
 from everwrite.storage.overflow cimport (
     is_overflowing, memtable_blank, memtable_release, overflow_free, overflow_holds, overflow_take,
 )
@@ -20,27 +21,16 @@ from everwrite.util.threads cimport pthread_mutex_destroy, pthread_mutex_init
 cdef extern from *:
     """
     #include <stdlib.h>
-    #include <sys/mman.h>
     static void* ew_aligned(size_t alignment, size_t size) {
         void* at = NULL;
         return posix_memalign(&at, alignment, size) == 0 ? at : NULL;
     }
-    /* Random access over hundreds of megabytes misses the TLB on every read unless pages are large. */
-    static void ew_large_pages(void* at, size_t size) {
-    #ifdef MADV_HUGEPAGE
-        madvise(at, size, MADV_HUGEPAGE);
-    #else
-        (void)at; (void)size;
-    #endif
-    }
     """
     void* ew_aligned(size_t alignment, size_t size) noexcept nogil
-    void ew_large_pages(void* at, size_t size) noexcept nogil
 
 
 cdef enum:
     CHUNK_FIRST = 16 << 10
-    CHUNK_LARGEST = 2 << 20
     SEGMENT_HEADER = 64
     SEGMENT_FIRST_BITS = 4
     SEGMENT_BITS = 10
@@ -51,6 +41,11 @@ cdef enum:
     OVERFLOW_PENDING_MAX = 1 << 16
     WIDENED_SEGMENT_ENTRIES = 660     # on average at most, so that hardly any segment reaches 768 and splits
     WIDENED_SEGMENTS_PER_STEP = 128
+
+
+cdef struct ChunkHeader:
+    Chunk link
+    bint is_huge_page
 
 
 cdef struct Segment:
@@ -144,11 +139,29 @@ cdef void _memtable_drop(void* table) noexcept nogil:
     while t.chunks != NULL:
         chunk = t.chunks
         t.chunks = chunk.next
-        memtable_release(t, chunk)
+        _chunk_free(t, chunk)
     order_free(t)
     overflow_free(t)
     pthread_mutex_destroy(&t.order_lock)
     free(t)
+
+
+cdef Chunk* _chunk_new(Memtable* t, size_t size) noexcept nogil:
+    cdef ChunkHeader* chunk = <ChunkHeader*>overflow_take(t, size)
+    # Random access over hundreds of megabytes misses the TLB on every read unless pages are large.
+    cdef bint is_huge_page = chunk == NULL and size == HUGE_PAGE
+    if chunk == NULL:
+        chunk = <ChunkHeader*>(huge_page_new() if is_huge_page else ew_aligned(64, size))
+    if chunk != NULL:
+        chunk.is_huge_page = is_huge_page
+    return <Chunk*>chunk
+
+
+cdef void _chunk_free(Memtable* t, Chunk* chunk) noexcept nogil:
+    if (<ChunkHeader*>chunk).is_huge_page:
+        huge_page_free(chunk)
+    else:
+        memtable_release(t, chunk)
 
 
 cdef uint8_t* _allocate(Memtable* t, size_t size) noexcept nogil:
@@ -158,24 +171,18 @@ cdef uint8_t* _allocate(Memtable* t, size_t size) noexcept nogil:
     cdef uint8_t* at
     size = (size + 7) & ~<size_t>7
     if <size_t>(t.end - t.at) < size:
-        chunk_size = t.chunk_size
-        if chunk_size < CHUNK_LARGEST:
+        chunk_size = max(t.chunk_size, size + sizeof(ChunkHeader))
+        if t.chunk_size < HUGE_PAGE:
             t.chunk_size *= 2
-        if chunk_size < size + sizeof(Chunk):
-            chunk_size = size + sizeof(Chunk)
-        chunk = <Chunk*>overflow_take(t, chunk_size)
-        if chunk == NULL:
-            chunk = <Chunk*>ew_aligned(CHUNK_LARGEST if chunk_size == CHUNK_LARGEST else 64, chunk_size)
-            if chunk != NULL and chunk_size == CHUNK_LARGEST:
-                ew_large_pages(chunk, chunk_size)
+        chunk = _chunk_new(t, chunk_size)
         if chunk == NULL:
             return NULL
         if (<uint64_t>chunk + chunk_size) >> 48:
-            memtable_release(t, chunk)
+            _chunk_free(t, chunk)
             return NULL
         chunk.next = t.chunks
         t.chunks = chunk
-        t.at = <uint8_t*>chunk + sizeof(Chunk)
+        t.at = <uint8_t*>chunk + sizeof(ChunkHeader)
         t.end = <uint8_t*>chunk + chunk_size
     at = t.at
     t.at += size
@@ -647,3 +654,34 @@ cdef int memtable_restore(Memtable* t, Entry* e, bint removed, Slice value) noex
         return _set_value(t, e, value)
     _set_removed(t, e)
     return Status.OK
+
+
+cdef void _unindex(Memtable* t, const Entry* e) noexcept nogil:
+    """Free an entry's slot, and move back those whose probes pass it (Knuth 6.4, algorithm R)."""
+    cdef Segment* segment = _segment(t.directory[_directory_index(t, <uint64_t>e.hash << 32)])
+    cdef uint64_t* slots = _slots(segment)
+    cdef uint64_t mask = (<uint64_t>1 << segment.bits) - 1
+    cdef uint64_t hole = e.hash & mask
+    while slot_entry(slots[hole]) != e:
+        hole = (hole + 1) & mask
+    cdef uint64_t i = (hole + 1) & mask
+    while slots[i] != 0:
+        if (i - slot_entry(slots[i]).hash) & mask >= (i - hole) & mask:
+            slots[hole], hole = slots[i], i
+        i = (i + 1) & mask
+    slots[hole] = 0
+    segment.count -= 1
+
+
+cdef void memtable_withdraw(Memtable* t, Entry* e) noexcept nogil:
+    if e.key_flags & ENTRY_EXTERNAL:
+        _external_free(t, e)
+    t.removed -= entry_removed(e)
+    t.count -= 1
+    t.withdrawals += 1
+    _unindex(t, e)
+    order_remove(t, e)
+    # The older value may be live, so dead ranges take it for an empty value, which no filter hides.
+    e.value_size = 0
+    e.key_flags &= ~<uint32_t>ENTRY_REMOVED
+    _changed(t, e)

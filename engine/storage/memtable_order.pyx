@@ -416,6 +416,25 @@ cdef int order_update(Memtable* t) noexcept nogil:
     return status
 
 
+cdef void order_remove(Memtable* t, const Entry* e) noexcept nogil:
+    """A leaf may become empty, and a separator may go on naming the entry."""
+    cdef Path path
+    cdef size_t i
+    # It is the last pending one if there are any, unless a merge has run out of memory.
+    for i in reversed(range(t.pending_count)):
+        if t.pending[i] == e:
+            t.pending_count -= 1
+            t.pending[i] = t.pending[t.pending_count]
+            return
+    _descend(t, entry_key(e), &path)
+    cdef Leaf* leaf = path.leaf
+    i = _rank(entry_key(e), leaf.count, leaf.skip, leaf.heads, leaf.entries, False)
+    leaf.count -= 1
+    memmove(&leaf.heads[i], &leaf.heads[i + 1], (leaf.count - i) * sizeof(uint64_t))
+    memmove(&leaf.entries[i], &leaf.entries[i + 1], (leaf.count - i) * sizeof(void*))
+    t.tree_version += 1
+
+
 cdef void order_free(Memtable* t) noexcept nogil:
     if t.root != NULL:
         _free_node(t, t.root, t.height)

@@ -316,7 +316,9 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
     else:
         from everwrite.server.runtime.node import run_node
         from everwrite.server.tools.labs.node_link import LabLink
+        from everwrite.storage.huge_pages import keep_spare_pages
 
+        keep_spare_pages()
         run = partial(run_node, config, LabLink(lab_folder) if lab_folder else None, load)
         if config.certs is not None:
             # Otherwise the first comparison with a peer would stall the event loop to load numpy.

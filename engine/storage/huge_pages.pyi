@@ -1,0 +1,3 @@
+__all__ = ["keep_spare_pages"]
+
+def keep_spare_pages() -> None: ...
