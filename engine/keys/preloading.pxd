@@ -6,6 +6,11 @@ A merge cannot be undone half-way, so it waits for the device. Thread safety: ne
 from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
 
+cdef enum:
+    PRELOAD_READS_MAX = 32      # that one attempt starts
+
 
 # For a change of the loaded key, within an `Attempt`. OK, ERR_MISSED if the attempt has missed by now, or a read error.
 cdef int preload_merge(Keyspace keys, const Change* change) noexcept nogil
+# The same for the loaded key's collections of the kinds in `mask`, if a clear removes them element by element.
+cdef int preload_cleared(Keyspace keys, int mask) noexcept nogil

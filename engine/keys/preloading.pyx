@@ -9,12 +9,8 @@ from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, reader_of
 from everwrite.util.status cimport Status
 
-cdef enum:
-    READS_MAX = 32      # that one attempt starts
 
-
-cdef int _preload_cleared(Keyspace keys, int mask) noexcept nogil:
-    """Walk the collections that a clear removes element by element."""
+cdef int preload_cleared(Keyspace keys, int mask) noexcept nogil:
     cdef Walk walk
     cdef Slice name
     cdef int i, kind, status
@@ -43,9 +39,9 @@ cdef int preload_merge(Keyspace keys, const Change* change) noexcept nogil:
     cdef int reads = 0, status = Status.OK
     buffer_init(&entry)
     pin_init(&pin)
-    while status >= 0 and reads < READS_MAX and part_next(&r, &part) == 1:
+    while status >= 0 and reads < PRELOAD_READS_MAX and part_next(&r, &part) == 1:
         if part.tag == PART_CLEAR:
-            status = _preload_cleared(keys, part.kind)
+            status = preload_cleared(keys, part.kind)
         elif part.tag == PART_ELEMENT and keys.lsm.cache.cold_attempts and part.kind != keys.head.pack.kind:
             status = element_key(&entry, keys.loaded_key(), part.kind, part.name)
             status = status or keys.lsm.get(buffer_slice(&entry), &pin, &stored)

@@ -22,13 +22,14 @@ cdef class ReapScan:
     cdef int waiting       # keys before it that could not be removed yet
     cdef int64_t next_look  # when to look at these again
     cdef bint has_removed
+    cdef int polls         # steps in a row that have only waited for the disk
     cdef readonly bint unfinished
 
 
 # Remove expired keys until they and their elements number `limit` or more. Without a `bound` all expired keys qualify.
 # With `defer_foreign`, a key whose TTL another store set is left to that store for a minute.
 # Returns the work done; less than `limit` means that nothing else can be removed now, unless `scan` is unfinished.
-# With a `scan`, it also looks at only about `limit` keys.
+# With a `scan`, it also looks at only about `limit` keys, and stops before one that is not in memory.
 cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign, ReapScan scan) noexcept nogil
 # As `op_reap`, with a bound that holds only for some keys: the `chosen` ones or, with None, the strings that this store
 # created with their TTL after the timestamp `created_after`. It goes on at the index entry `cursor`, which is empty at

@@ -10,6 +10,7 @@ from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
 from everwrite.types.hashes.field_ttls cimport put_field_end
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.preloading cimport PRELOAD_READS_MAX, preload_cleared
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport (
@@ -24,6 +25,7 @@ cdef enum Reaping:
     SCAN_WAITING_MAX = 16000     # keys passed over by all steps of a scan
     RESCAN_MS = 1000
     FIELDS_BYTES = 1 << 20       # of one change that removes fields
+    REAP_POLLS_MAX = 64          # a failed read looks like a slow one, so then a step waits for the device
 
 
 @cython.final
@@ -148,6 +150,27 @@ cdef void _pause_scan(Keyspace keys, ReapScan scan, Buffer* last, int64_t now) n
     scan.unfinished, keys.next_deadline = True, min(keys.next_deadline, now)
 
 
+cdef int64_t _preload_due(Keyspace keys, LsmIterator* it, Slice start, int64_t before, int64_t limit) noexcept nogil:
+    """Start the reads for up to `limit` due keys. Returns how many precede the first miss, or `limit` without one."""
+    cdef int64_t looked = 0, ready = limit
+    cdef int reads = 0, status
+    keys.lsm.cache.begin_attempt(&keys.log.wal.end)
+    keys.lsm.cache.allow_misses(True)
+    status = keys.lsm.seek(it, start)
+    while status > 0 and looked < limit and reads < PRELOAD_READS_MAX:
+        if not 0 < indexed_expiry(keys.lsm.key(it)) <= before:
+            break
+        status = keys.begin(indexed_key(keys.lsm.key(it)))
+        if status >= 0 and keys.expired:
+            status = preload_cleared(keys, -1)
+        reads += status == Status.ERR_MISSED
+        status = keys.lsm.next(it)
+        if keys.lsm.cache.attempt.missed:
+            ready = min(ready, looked)
+        looked += 1
+    return 0 if keys.lsm.cache.end_attempt() and looked == 0 else ready
+
+
 cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign, ReapScan scan) noexcept nogil:
     cdef LsmIterator* it
     cdef Buffer due
@@ -175,6 +198,15 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     else:
         # Not from the beginning: what was removed there stands in the way until all tables are merged.
         status = put_expiry_key(&due, keys.first_deadline, empty_slice())
+    if status == 0 and scan is not None:
+        if scan.polls < REAP_POLLS_MAX and not keys.lsm.is_all_in_memtable():
+            looks_max = _preload_due(keys, it, buffer_slice(&due), before, looks_max)
+        scan.polls = 0 if looks_max else scan.polls + 1
+        if scan.polls:
+            scan.unfinished = True
+            keys.lsm.iterator_free(it)
+            buffer_free(&due)
+            return 0
     if status == 0:
         status = keys.lsm.seek(it, buffer_slice(&due))
     while status > 0:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
+from itertools import cycle
+from pathlib import Path
+from random import Random
 
 import pytest
 
 import everwrite
 from everwrite.api.database import Database
+from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.keys.ttl.expiry import ReapScan
 
@@ -68,3 +73,24 @@ def test_a_scan_of_only_foreign_keys_gives_up(store: Database) -> None:
     add_foreign(store, [b"%d" % number for number in range(18_000)])
     store.set_time(START_MS + 2000)
     assert (count_steps(store, ReapScan(), 1000), store.reap_due) == (16, False)
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_steps_do_not_wait_for_the_device_unless_it_never_answers(tmp_path: Path, answers: bool) -> None:
+    rng, blocking_reads, misses = Random(0), [], cycle([True, not answers])
+
+    def decide(call: str, size: int) -> int | None:
+        if call == "pread":
+            blocking_reads.append(size)
+        return errno.EAGAIN if call == "preadv2" and next(misses) else None
+
+    options = {"files": FaultyFiles(decide, durable=False), "background": False, "mapped_reads": False, "pack_bytes": 0}
+    with Database(tmp_path, "os", now_ms=START_MS, **options) as store:
+        for number in range(100):
+            store.put(b"%d" % number, rng.randbytes(3000), ttl=1 + number % 2 * 100)
+        store.compact()
+        store.set_time(START_MS + 2000)
+        blocking_reads.clear()
+        assert count_steps(store, ReapScan(), 1000) > 1
+        assert bool(blocking_reads) != answers
+        assert store.key_count() == 50
