@@ -23,6 +23,11 @@ cdef inline Slice _start() noexcept nogil:
     return slice_of(NULL, 0)
 
 
+cdef inline Slice _past_all() noexcept nogil:
+    """No place begins with eight such bytes: scores stay below, and positions and paths begin with smaller ones."""
+    return slice_of(b"\xff\xff\xff\xff\xff\xff\xff\xff", 8)
+
+
 cdef inline int _keep(Buffer* into, Slice place) noexcept nogil:
     into.size = 0
     return Status.OK if put_bytes(into, place.data, place.size) == 0 else Status.ERR_MEMORY
@@ -166,10 +171,7 @@ cdef int rank_find(Keyspace keys, int kind, uint64_t rank) noexcept nogil:
             return level
     status = _level_open(keys, &at)
     if status == Status.OK:
-        if level:
-            status = _find_below(keys, &at, kind, level, rank)
-        else:
-            status = _find_along(keys, &at, kind, rank, count)
+        status = _find_below(keys, &at, kind, level, rank, count)
     if status == 1:
         status = 1 if _keep(&keys.order.place_found, at.place) == Status.OK else Status.ERR_MEMORY
     _level_close(keys, &at)
@@ -177,35 +179,48 @@ cdef int rank_find(Keyspace keys, int kind, uint64_t rank) noexcept nogil:
     return status if status else _broken()
 
 
-cdef int _find_below(Keyspace keys, Level* at, int kind, int level, uint64_t rank) noexcept nogil:
-    """Down the levels to the element. The walk stands on it at the end."""
-    cdef int status = 1
-    keys.order.span_start.size = 0
-    while True:
-        status = _level_from(keys, at, kind, level, buffer_slice(&keys.order.span_start))
-        while status == 1 and rank >= at.count:
-            rank -= at.count
-            status = _level_next(keys, at)
+cdef int _find_below(Keyspace keys, Level* at, int kind, int level, uint64_t rank, uint64_t count) noexcept nogil:
+    """Down the levels to the element, through each span from its nearer end. The walk stands on it at the end."""
+    cdef Buffer* start = &keys.order.span_start
+    cdef Buffer* end = &keys.order.span_end
+    cdef int status = _keep(start, _start()) or _keep(end, _past_all()) or 1
+    while status == 1:
+        if rank <= count // 2:
+            status = _find_from_start(keys, at, kind, level, &rank)
+        else:
+            status = _find_from_end(keys, at, kind, level, &rank, count)
         if status != 1 or level == 0:
-            return status
-        if _keep(&keys.order.span_start, at.place) < 0:
-            return Status.ERR_MEMORY
+            break
+        count = at.count
+        status = _keep(start, at.place) or 1
+        if status == 1 and rank > count // 2:
+            status = _level_next(keys, at)
+            if status >= 0:
+                status = _keep(end, at.place if status else _past_all()) or 1
         level -= 1
+    return status
 
 
-cdef int _find_along(Keyspace keys, Level* at, int kind, uint64_t rank, uint64_t count) noexcept nogil:
-    """Along the elements from the nearer end."""
-    cdef bint back = rank > count // 2
-    cdef uint64_t steps = count - 1 - rank if back else rank
-    cdef int status
-    if back:
-        # No place begins with eight such bytes: scores stay below, and positions and paths begin with smaller ones.
-        status = _level_back_from(keys, at, kind, 0, slice_of(b"\xff\xff\xff\xff\xff\xff\xff\xff", 8))
-    else:
-        status = _level_from(keys, at, kind, 0, _start())
-    while status == 1 and steps:
-        steps -= 1
-        status = _level_previous(keys, at) if back else _level_next(keys, at)
+cdef int _find_from_start(Keyspace keys, Level* at, int kind, int level, uint64_t* rank) noexcept nogil:
+    """Stand on the step that holds `rank`, counted from span_start, and make that the rank within the step."""
+    cdef int status = _level_from(keys, at, kind, level, buffer_slice(&keys.order.span_start))
+    while status == 1 and rank[0] >= at.count:
+        rank[0] -= at.count
+        status = _level_next(keys, at)
+    return status
+
+
+cdef int _find_from_end(Keyspace keys, Level* at, int kind, int level, uint64_t* rank, uint64_t count) noexcept nogil:
+    """The same backwards from span_end, before which the span has `count` elements."""
+    cdef Slice end = buffer_slice(&keys.order.span_end)
+    cdef int status = _level_back_from(keys, at, kind, level, end)
+    if status == 1 and slice_compare(at.place, end) == 0:
+        status = _level_previous(keys, at)
+    while status == 1 and count - rank[0] > at.count:
+        count -= at.count
+        status = _level_previous(keys, at)
+    if status == 1:
+        rank[0] = at.count - (count - rank[0])
     return status
 
 
