@@ -32,6 +32,14 @@ cdef enum:
     FILTER_SLOTS = 1 << 14
 
 
+cdef struct WaitLink:
+    # A waiter's place in the queue of one key. A queue is a ring of these, in the order of the waiters' ranks.
+    WaitLink* previous
+    WaitLink* next
+    void* waiter                        # borrowed from `clients` or `served`; NULL in the link that the queue holds
+    void* queue                         # borrowed from `queues`
+
+
 @cython.final
 cdef class Waiter:
     cdef Connection* connection         # of a client of this node; else `token` names another node's request
@@ -40,11 +48,13 @@ cdef class Waiter:
     cdef bytes text                     # the command, in client form
     cdef list words                     # the same in stored form
     cdef list keys
-    cdef list queues                    # those that it is in, while it waits here
+    cdef WaitLink* links                # one for each key, while it waits here
+    cdef size_t link_count
     cdef const Command* command
     cdef int database
     cdef int level
-    cdef tuple rank                     # its ticket, and a serial number
+    cdef int64_t ticket                 # with `serial`, its rank
+    cdef uint64_t serial
     cdef int place                      # the member that it waits at; 0: this node; negative: none
     cdef uint64_t number                # of its request to that member
     cdef bint placed                    # it has waited somewhere before
@@ -58,7 +68,7 @@ cdef class WaitQueue:
     cdef int kind                       # that the key must hold; 0: any, as XREADGROUP fails on the others
     cdef object condition               # of a stream: the group's name and CLAIM's time, or XREAD's IDs; else None
     cdef uint64_t turn_tag              # of the attempts that end its turn
-    cdef list entries                   # (rank, waiter), sorted
+    cdef WaitLink ring
     cdef bint in_turn
 
 
@@ -89,7 +99,7 @@ cdef class Blocking:
     cdef ChangeCursor changes           # None while nothing waits here
     cdef int64_t needed_ns              # when a queue last existed
     # Timers, on the monotonic clock.
-    cdef list timeouts                  # a heap of (deadline, rank, waiter)
+    cdef list timeouts                  # a heap of (deadline, ticket, serial, waiter)
     cdef dict turns                     # by queue: when its turn ends, or when it is tried again
     cdef int64_t retry_ns
     cdef int64_t next_ns                # no timer is due before; 0: there is none
@@ -122,6 +132,7 @@ cdef class Blocking:
     cdef bint _may_lack_writes(self, Waiter waiter) except -1
     cdef int _place(self, Waiter waiter, bint fresh) except -1
     cdef int _enqueue(self, Waiter waiter, bint fresh) except -1
+    cdef WaitQueue _queue_for(self, bytes key, int kind, condition)
     cdef int _withdraw(self, Waiter waiter) except -1
     cdef int _end(self, Waiter waiter) except -1
     cdef int _finish(self, Waiter waiter, bytes reply, str refused) except -1

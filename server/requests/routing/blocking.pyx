@@ -3,7 +3,7 @@
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdio cimport snprintf
-from libc.stdlib cimport free
+from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp
 
 from everwrite.crdt.databases cimport DATABASES, is_database_id, is_instance
@@ -42,7 +42,6 @@ from everwrite.util.hashing cimport hash64
 
 import heapq
 import struct
-from bisect import bisect_left, insort
 from collections import deque
 
 from everwrite.server.commands.handlers.command_table import TABLE
@@ -54,6 +53,8 @@ cdef enum:
     IDLE_NS = 1_000_000_000     # for which the log stays open after the last wait
     REQUEST_NS = 1_000_000_000  # a request needs a timeout, though a wait ignores it
     CHANGES_PER_TICK = 32768
+    TIMEOUT_SLACK_DIVISOR = 32  # a timeout is late by at most this part of it
+    TIMEOUT_SLACK_NS_MAX = 1 << 25
     POP_TAG = 1                 # the turn tag of lists and sorted sets
 
 cdef enum Trial:
@@ -84,6 +85,14 @@ cdef bytes _timeout_reply(const Connection* c):
     return b"_\r\n" if c.session.protocol == 3 else b"*-1\r\n"
 
 
+cdef int64_t _timeout_deadline(int64_t now_ns, int64_t timeout_ns) noexcept:
+    """Rounded up, so that idle workers time out together and share rounds and messages to the leader."""
+    cdef int64_t slack_ns = TIMEOUT_SLACK_NS_MAX
+    while slack_ns > timeout_ns // TIMEOUT_SLACK_DIVISOR:
+        slack_ns //= 2
+    return (now_ns + timeout_ns) | (slack_ns - 1)
+
+
 cdef Slice _read_option(const Slice* args, size_t count, const char* name) noexcept nogil:
     """The word after an option of XREADGROUP; empty without that option."""
     cdef Slice value = empty_slice()
@@ -100,11 +109,11 @@ cdef inline uint64_t _group_tag(Slice group) noexcept nogil:
 
 
 cdef dict _conditions(Waiter waiter, int kind):
-    """`WaitQueue.condition` for each key of a waiter."""
+    """`WaitQueue.condition` for each key of a waiter; None if it has no conditions."""
     cdef Slice* args
     cdef KeyWalk walk
     if kind and kind != KIND_STREAM:
-        return dict.fromkeys(waiter.keys)
+        return None
     args = bytes_slices(waiter.words)
     try:
         if kind == 0:
@@ -122,9 +131,35 @@ cdef dict _conditions(Waiter waiter, int kind):
     return {key: tuple(ids[key]) for key in waiter.keys}
 
 
+cdef inline bint _is_empty_queue(WaitQueue queue) noexcept:
+    return queue.ring.next == &queue.ring
+
+
+cdef inline bint _ranks_before(Waiter waiter, const WaitLink* link) noexcept:
+    cdef int64_t ticket = (<Waiter>link.waiter).ticket
+    return waiter.ticket < ticket if waiter.ticket != ticket else waiter.serial < (<Waiter>link.waiter).serial
+
+
+cdef void _join_queue(Waiter waiter, WaitQueue queue) noexcept:
+    """Search its place from both ends: a new waiter belongs near the back, and one that was woken near the front."""
+    cdef WaitLink* link = &waiter.links[waiter.link_count]
+    cdef WaitLink* front = queue.ring.next
+    cdef WaitLink* back = queue.ring.previous
+    while back.waiter != NULL and _ranks_before(waiter, back):
+        back = front.previous if _ranks_before(waiter, front) else back.previous
+        front = front.next
+    link[0] = WaitLink(back, back.next, <void*>waiter, <void*>queue)
+    back.next.previous = link
+    back.next = link
+    waiter.link_count += 1
+
+
 @cython.final
 cdef class Waiter:
     """A blocked command between two attempts."""
+
+    def __dealloc__(self):
+        free(self.links)
 
 
 @cython.final
@@ -215,7 +250,9 @@ cdef class Blocking:
         cdef int64_t now = monotonic_ns()
         if c.blocking.ticket == 0:
             c.blocking.ticket = ticket or unix_ns()
-            c.blocking.until_ns = now + timeout_ms * 1_000_000 if 0 < timeout_ms < TIMEOUT_MS_MAX else 0
+            c.blocking.until_ns = 0
+            if 0 < timeout_ms < TIMEOUT_MS_MAX:
+                c.blocking.until_ns = _timeout_deadline(now, timeout_ms * 1_000_000)
             if retry.size:
                 c.blocking.attempt.size = 0
                 put_bytes(&c.blocking.attempt, retry.data, retry.size)
@@ -232,9 +269,9 @@ cdef class Blocking:
         self.clients[c.id] = waiter
         if c.blocking.until_ns:
             if len(self.timeouts) > 2 * len(self.clients) + 64:
-                self.timeouts = [entry for entry in self.timeouts if not (<Waiter>entry[2]).ended]
+                self.timeouts = [entry for entry in self.timeouts if not (<Waiter>entry[3]).ended]
                 heapq.heapify(self.timeouts)
-            heapq.heappush(self.timeouts, (c.blocking.until_ns, waiter.rank, waiter))
+            heapq.heappush(self.timeouts, (c.blocking.until_ns, waiter.ticket, waiter.serial, waiter))
             self._schedule(c.blocking.until_ns)
         self._place(waiter, ticket == 0)
 
@@ -266,7 +303,7 @@ cdef class Blocking:
         waiter.keys = list(keys)
         waiter.text = text
         waiter.database = database
-        waiter.rank = (ticket, self.serial)
+        waiter.ticket, waiter.serial = ticket, self.serial
         waiter.place = NOWHERE
         return waiter if keys else None
 
@@ -306,7 +343,7 @@ cdef class Blocking:
         waiter.place = target
         waiter.number = next_batch_number()
         self.sent[waiter.number] = waiter
-        header = _HEADER.pack(waiter.rank[0], min(waiter.database, <int>DATABASES), waiter.placed)
+        header = _HEADER.pack(waiter.ticket, min(waiter.database, <int>DATABASES), waiter.placed)
         text = header + (_INSTANCE.pack(waiter.database) if is_instance(waiter.database) else b"") + waiter.text
         waiter.placed = True
         batch = waiter.number, target, waiter.level, 2, REQUEST_NS, 1, text, flags
@@ -322,55 +359,65 @@ cdef class Blocking:
 
     cdef int _enqueue(self, Waiter waiter, bint fresh) except -1:
         cdef int kind = self.kinds[waiter.command.index]
-        cdef uint64_t key_hash
+        cdef dict conditions = _conditions(waiter, kind)
         cdef WaitQueue queue
         if self.changes is None:
             self.changes = ChangeCursor(self.store)
+        waiter.links = <WaitLink*>malloc(len(waiter.keys) * sizeof(WaitLink))
+        if waiter.links == NULL:
+            raise MemoryError("out of memory")
         waiter.place = HERE
-        waiter.queues = []
-        for key, condition in _conditions(waiter, kind).items():
-            key_hash = user_key_hash(bytes_slice(key))
-            queues = self.queues.setdefault(key_hash, [])
-            for queue in queues:
-                if queue.kind == kind and queue.condition == condition and queue.key == key:
-                    break
-            else:
-                queue = WaitQueue.__new__(WaitQueue)
-                queue.key, queue.key_hash, queue.kind, queue.entries = key, key_hash, kind, []
-                queue.condition = condition
-                queue.turn_tag = POP_TAG if kind else _group_tag(bytes_slice(condition[0]))
-                if kind == 0 and condition[1]:
-                    self._serve_after(queue, 0)  # to learn when an entry can be claimed
-                queues.append(queue)
-                self.queue_count += 1
-                self.filter[key_hash % FILTER_SLOTS] += 1
-            insort(queue.entries, (waiter.rank, waiter))
-            waiter.queues.append(queue)
+        for key in waiter.keys:
+            queue = self._queue_for(key, kind, None if conditions is None else conditions[key])
+            _join_queue(waiter, queue)
             # The key may have changed since the attempt.
-            if not fresh and (put_u64(&self.signals, key_hash) | put_u64(&self.signals, False)):
+            if not fresh and (put_u64(&self.signals, queue.key_hash) | put_u64(&self.signals, False)):
                 raise MemoryError("out of memory")
         return 0
 
+    cdef WaitQueue _queue_for(self, bytes key, int kind, condition):
+        cdef uint64_t key_hash = user_key_hash(bytes_slice(key))
+        cdef list queues = self.queues.get(key_hash)
+        cdef WaitQueue queue
+        if queues is None:
+            queues = self.queues[key_hash] = []
+        for queue in queues:
+            if queue.kind == kind and queue.condition == condition and queue.key == key:
+                return queue
+        queue = WaitQueue.__new__(WaitQueue)
+        queue.key, queue.key_hash, queue.kind, queue.condition = key, key_hash, kind, condition
+        queue.ring.previous = queue.ring.next = &queue.ring
+        queue.turn_tag = POP_TAG if kind else _group_tag(bytes_slice(condition[0]))
+        if kind == 0 and condition[1]:
+            self._serve_after(queue, 0)  # to learn when an entry can be claimed
+        queues.append(queue)
+        self.queue_count += 1
+        self.filter[key_hash % FILTER_SLOTS] += 1
+        return queue
+
     cdef int _withdraw(self, Waiter waiter) except -1:
         """Take a wait away from where it is."""
-        cdef uint64_t key_hash
+        cdef WaitLink* link
         cdef WaitQueue queue
         if waiter.place > HERE and self.sent.pop(waiter.number, None) is not None:
             batch = waiter.number, waiter.place, waiter.level, 2, REQUEST_NS, 0, b"", FLAG_BLOCKING
             self.outbox.append((self.peers.send_batch, batch))
-        for queue in waiter.queues or ():
-            key_hash = queue.key_hash
-            queues = self.queues[key_hash]
-            del queue.entries[bisect_left(queue.entries, (waiter.rank,))]
-            if not queue.entries:
+        while waiter.link_count:
+            waiter.link_count -= 1
+            link = &waiter.links[waiter.link_count]
+            link.previous.next, link.next.previous = link.next, link.previous
+            queue = <WaitQueue>link.queue
+            if _is_empty_queue(queue):
+                queues = self.queues[queue.key_hash]
                 queues.remove(queue)
                 self.turns.pop(queue, None)
                 self.queue_count -= 1
-                self.filter[key_hash % FILTER_SLOTS] -= 1
+                self.filter[queue.key_hash % FILTER_SLOTS] -= 1
                 self.needed_ns = monotonic_ns()
                 if not queues:
-                    del self.queues[key_hash]
-        waiter.queues = None
+                    del self.queues[queue.key_hash]
+        free(waiter.links)
+        waiter.links = NULL
         waiter.place = NOWHERE
         return 0
 
@@ -496,7 +543,7 @@ cdef class Blocking:
     cdef int _serve_queue(self, WaitQueue queue) except -1:
         """Wake the waiters that can go on, up to the first that consumes something."""
         cdef Slice key = bytes_slice(queue.key)
-        cdef Py_ssize_t at = 0
+        cdef WaitLink* link
         cdef Waiter waiter
         cdef bint writes
         cdef int kind, trial
@@ -508,15 +555,14 @@ cdef class Blocking:
             self.store.unlock()
         if queue.kind and kind != queue.kind:
             return 0
-        while at < len(queue.entries):
-            waiter = queue.entries[at][1]
+        link = queue.ring.next
+        while link.waiter != NULL:
+            waiter, link = <Waiter>link.waiter, link.next
             writes = waiter.command.family == FAMILY_WRITE
             trial = TRIAL_PROCEEDS if queue.condition is None else self._try_command(waiter, queue)
             if trial == TRIAL_BLOCKS:
                 break
-            if trial == TRIAL_WRONG_TYPE:
-                at += 1
-            elif self._wake(waiter) and writes and queue.entries:
+            if trial == TRIAL_PROCEEDS and self._wake(waiter) and writes and not _is_empty_queue(queue):
                 queue.in_turn = True
                 return self._serve_after(queue, AWAY_TURN_NS if self.levels.homes.level(key) > 1 else TURN_NS)
         return 0
@@ -600,8 +646,8 @@ cdef class Blocking:
     cdef int _fire_timers(self, int64_t now) except -1:
         cdef Waiter waiter
         cdef WaitQueue queue
-        while self.timeouts and (self.timeouts[0][0] <= now or (<Waiter>self.timeouts[0][2]).ended):
-            waiter = heapq.heappop(self.timeouts)[2]
+        while self.timeouts and (self.timeouts[0][0] <= now or (<Waiter>self.timeouts[0][3]).ended):
+            waiter = heapq.heappop(self.timeouts)[3]
             if not waiter.ended:
                 self._finish(waiter, _timeout_reply(waiter.connection), "")
         for queue in [queue for queue, ends_ns in self.turns.items() if ends_ns <= now]:

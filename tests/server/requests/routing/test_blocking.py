@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import select
+import struct
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -32,6 +33,19 @@ def test_waiters_of_all_nodes_are_served_in_order(region: Wired) -> None:
     region.run(region.connect(), "rpush q 0 1 2 3")
     assert [region.replies(peer, 1) for peer in peers[:4]] == [[[b"q", b"%d" % n]] for n in range(4)]
     assert silent(peers[4])
+
+
+def test_waits_that_arrive_out_of_order_are_served_by_their_tickets(region: Wired) -> None:
+    leader, tickets = region.leader, [5, 9, 1, 7, 3, 8, 2, 6, 4]
+    for ticket in tickets:
+        wait = struct.pack("<qB?", ticket, 0, False) + request("xread", "block", 0, "streams", "other", "s", 0, 0)
+        leader.frontend.serve_forward(ticket, 2, 2, 0, wait, flags=BLOCKING)
+    leader.frontend.cancel(6)
+    assert leader.count("blocking_keys") == 2
+    leader.frontend.serve_forward(10, 1, 2, 10**10, request("xadd", "s", "1-1", "f", "v"))
+    leader.tick(lambda: len(leader.served) > len(tickets))
+    answered = [served[0] for served in leader.served if served[1] == b"+READY\r\n"]
+    assert (answered, leader.count("blocking_keys")) == ([1, 2, 3, 4, 5, 7, 8, 9], 0)
 
 
 def test_a_wait_sends_nothing_and_holds_up_nobody(region: Wired) -> None:
