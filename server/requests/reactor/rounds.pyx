@@ -6,6 +6,7 @@ from libc.stdio cimport snprintf
 from libc.stdlib cimport free, malloc
 from posix.unistd cimport read
 
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX
 from everwrite.server.common.util.poller cimport POLL_EVENTS_MAX, Interest, poller_pause, poller_take
 from everwrite.server.requests.connections.client_eviction cimport evict_stalled
@@ -21,6 +22,7 @@ from everwrite.server.requests.connections.subscriptions cimport may_chain
 from everwrite.server.requests.connections.tls cimport peer_closed, tls_receive, uses_tls
 from everwrite.server.requests.reactor.executor cimport Executor
 from everwrite.server.requests.routing.stopped_store cimport reply_stopped
+from everwrite.storage.memtable_order cimport order_update
 from everwrite.util.coding cimport buffer_reserve, put_bytes
 from everwrite.util.status cimport Status
 
@@ -43,6 +45,9 @@ cdef enum:
     SHARE_WRITES_NS = 1000000
     # With this many forwarded commands in flight, a batch of reads does not wait for more clients.
     AMPLE_COMMANDS = 128
+    # New keys that are sorted in an idle moment. A busy node leaves them to the next scan, as one sort costs less.
+    IDLE_SORT_KEYS_MIN = 128
+    IDLE_SORT_KEYS_MAX = 2048
 
 cdef const char* PIPELINE_TOO_LONG = (
     b"-ERR the pipeline is too long: the client has to read its replies; this command was not run\r\n"
@@ -51,6 +56,14 @@ cdef const char* PIPELINE_TOO_LONG = (
 
 cdef inline int64_t _read(Connection* c, void* data) noexcept nogil:
     return tls_receive(c, data, RECEIVE_BYTES) if uses_tls(c) else connection_receive(c, data, RECEIVE_BYTES)
+
+
+cdef void _sort_new_keys(Keyspace keys) noexcept nogil:
+    """The node's periodic scans would otherwise sort all of them in one step."""
+    if keys.trylock():
+        if not keys.errors.failed and IDLE_SORT_KEYS_MIN <= keys.lsm.active.pending_count <= IDLE_SORT_KEYS_MAX:
+            order_update(keys.lsm.active)   # without memory they stay pending
+        keys.unlock()
 
 
 @cython.final
@@ -97,6 +110,8 @@ cdef class Rounds:
                     return False
                 if not poller_pause(self.connections.poller, PAUSE_NS):
                     self.connections.returning = 0
+                    if not self._has_pending():
+                        _sort_new_keys(self.executor.store.keyspace)
                     return False
                 served = False
                 continue

@@ -153,8 +153,8 @@ class Expiry:
 
     def _follow_absence(self, database: Database) -> None:
         self._absence.observe(database)
-        overdue = (database.next_expiry_ms(0) or math.inf) <= database.wall_ms()
-        if not overdue or not (absent := self._absence.current()):
+        # The index is asked last, because a seek sorts the memtable's new keys.
+        if not (absent := self._absence.current()) or (database.next_expiry_ms(0) or math.inf) > database.wall_ms():
             self._unseen, self._unseen_cursor = None, b""
             return
         self._unseen = self._absence.unseen(database, self.collection.reporters())
