@@ -139,7 +139,7 @@ class Source:
 
         Only a large JSON document takes several steps. If it changes meanwhile, its stamp has the version 0.
         """
-        stored = self.key_map.stored(self.database, key)
+        stored, first = self.key_map.stored(self.database, key), None
         try:
             if not self.definition.json:
                 return read_hash(self.store, stored, self._schema.identifiers)
@@ -152,7 +152,8 @@ class Source:
                 stamp = stamp_of(self.store, stored, True)
             return None
         except (JsonError, TooLargeError) as error:
-            return str(error), stamp_of(self.store, stored, self.definition.json) or NO_STAMP
+            stamp = stamp_of(self.store, stored, self.definition.json) or NO_STAMP
+            return str(error), stamp if first in (None, stamp) else (0, *stamp[1:])
 
     def _advance(self, stored: bytes, view: ResumableView, steps: Steps[Values]) -> Values | None:
         """Run some steps under the store's lock. Returns their result, or None if they have not ended."""

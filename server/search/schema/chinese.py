@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.metadata
+import mmap
 import re
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -14,6 +15,8 @@ from everwrite.server.commands.resp.arguments import CommandError
 __all__ = ["CHINESE", "chinese_words", "dictionary_version"]
 
 CHINESE: Final = "chinese"
+# The library maps about 40 MiB, and ends the process if it cannot.
+_ADDRESS_BYTES: Final = 64 << 20
 _HAN: Final = "\u3005\u3007\u3400-\u9fff\uf900-\ufaff\U00020000-\U000323af"
 # General, ideographic and full-width.
 _PUNCTUATION: Final = "\xb7\u2000-\u206f\u3000-\u303f\uff01-\uff0f\uff1a-\uff20\uff3b-\uff40\uff5b-\uff65"
@@ -24,6 +27,12 @@ _RUN: Final = re.compile(f"([{_HAN}]{{1,1024}})|[^{_HAN}{_PUNCTUATION}]+")
 @cache
 def _library() -> tuple[Callable[[str], list[str]], str]:
     try:
+        mmap.mmap(-1, _ADDRESS_BYTES, mmap.MAP_PRIVATE, mmap.PROT_READ).close()
+    except OSError:
+        raise CommandError(
+            f"ERR LANGUAGE chinese needs {_ADDRESS_BYTES >> 20} MiB more address space: raise `ulimit -v`, and restart"
+        ) from None
+    try:
         return importlib.import_module("rjieba").cut, importlib.metadata.version("rjieba")
     except ImportError:
         raise CommandError(
@@ -32,7 +41,7 @@ def _library() -> tuple[Callable[[str], list[str]], str]:
 
 
 def dictionary_version() -> str:
-    """The library's release, on which the words depend. Raises `CommandError` if it is not installed."""
+    """The library's release, on which the words depend. Raises `CommandError` if it cannot be loaded."""
     return _library()[1]
 
 

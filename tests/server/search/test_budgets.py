@@ -72,6 +72,24 @@ def test_the_paths_of_a_large_document_take_many_steps(searcher, monkeypatch):
     assert (searcher.keys("@a:{y} @b:{y} @c:{y}"), searcher.keys("@a:{x}")) == (["k"], [])
 
 
+def test_a_scan_repeats_a_read_that_failed_amid_a_replacement(searcher, monkeypatch):
+    monkeypatch.setattr(source, "_PATHS_SECONDS_PER_STEP", -1)
+    monkeypatch.setattr(source, "_JSON_BYTES_MAX", 1000)
+    searcher.create("ON JSON SCHEMA $[*] AS a TAG")
+    assert searcher.keys() == []
+    indexer = searcher.indexes.find(0, b"i").indexer
+    write_text(searcher.store, b"k", json.dumps(["old"] * 50).encode())
+    searcher.indexes.read_changes()
+    assert indexer.step()
+    write_text(searcher.store, b"k", b'["new"]')
+    while indexer.step():
+        pass
+    assert indexer.index.failed
+    searcher.indexes.read_changes()
+    indexer.rescan()
+    assert searcher.keys("@a:{new}") == ["k"]
+
+
 def test_one_path_is_suspended_between_the_nodes_of_a_document(searcher, monkeypatch):
     monkeypatch.setattr(source, "_PATHS_SECONDS_PER_STEP", -1)
     searcher.create("ON JSON SCHEMA $..a AS a TAG")

@@ -61,3 +61,11 @@ def test_a_node_without_the_extra_names_it(searcher, monkeypatch):
     searcher.create("LANGUAGE chinese SCHEMA t TEXT u TEXT")
     assert "everwrite[chinese]" in searcher.indexes.find(0, b"i").error
     searcher.settle()
+
+
+def test_the_library_is_not_loaded_without_address_space(searcher, monkeypatch):
+    monkeypatch.setattr(chinese, "_ADDRESS_BYTES", 1 << 62)
+    chinese._library.cache_clear()
+    searcher.create("LANGUAGE chinese SCHEMA t TEXT")
+    with pytest.raises(CommandError, match="ulimit -v"):
+        searcher.keys()
