@@ -8,6 +8,7 @@ import random
 import threading
 import time
 import weakref
+from contextlib import suppress
 from functools import partial
 
 import msgpack
@@ -121,6 +122,21 @@ cdef class Maintenance:
         merged = sum([table.start_offset for table in self.keys.lsm.manifest.tables]) if self.disk.is_low else 0
         return Footprint(sizes["table_bytes"], merged, unflushed, start, cut, end, owed)
 
+    def next_table_number(self):
+        """No table file that is begun from now on has a lower number."""
+        return self.keys.lsm.next_number
+
+    def unfinished_bytes(self, first_number):
+        """The size of the table files from this number on that no manifest names yet."""
+        size = 0
+        for number in range(first_number, self.keys.lsm.next_number):
+            if number not in self.keys.lsm.opened:
+                with suppress(StorageError), self.keys.lsm.files.open_file(
+                    self.keys.lsm._table_path(number), "read"
+                ) as file:
+                    size += file.size()
+        return size
+
     def shorten_log(self, uint64_t keep_bytes, enough=None):
         """Cut the log to `keep_bytes` or its retention, whichever is less, or until `enough` bytes are freed."""
         self._cut_log(min(keep_bytes, self.log_keep_bytes), enough)
@@ -137,11 +153,11 @@ cdef class Maintenance:
             self.compaction_wake.set()
 
     def position_after(self, timestamp):
-        """A log position from which a replica gets all of the store's own writes after `timestamp`; 0 if it is cut."""
+        """A log position from which a replica gets all of the store's own writes after `timestamp`, or the start."""
         for position, applied in reversed(self.keys.log.index):
             if applied.get(self.keys.own_origin, 0) <= timestamp:
                 return position
-        return 0
+        return self.keys.log.wal.start
 
     def estimate_garbage(self):
         """The bytes that compaction can free. 0 if a table is unreadable: compaction reports that itself."""

@@ -60,7 +60,7 @@ class Compactor:
         lsm: LsmFiles,
         terms: Callable[[], tuple[Any, ...]] = tuple,
         make_filter: Callable[..., CompactionFilter] = CompactionFilter,
-        reserve: Callable[[int, bool], AbstractContextManager[bool]] = lambda *_: nullcontext(True),
+        reserve: Callable[[int, bool, int], AbstractContextManager[bool]] = lambda *_: nullcontext(True),
         garbage: Callable[[TableInfo], float] = lambda _: 0,
         lacks_space: Callable[[], bool] = bool,
     ) -> None:
@@ -181,14 +181,14 @@ class Compactor:
     def _try(self, step: CompactionStep, *, essential: bool = False) -> set[int] | None:
         """As `_run`; None if the step does not fit."""
         essential |= any(table.start or table.into for table in step.inputs)
-        with self._reserve(step.space, essential) as granted:
+        with self._reserve(step.space, essential, step.later_space) as granted:
             if granted:
                 return self._run(step)
         if not (essential and step.sifts):
             return None
         # What survives may fit although the whole table does not.
         step = rewrite_step(step.inputs[0], self._lsm.table_limit(), self._garbage(step.inputs[0]))
-        with self._reserve(step.space, essential) as granted:
+        with self._reserve(step.space, essential, 0) as granted:
             return self._run(step) if granted else None
 
     def _force(self, table: TableInfo) -> set[int]:

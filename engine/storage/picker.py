@@ -38,6 +38,7 @@ class CompactionStep:
 
     Attributes:
         space: The free bytes that it needs.
+        later_space: The part of `space` that only the later steps of its merge use.
         limit: It ends when its output has this size. 0: it consumes its inputs.
         until: It ends before this key.
         sources: The runs that are being merged into `run`.
@@ -55,6 +56,7 @@ class CompactionStep:
     bottom: bool = False
     sifts: bool = False
     moves: bool = False
+    later_space: int = 0
 
 
 def due_steps(tables: Tables, limit: int) -> Iterator[CompactionStep]:
@@ -193,9 +195,10 @@ def _merge_step(group: Tables, tables: Tables, limit: int) -> CompactionStep:
     if len(inputs) == 1 and not inputs[0].start and not inputs[0].removed and limit < 4 * inputs[0].size:
         return replace(step, inputs=inputs, space=0, moves=True)
     # A merge only begins if it can end. An input is freed when all of it has been copied.
-    held = 1 if group[0].into else len(sources) + 2
-    space = held * limit + _size([table for table in inputs if is_oversized(table, limit)])
-    return replace(step, inputs=inputs, until=until, space=min(space, step.space))
+    held = 0 if group[0].into else len(sources) + 1
+    output = limit + _size([table for table in inputs if is_oversized(table, limit)])
+    space = min(output + held * limit, step.space)
+    return replace(step, inputs=inputs, until=until, space=space, later_space=max(space - output, 0))
 
 
 def _next_inputs(ahead: Tables, limit: int) -> tuple[set[int], bytes | None]:

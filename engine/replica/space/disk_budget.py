@@ -77,6 +77,8 @@ class Tenant(Protocol):
     """What the budget needs of a store's `Maintenance`."""
 
     def footprint(self, keep_bytes: int) -> Footprint: ...
+    def next_table_number(self) -> int: ...
+    def unfinished_bytes(self, first_number: int) -> int: ...
     def shorten_log(self, keep_bytes: int, enough: int | None = None) -> None: ...
     def position_after(self, timestamp: int) -> int: ...
     def estimate_garbage(self) -> int: ...
@@ -128,6 +130,7 @@ class DiskBudget(GrowthGuard):
         self._capacity = self._free = self._ballast = self._ballast_target = self._reserve = self._floor = 0
         self._footprint = Footprint(0, 0, 0, 0, 0, 0)
         self._allotted = 0  # by running flushes and compaction steps
+        self._first_outputs: list[int] = []  # for each of them, the lowest number that its table files can have
         self._before_allotments = 0, 0  # the available bytes and the log's end
         # The smallest size of the tables since the last flush, and its time: compaction's last progress.
         self._least_table_bytes, self._shrunk_at = _UNLIMITED, 0.0
@@ -245,7 +248,7 @@ class DiskBudget(GrowthGuard):
                 room += self._reserve // 8
             # The log must not take the room of a running flush or step while ballast and old log can give way.
             spare = self._working_bytes // 2
-            needed = max(spare, min(self._allotted + spare, self._free + self._releasable_bytes))
+            needed = max(spare, min(self._unwritten_bytes(spare) + spare, self._free + self._releasable_bytes))
             # A batch may have only deletes, so `has_room` stops replicated writes.
             if (room <= 0 and not replicated) or self._awaits_release(needed):
                 seconds = POLL_SECONDS
@@ -272,7 +275,8 @@ class DiskBudget(GrowthGuard):
             # A local one has waited in `delay`, and its command may have changed other keys.
             is_small = 2 * size <= self.table_bytes and not replicated and self.headroom_bytes > -self._reserve // 4
             fits = not self.is_full and (is_small or needed <= self.headroom_bytes)
-            if fits and (is_small or not self._awaits_release(size + self._allotted + self._working_bytes)):
+            beside = size + self._working_bytes
+            if fits and (is_small or not self._awaits_release(self._unwritten_bytes(beside) + beside)):
                 if needed >= self._awaited[0]:
                     self._awaited = 0, 0.0
                 return True
@@ -343,16 +347,17 @@ class DiskBudget(GrowthGuard):
             self._set_ballast(self._ballast // 2)
 
     @contextmanager
-    def reserve(self, size: int, essential: bool = True) -> Iterator[bool]:
-        """Make room for a compaction step that writes up to `size` bytes. Yields False if it has to be postponed.
+    def reserve(self, size: int, essential: bool = True, later_size: int = 0) -> Iterator[bool]:
+        """Make room for a compaction step that needs `size` bytes. Yields False if it has to be postponed.
 
-        It is `essential` if it frees garbage, or continues work that holds space.
+        It is `essential` if it frees garbage, or continues work that holds space. The part `later_size` is for the
+        steps that follow it: that has to fit, but no log or ballast gives way to it yet.
         """
         if self._measure() and not self._may_compact(size, essential):
             self._postponed_steps += 1
             yield False
             return
-        with self.allot(size):
+        with self.allot(size - later_size):
             yield True
 
     @contextmanager
@@ -362,12 +367,14 @@ class DiskBudget(GrowthGuard):
             self._measure()
             self._before_allotments = self.headroom_bytes + self._reserve, self._footprint.log_end
             self._allotted += size
+            self._first_outputs.append(first_output := self._tenant.next_table_number())
         try:
             self._make_room()
             yield
         finally:
             with self._lock:
                 self._allotted -= size
+                self._first_outputs.remove(first_output)
 
     def statistics(self) -> dict[str, int]:
         """Flat counters and sizes, as of the last measurement."""
@@ -527,7 +534,8 @@ class DiskBudget(GrowthGuard):
         if not essential and size > max(BALLAST_TABLES * self.table_bytes, self.headroom_bytes * 3 // 4):
             return False  # it would take the room of the writes that arrive meanwhile
         held = self._tenant.footprint(0)
-        available = self._free + self._ballast + held.log_cut - held.log_start - self._allotted
+        available = self._free + self._ballast + held.log_cut - held.log_start
+        available -= self._unwritten_bytes(size + max(self._manifest_bytes, self._floor))
         if size + (self._manifest_bytes if essential else self._floor) <= available:
             return True
         # A step over deleted data writes far less than it asks for, and may be the only way out.
@@ -539,13 +547,20 @@ class DiskBudget(GrowthGuard):
 
     def _make_room(self) -> None:
         """Free the allotted bytes: first from the old log, then from the ballast, and last from the recent log."""
-        wanted = self._allotted + max(self._working_bytes, self._manifest_bytes)
-        if self._volume is None or self._free >= wanted:
+        beside = max(self._working_bytes, self._manifest_bytes)
+        unwritten = self._unwritten_bytes(beside)
+        if self._volume is None or self._free >= (wanted := unwritten + beside):
             return
         self._free_old_log(wanted, self._recent_log_bytes())
         self._release_ballast(wanted)
-        if self._free < self._allotted + self._manifest_bytes:
-            self._tenant.shorten_log(0)
+        self._free_old_log(unwritten + self._manifest_bytes, 0)
+
+    def _unwritten_bytes(self, beside: int) -> int:
+        """What running flushes and steps have yet to write. It looks at their files only if the room is in doubt."""
+        with self._lock:
+            if self._volume is None or not self._allotted or self._free >= self._allotted + beside:
+                return self._allotted
+            return max(self._allotted - self._tenant.unfinished_bytes(min(self._first_outputs)), 0)
 
     def _awaits_release(self, size: int) -> bool:
         """Whether `size` bytes are not free, but will be once the next review has released log and ballast."""

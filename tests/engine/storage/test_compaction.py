@@ -163,13 +163,22 @@ def test_garbage_goes_without_room_for_a_merge():
     lsm = Lsm(files, "lsm", table_bytes=LIMIT)
     for _ in range(3):
         fill(lsm, range(1000))
-    compactor = Compactor(lsm, reserve=lambda size, _: nullcontext(size < 1.1 * LIMIT))
+    compactor = Compactor(lsm, reserve=lambda size, *_: nullcontext(size < 1.1 * LIMIT))
     assert not compactor.step()
     compactor.compact_all()
     assert lsm.statistics()["table_entries"] == 1000
     fill(lsm, range(1000))
     with pytest.raises(StorageError, match="bytes of free disk space"):
         Compactor(lsm, reserve=lambda *_: nullcontext(False)).compact_all()
+
+
+def test_a_merge_reserves_several_tables_and_each_step_writes_one():
+    lsm, asked = Lsm(MemoryFiles(), "lsm", table_bytes=LIMIT), []
+    for _ in range(3):
+        fill(lsm, range(1000))
+    assert Compactor(lsm, reserve=lambda size, _, later: nullcontext(not asked.append((size, later)))).step()
+    assert asked == [(4 * LIMIT, 3 * LIMIT)]
+    assert lsm.bytes_compacted < 1.5 * LIMIT
 
 
 def test_a_released_table_is_split_only_if_all_of_it_fits():
@@ -182,7 +191,7 @@ def test_a_released_table_is_split_only_if_all_of_it_fits():
     lsm.close()
     manifest.save(files, "lsm/manifest", manifest.Manifest((huge,), lsm.next_number))
     lsm = Lsm(files, "lsm", table_bytes=LIMIT)
-    assert not Compactor(lsm, reserve=lambda size, _: nullcontext(size < huge.size)).step()
+    assert not Compactor(lsm, reserve=lambda size, *_: nullcontext(size < huge.size)).step()
     compactor = Compactor(lsm)
     while compactor.step():
         assert dict(lsm.items()) == content

@@ -53,6 +53,35 @@ def test_writers_leave_a_running_flush_its_room(root):
             assert shutil.disk_usage(root).free > 2 << 20
 
 
+def test_what_a_running_step_has_written_is_not_kept_free_again(root):
+    with open_store(root) as db:
+        tables = root / "db" / "tables"
+        with db.disk.allot(2 << 20):
+            load(db, range(200))
+            db.compact(keep_log=True)
+            numbers = {int(path.stem) for path in tables.glob("*.table")}
+            load(db, range(200))
+            db.compact(keep_log=True)
+            gone = numbers - {int(path.stem) for path in tables.glob("*.table")}
+            (tables / f"{max(gone):016d}.table").write_bytes(bytes(2 << 20))  # the step's output
+            fill(root, leave=1500 << 10)
+            log_bytes = db.stats()["log_bytes"]
+            with db.disk.allot(0):
+                assert db.stats()["log_bytes"] == log_bytes
+
+
+def test_no_log_gives_way_to_the_later_steps_of_a_merge(root):
+    with open_store(root) as db:
+        load(db, range(300))
+        fill(root, leave=2 << 20)
+        log_bytes = db.stats()["log_bytes"]
+        with db.disk.reserve(3 << 20, True, 11 << 18) as granted:
+            assert (granted, db.stats()["log_bytes"]) == (True, log_bytes)
+        with db.disk.reserve(3 << 20) as granted:
+            assert granted
+            assert db.stats()["log_bytes"] < log_bytes
+
+
 def test_overwrites_do_not_fill_the_volume_with_log(root):
     with open_store(root) as db:
         load(db, [*range(10)] * 200)
