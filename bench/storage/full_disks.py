@@ -83,6 +83,7 @@ def measure(folder: Path, volume_bytes: int, keys: int, arguments: argparse.Name
     """Load the keys and overwrite them. The time ends when the slowest replica has every write."""
     with ExitStack() as stack:
         roots = [stack.enter_context(volume(volume_bytes, arguments.file_system)) for _ in range(NODES)]
+        usable = shutil.disk_usage(roots[0]).free
         region = Region(folder, NODES)
         stack.callback(region.end)
         for node, root in zip(region.nodes, roots, strict=True):
@@ -100,7 +101,7 @@ def measure(folder: Path, volume_bytes: int, keys: int, arguments: argparse.Name
 
         _, errors = write(port, iter(range(keys)), arguments)
         wait_replicated()
-        filled = figures("table_bytes").mean() / shutil.disk_usage(roots[0]).total
+        filled = figures("table_bytes").mean() / usable
         put, written = figures("bytes_put"), figures("bytes_flushed") + figures("bytes_compacted")
         chance, count, began = random.Random(1), round(keys * arguments.overwrites), time.monotonic()
         latencies, refused = write(port, (chance.randrange(keys) for _ in range(count)), arguments)
@@ -114,7 +115,9 @@ def measure(folder: Path, volume_bytes: int, keys: int, arguments: argparse.Name
 def _acknowledges(client: redis.Redis) -> bool:
     try:
         return bool(client.set("marker", ""))
-    except redis.ResponseError:
+    except redis.ResponseError as error:
+        if "MISCONF" in str(error):
+            raise SystemExit(f"the data does not fit, so lower --full: {error}") from None
         return False
 
 
@@ -122,7 +125,7 @@ def main() -> None:
     """Measure on both kinds of volume, and print a table. Exits with 1 if a write was refused."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--megabytes", type=float, default=200, help="of each small volume")
-    parser.add_argument("--full", type=float, default=0.75, help="the share of it that the data fills")
+    parser.add_argument("--full", type=float, default=0.75, help="the share of its free space that the data fills")
     parser.add_argument("--overwrites", type=float, default=3, help="as a multiple of the data")
     parser.add_argument("--value-bytes", type=int, default=2000)
     parser.add_argument("--connections", type=int, default=8)
@@ -130,7 +133,9 @@ def main() -> None:
     parser.add_argument("--file-system", choices=("tmpfs", "ext4"), default="tmpfs", help="ext4 needs root")
     arguments = parser.parse_args()
     small = round(arguments.megabytes * 1e6)
-    keys = round(small * arguments.full / (arguments.value_bytes + KEY_BYTES))
+    with volume(small, arguments.file_system) as root:
+        usable = shutil.disk_usage(root).free  # ext4 takes nearly a fifth of so small a volume
+    keys = round(usable * arguments.full / (arguments.value_bytes + KEY_BYTES))
     print(", ".join(f"{name}: {value}" for name, value in environment(Path(tempfile.gettempdir())).items()))
     print("\n| Volumes | Tables | Overwrites/s | p99, ms | Longest wait, ms | Write amplification | Resyncs | Errors |")
     print("|---|---|---|---|---|---|---|---|")
