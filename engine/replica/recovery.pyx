@@ -125,7 +125,8 @@ cdef object recover(
         0,
     )
     keys.own_origin = identity_file.identity.origin
-    keys.commits_unknown = _has_ledger(keys, identity_file.identity.store_id)
+    # By the old id: a copy has that store's uncommitted writes.
+    keys.commits_unknown = _has_ledger(keys, old.store_id)
     keys.local_changes = keys.applied_changes = keys.user_change_count = keys.expired_keys = 0
     identity_file.extend_bound()
     marker = os.path.join(path, "BACKUP")

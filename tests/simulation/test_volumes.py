@@ -6,12 +6,17 @@ from unittest.mock import patch
 
 import pytest
 
+import everwrite
+from everwrite.bindings.discarded import LOST
+from everwrite.server.replication.leadership.exported_logs import PATIENCE_SECONDS
+from tests.simulation.harness.disks import DATA
 from tests.simulation.harness.runner import run_covering, run_seeds
 from tests.simulation.scenarios.lease_region import KEY, Region
-from tests.simulation.scenarios.storage import StorageNode
+from tests.simulation.scenarios.storage import STORE_ID_STEP, StorageNode
 from tests.simulation.scenarios.volumes import (
     RESTART_SECONDS,
     VolumeScenario,
+    VolumeTransactionScenario,
     ask_peers,
     put_back,
     set_place,
@@ -57,6 +62,12 @@ def assert_intact(region, count):
 def test_histories_are_correct(mode):
     # Any change of the protocol changes what a seed does, so go on to the first run with a rollback.
     assert any(run_seeds(mode, "engine", [seed])["detected rollbacks"] for seed in range(1, 20))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [0])  # a copy of a deposed leader's directory
+def test_seeds_that_have_failed(seed):
+    assert run_seeds("volumes", "engine", [seed])["copies"]
 
 
 @pytest.mark.soak
@@ -112,6 +123,89 @@ def test_a_rolled_back_replica_forms_no_majority_with_a_lagging_one(members, rol
     assert restored.replicator.membership._register.is_suspended()
     assert_intact(region, 2)
     assert not restored.replicator.membership._register.is_suspended()
+
+
+def restore_backup(files, now_ms):
+    """Replace a stopped node's directory by one from its offline backup."""
+    with everwrite.open(DATA, files=files, background=False, now_ms=now_ms) as store:
+        store.backup("/backup")
+    for folder in (f"{DATA}/tables", f"{DATA}/wal"):
+        for name in files.listdir(folder):
+            files.remove(f"{folder}/{name}")
+    for folder in ("tables", "wal"):
+        for name in files.listdir(f"/backup/{folder}"):
+            files.replace_file(f"{DATA}/{folder}/{name}", files.read_file(f"/backup/{folder}/{name}"))
+    files.replace_file(f"{DATA}/IDENTITY", files.read_file("/backup/IDENTITY"))
+
+
+@SHAPES
+@pytest.mark.parametrize("kind", ["copy", "backup"])
+def test_a_copy_of_a_deposed_leader_shows_no_void_write(members, kind):
+    region, leader, *_ = started(members)
+    with isolated(leader):
+        assert region.incr(leader) is None
+        assert leader.store.get(KEY) == b"2"
+        leader.store.system_set(b"after its lease", b"")
+        now_ms = leader.store.now_ms()
+        leader.end("kill")
+        if kind == "backup":
+            restore_backup(leader.disk.files, now_ms)
+        put_back(leader, leader.disk.files)
+        set_place(leader.disk.files, "elsewhere")
+        leader.disk.number += STORE_ID_STEP
+        for _ in range(2):  # the second start is no longer that of a copy
+            leader.start()
+            leader.end("stop")
+    leader.start()
+    region.scenario.settle()
+    assert [node.store.get(KEY) for node in region.scenario.holders(KEY)] == [b"1"] * 3
+    assert not [note for note in leader.journal if note.rule == LOST]
+    assert region.incr(region.leader) == 2
+
+
+def roll_back_running_region():
+    """Returns a region that is down, and whose last two increments only the second region has."""
+    region = Region(3, scenario_type=VolumeTransactionScenario)
+    leader, [far] = region.leader, region.scenario.far
+    snapshots = {node: take_snapshot(node, cold=False)[0] for node in region.nodes}
+    for _ in range(2):
+        leader.enter()
+        leader.tenures.writes.set_ordering(True)
+        leader.store.database.counter(KEY).increment(1)
+        leader.tenures.writes.set_ordering(False)
+        leader.perform(leader.replicator.local_write(leader.steady))
+    region.wait(1.0)
+    assert far.store.get(KEY) == b"2"
+    for node, files in snapshots.items():
+        node.crash()
+        put_back(node, files)
+    region.wait(RESTART_SECONDS)
+    return region, leader, far
+
+
+@pytest.mark.parametrize("leader_returns", [True, False])
+def test_a_region_that_is_rolled_back_while_running_gets_its_writes_back(leader_returns):
+    region, leader, far = roll_back_running_region()
+    nodes = [node for node in region.nodes if leader_returns or node is not leader]
+    for node in nodes:
+        node.start()
+    region.wait(14.0)
+    assert region.leader in nodes
+    assert [node.store.get(KEY) for node in (*nodes, far)] == [b"2"] * (len(nodes) + 1)
+    assert not far.replicator.tenures.remote_losses.pending
+
+
+def test_a_region_does_not_wait_forever_for_a_log_in_another_region():
+    region, leader, far = roll_back_running_region()
+    for node in region.nodes:
+        if node is not leader:
+            node.start()
+    region.wait(1.0)
+    far.crash()
+    region.wait(4.0)
+    assert region.scenario.leader_of(KEY) is None
+    region.wait(PATIENCE_SECONDS - 2)
+    assert region.scenario.leader_of(KEY) is not None
 
 
 def test_a_rollback_counts_although_the_peer_that_has_shown_it_is_gone():

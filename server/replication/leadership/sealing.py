@@ -29,6 +29,8 @@ class Sealing:
         # ones, so they can be fetched. Only a silent replica can have the `stranded` ones.
         self.missing: dict[int, int] = {}
         self.stranded: dict[int, int] = {}
+        # By origin, the cuts that it has not proposed because another region has more.
+        self.short_cuts: dict[int, int] = {}
         self._ledger, self._node, self._origin = ledger, node, origin
         # For each open proposal, the partitions in which each node has accepted it.
         self._accepted: dict[Tenure, dict[str, int]] = {}
@@ -52,6 +54,7 @@ class Sealing:
         *,
         late: bool,
         durable_stores: Container[int] = (),
+        exported: Mapping[int, int] = {},
     ) -> bool:
         """Propose a tenure in those of `partitions` whose cut can be chosen. Returns whether there are any.
 
@@ -62,8 +65,9 @@ class Sealing:
             start: The timestamp at which the new tenure begins; above `floor`.
             late: The live replicas have had time to report, so the others are presumed down.
             durable_stores: The ids of the replicas' stores, if a crash loses nothing that they have acknowledged.
+            exported: Positions that other regions have, and that the cuts must reach.
         """
-        before, self.missing, self.stranded = self.proposed, {}, {}
+        before, self.missing, self.stranded, self.short_cuts = self.proposed, {}, {}, {}
         partitions = majority(sets.writes, dict.fromkeys(reports, sets.all), partitions & ~before)
         known = self._ledger.tenures
         # None stands for the partitions that have never had a tenure.
@@ -72,11 +76,16 @@ class Sealing:
                 continue
             for members, group in sets.reads.items():
                 for part, able in _by_reports(members, reports, partitions & mask & group, previous):
-                    cut = self._cut(sets, members, able, previous, part, floor, late=late)
+                    # After a rollback of all replicas, the floor is too low.
+                    needed = exported.get(previous.origin, 0) if previous else 0
+                    cut = self._cut(sets, members, able, previous, part, max(floor, needed), late=late)
                     if cut is None:
                         continue
                     committed = self._ledger.commit_position(previous.origin, part) if previous else 0
                     cut = min(max(cut, committed), start)
+                    if previous and cut < needed:
+                        self.short_cuts[previous.origin] = cut
+                        continue
                     waivers = self._check_history(sets, members, able, previous, cut, part, durable_stores)
                     if waivers is not None:
                         self._ledger.propose(start, self._origin, self._node, previous, cut, part, waivers)

@@ -24,6 +24,8 @@ from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, CommitGate
+from everwrite.server.replication.leadership.exported_logs import ExportedLogs
+from everwrite.server.replication.leadership.former_ledger import FormerLedger
 from everwrite.server.replication.leadership.holder import Holder
 from everwrite.server.replication.leadership.ledger import Ledger, majority_position, write_ranges
 from everwrite.server.replication.leadership.log_damage import LogDamage
@@ -98,8 +100,11 @@ class Tenures:
         holder: Holder,
         keep_void: KeepVoid,
     ) -> None:
-        self.ledger = Ledger()
+        self._database = database
         self.writes = OrderedWrites(database)  # the store's side: what it treats as uncommitted or void
+        # A timestamp from the start of this process: earlier tenures of this store belong to an earlier process.
+        self._opened_at = take_timestamp(database)
+        self.ledger = self._load(database.store_id)
         self.sealing = Sealing(self.ledger, membership.identity.node, database.origin)
         # Recent replies to forwarded writes, which outlive their leader; see outcomes.py.
         self.replies = ReplyLog(database, settings.request_timeout + settings.lease_duration)
@@ -121,10 +126,8 @@ class Tenures:
         self.uncommitted = False
         # Another replica has more of the sealed logs, so this node is unwilling to lead.
         self.lagging = False
-        self._database, self._membership, self._links, self._holder = database, membership, links, holder
+        self._membership, self._links, self._holder = membership, links, holder
         self._emit, self._host, self._duration = emit, host, settings.lease_duration
-        # A timestamp from the start of this process: earlier tenures of this store belong to an earlier process.
-        self._opened_at = take_timestamp(database)
 
         # Storing and sending the ledger.
         self._durable = True  # the last attempt to store it succeeded, so this node's acceptances count as votes
@@ -141,15 +144,15 @@ class Tenures:
         self._lagged_at = -math.inf  # when the last one did
         self._warned_at = -math.inf  # of the last warning about `Sealing.stranded`
         self._shared_at = -math.inf  # when `_share_silent_log` last asked for a log
+        self._exported = ExportedLogs()
 
         self._overfull_at: dict[int, int] | None = None  # the applied vector when the memtables became full
         self._limited_by: Ring | None = None  # the ring for which `_limit_replay` last ran
 
-        if (stored := database.system_get(self.writes.ledger_name)) is not None:
-            news, commits = _STORED.decode(stored)
-            if all(tenure.start < self._opened_at + AHEAD_MAX for tenure, _ in news.tenures):
-                self.ledger.merge(news)
-                self.ledger.merge_commits(commits.positions)
+        self._former: FormerLedger | None = None  # of a copy, while it holds writes
+        if not self.ledger.tenures and membership.ring is not None and len(membership.ring.nodes) > 1:
+            self._former = FormerLedger(database, membership.identity, self._load)
+            self.ledger.merge(TenureNews([], self._former.ledger.news(durable=False).seals, False))
         self.acks = AckRecord(database, {origin for origin, _, _ in self.ledger.unsealed()})
         self.void_writes = VoidWrites(
             database, self.writes, self.ledger, self.acks, membership.identity.node, emit, keep_void, host.refill
@@ -160,6 +163,11 @@ class Tenures:
     def start(self, now: float) -> None:
         """Roll back what the stored ledger voids."""
         self._withheld_until = now + WITHHELD * self._duration
+        self._exported.start(now)
+        if self._former is not None and (ring := self._membership.ring) is not None:
+            held = self._former.held(self.ledger)
+            self._host.guarded(now, self.void_writes.inherit, self._former.store_id, held, ring.bits)
+            self._host.guarded(now, self._save, False)  # so that the next open defers flushes too
         self._host.guarded(now, self._apply, now)
         self._review_remote_losses(now)
 
@@ -195,7 +203,9 @@ class Tenures:
             self._greetings[link.session.connection] = Ledger()
         if (hello := link.session.hello) is not None and self._is_near(link):
             self.acks.note(hello.node, hello.applied.get(self._database.origin, 0))
-        if self.ledger.tenures:
+        elif hello is not None:
+            self._exported.note_hello(hello)
+        if self.ledger.tenures or self.ledger.seals:
             self._send_news(link, self.ledger.news(durable=self._durable))
             if self._shares(link):
                 self._send(link, Commits(self.ledger.commit_news()))
@@ -281,9 +291,21 @@ class Tenures:
         late: bool,
     ) -> None:
         """Call `Sealing.propose`, publish the result, and fetch the logs for which it waits."""
-        sealing = self.sealing
-        if sealing.propose(sets, reports, partitions, floor, start, late=late, durable_stores=self._durable_stores()):
+        sealing, stores = self.sealing, self._durable_stores()
+        exported: Mapping[int, int] = {}
+        # No node relays another's log if a region is sharded.
+        if self.ledger.tenures and not self._membership.anywhere_sharded:
+            own = self._membership.identity.region
+            if self._exported.awaits_hello(now, (peer for peer in self._membership.peers if peer.region != own)):
+                return
+            exported = self._exported.positions
+        if sealing.propose(
+            sets, reports, partitions, floor, start, late=late, durable_stores=stores, exported=exported
+        ):
             self.publish(now, accepted=True)
+        if sealing.short_cuts:
+            resyncing = any(isinstance(link, Receiver) and link.resyncing for link in self._links.values())
+            self._exported.note_wait(now, sealing.short_cuts, resyncing=resyncing)
         if sealing.missing:
             if self._missing_since > now:
                 self._host.request_backfill(sealing.missing)
@@ -424,6 +446,16 @@ class Tenures:
             self.writes.set_uncommitted(write_ranges(unflushable, ring.bits), ring.bits)
             self.void_writes.preserve(now, ring)
 
+    def _load(self, store_id: int) -> Ledger:
+        """The stored ledger of a store; an empty one if there is none."""
+        ledger = Ledger()
+        if (stored := self._database.system_get(b"tenures/%012x" % store_id)) is not None:
+            news, commits = _STORED.decode(stored)
+            if all(tenure.start < self._opened_at + AHEAD_MAX for tenure, _ in news.tenures):
+                ledger.merge(news)
+                ledger.merge_commits(commits.positions)
+        return ledger
+
     def _save(self, wait: bool) -> bool:
         """Write the ledger to the store, with `wait` durably. Returns False if that is not possible yet."""
         if self.void_writes.pending:
@@ -472,6 +504,9 @@ class Tenures:
         ring = self._membership.ring
         # After a failed rollback, the store must go on treating the void writes as uncommitted.
         pending = [*(self.ledger.void() if not self.applied else ()), *self.remote_losses.held]
+        if self._former is not None:
+            pending += (held := self._former.held(self.ledger))
+            self._former = self._former if held else None
         self.gate.uncommitted = [*self.ledger.uncommitted(), *pending]
         if ring is not None:
             self.writes.set_uncommitted(write_ranges(self.gate.uncommitted, ring.bits), ring.bits)

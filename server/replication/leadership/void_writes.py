@@ -37,6 +37,7 @@ __all__ = ["KeepVoid", "VoidWrites"]
 
 # The content of a larger collection is left out, because reading it blocks the node.
 ELEMENTS_MAX: Final = {ROLLBACK: 10_000, DOUBTFUL: 1_000_000, LOST: 1_000_000}
+_STATED: Final = b"uncommitted-states/%012x"
 
 # For each key, the timestamp of its last void write, and the void range that includes it.
 _Written = dict[bytes, tuple[int, Writes]]
@@ -66,10 +67,8 @@ class VoidWrites:
         self._acks, self._node = acks, node
         self._database, self._writes, self._ledger, self._emit = database, writes, ledger, emit
         self._known = ledger.void()  # the void ranges that were already reviewed
-        # `_stated`: by origin and partitions, the newest uncommitted write that came in a key state. No log has it.
-        self._stated_name = b"uncommitted-states/%012x" % database.store_id
-        stored = msgspec.msgpack.decode(database.system_get(self._stated_name) or b"\x90", type=LogPrefixes)
-        self._stated = {(origin, decode_mask(bitmap)): at for origin, at, bitmap in stored}
+        # `_stated`: by origin and partitions, the newest uncommitted write from a key state or a backup. No log has it.
+        self._stated = self._load_stated(database.store_id)
 
     def admit_states(self, uncommitted: LogPrefixes) -> bool:
         """Record the uncommitted writes in key states that are about to be joined. Raises StorageError.
@@ -77,21 +76,42 @@ class VoidWrites:
         Returns False if some are already void, so that the states must be refused.
         """
         stated = {(origin, decode_mask(bitmap)): at for origin, at, bitmap in uncommitted}
-        if any(_voided(stated, writes) for writes in self._ledger.void()):
-            return False
+        for writes in self._ledger.void():
+            if _may_include(writes, {name: at for name, at in stated.items() if at <= writes.upto}):
+                return False
+        self._note_stated(stated)
+        return True
+
+    def inherit(self, store_id: int, uncommitted: Iterable[Writes], bits: int) -> None:
+        """Record which `uncommitted` writes of a copied store no replay can remove. Raises StorageError.
+
+        They came in key states, or a backup has flushed them.
+        """
+        applied, stated = self._database.applied_dict(), self._load_stated(store_id)
+        for each in uncommitted:
+            if applied.get(each.origin, 0) > each.after and self._flushed(each, bits) != {}:
+                name = each.origin, each.partitions
+                stated[name] = max(applied[each.origin], stated.get(name, 0))
+        self._note_stated(stated)
+
+    def _load_stated(self, store_id: int) -> dict[tuple[int, int], int]:
+        stored = msgspec.msgpack.decode(self._database.system_get(_STATED % store_id) or b"\x90", type=LogPrefixes)
+        return {(origin, decode_mask(bitmap)): at for origin, at, bitmap in stored}
+
+    def _note_stated(self, stated: Mapping[tuple[int, int], int]) -> None:
         horizon = self._database.horizon
         kept = {name: at for name, at in self._stated.items() if at > horizon.get(name[0], 0)}
         kept |= {name: max(at, kept.get(name, 0)) for name, at in stated.items()}
         if kept != self._stated:
             entries = [(origin, at, encode_mask(mask)) for (origin, mask), at in kept.items()]
-            self._database.system_set(self._stated_name, msgspec.msgpack.encode(entries), wait=False)
+            self._database.system_set(_STATED % self._database.store_id, msgspec.msgpack.encode(entries), wait=False)
             self._stated = kept
-        return True
 
     def note_seals(self) -> None:
         """Add the ledger's new seals to `pending`. Call it before the ledger forgets their commit positions."""
         for writes in self._ledger.void_beyond(self._known):
-            if self._database.applied_dict().get(writes.origin, 0) > writes.after or _voided(self._stated, writes):
+            is_applied = self._database.applied_dict().get(writes.origin, 0) > writes.after
+            if is_applied or _may_include(writes, self._stated):
                 self.pending += self._ledger.committed_within(writes)
         self._known = self._ledger.void()
 
@@ -114,7 +134,7 @@ class VoidWrites:
             position = max([position, *(at for at, _ in (flushed or {}).values())])
             uncommitted.append(writes._replace(after=position))
             undecided |= (latest := self._unflushed(uncommitted[-1], bits))
-            if partitions := _voided(self._stated, writes):
+            if partitions := _may_include(writes, self._stated):
                 stated |= self._scan(writes._replace(partitions=partitions), bits)
             voter_lost_data = position > writes.after
             if latest:
@@ -226,10 +246,10 @@ class VoidWrites:
         return note._replace(kind=content.kind, content=tuple(content.elements))
 
 
-def _voided(stated: Mapping[tuple[int, int], int], writes: Writes) -> int:
-    """The partitions in which the `stated` positions are among `writes`."""
+def _may_include(writes: Writes, stated: Mapping[tuple[int, int], int]) -> int:
+    """The partitions in which `writes` begin before the `stated` positions."""
     found = 0
     for (origin, mask), at in stated.items():
-        if origin == writes.origin and writes.after < at <= writes.upto:
+        if origin == writes.origin and writes.after < at:
             found |= mask & writes.partitions
     return found

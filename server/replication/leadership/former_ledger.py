@@ -1,0 +1,45 @@
+"""The ledger of the store that a copied or restored directory used to be.
+
+The copy is a new store, but has the old one's uncommitted writes, which its region may have voided since. It holds them
+until the region's ledger says what became of them. It does not adopt their tenures: in a region that was restored as a
+whole, sealing those would void the later writes that other regions have.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from everwrite.api.database import Database
+from everwrite.server.replication.leadership.ledger import Ledger, Writes
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.reports import origin_names
+
+__all__ = ["FormerLedger"]
+
+
+class FormerLedger:
+    """The newest ledger with tenures among the earlier stores of the node `identity`. `load` reads one by store id.
+
+    A copy that starts under another name has none, since it may be in another cluster.
+    """
+
+    def __init__(self, store: Database, identity: Identity, load: Callable[[int], Ledger]) -> None:
+        self.store_id, self.ledger = 0, Ledger()
+        self._applied = store.applied_dict()
+        own = [origin for origin, name in origin_names(store).items() if name == (identity.region, identity.node)]
+        for origin in sorted(own, key=lambda origin: -self._applied.get(origin, 0)):
+            if (ledger := load(origin >> 16)).tenures:
+                self.store_id, self.ledger = origin >> 16, ledger
+                break
+
+    def held(self, current: Ledger) -> list[Writes]:
+        """The uncommitted writes in the partitions for which `current` is empty or lags behind the former ledger."""
+        undecided = 0
+        for former, partitions in self.ledger.tenures.items():
+            for tenure, mask in current.tenures.items():
+                # An unknown leader is a later one, or of an unrelated cluster.
+                if tenure.start >= former.start or tenure.origin not in self._applied:
+                    partitions &= ~mask
+            undecided |= partitions
+        held = (each._replace(partitions=each.partitions & undecided) for each in self.ledger.uncommitted())
+        return [each for each in held if each.partitions]
