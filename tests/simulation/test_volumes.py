@@ -65,7 +65,7 @@ def test_histories_are_correct(mode):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", [0])  # a copy of a deposed leader's directory
+@pytest.mark.parametrize("seed", [0, 97])  # copies of a deposed leader, and of a node that is handing off
 def test_seeds_that_have_failed(seed):
     assert run_seeds("volumes", "engine", [seed])["copies"]
 

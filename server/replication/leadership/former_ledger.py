@@ -12,7 +12,7 @@ from collections.abc import Callable
 from everwrite.api.database import Database
 from everwrite.server.replication.leadership.ledger import Ledger, Writes
 from everwrite.server.replication.protocol.protocol import Identity
-from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.reports import former_stores
 
 __all__ = ["FormerLedger"]
 
@@ -26,10 +26,9 @@ class FormerLedger:
     def __init__(self, store: Database, identity: Identity, load: Callable[[int], Ledger]) -> None:
         self.store_id, self.ledger = 0, Ledger()
         self._applied = store.applied_dict()
-        own = [origin for origin, name in origin_names(store).items() if name == (identity.region, identity.node)]
-        for origin in sorted(own, key=lambda origin: -self._applied.get(origin, 0)):
-            if (ledger := load(origin >> 16)).tenures:
-                self.store_id, self.ledger = origin >> 16, ledger
+        for store_id in former_stores(store, identity):
+            if (ledger := load(store_id)).tenures:
+                self.store_id, self.ledger = store_id, ledger
                 break
 
     def held(self, current: Ledger) -> list[Writes]:

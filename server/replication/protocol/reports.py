@@ -25,6 +25,7 @@ __all__ = [
     "Reporter",
     "announce_origin",
     "durable_vector",
+    "former_stores",
     "has_run",
     "known_stores",
     "origin_names",
@@ -66,6 +67,13 @@ def origin_names(store: Database) -> dict[int, tuple[str, str]]:
 def known_stores(store: Database) -> list[int]:
     """The sorted ids of all stores that have announced themselves. Unrelated clusters have none in common."""
     return sorted({origin >> 16 for origin in origin_names(store)})
+
+
+def former_stores(store: Database, identity: Identity) -> list[int]:
+    """The ids of the other stores on which this node has run, newest first. A copy was made from the first."""
+    own = [origin for origin, name in origin_names(store).items() if name == (identity.region, identity.node)]
+    own.sort(key=lambda origin: store.applied.get(origin, 0), reverse=True)
+    return [*dict.fromkeys(origin >> 16 for origin in own if origin >> 16 != store.store_id)]
 
 
 def has_run(store: Database) -> bool:

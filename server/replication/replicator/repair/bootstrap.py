@@ -22,7 +22,7 @@ from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import has_kept_log
-from everwrite.server.replication.protocol.reports import Reporter, origin_names
+from everwrite.server.replication.protocol.reports import Reporter, former_stores, origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -164,6 +164,10 @@ class Filling:
         elif ring is not None and self._region.completeness.complete:
             # While the applied vector told what is here nothing was written down but that.
             self._filled.update(self._membership.holdings())
+        if ring is not None and (former := self._entry_of_original(ring)) is not None:
+            # Otherwise the keys of the partitions that the original was giving up would stay forever.
+            held = partitions_in(former.held)
+            self._hand_off.start(partitions_in(former.leaving), partitions_in(former.purging))
         if ring is not None:
             self._filled -= partitions_in(self._store.unfilled_partitions(ring.bits)) - self._membership.unverified
         # A crash may have lost the survey request of a first contact. Repeat it unless that region's log has arrived.
@@ -171,6 +175,16 @@ class Filling:
         self._rings = {region: each for region, each in self._membership.rings().items() if region in met}
         self._follow(now, held, epoch)
         self._comparisons.start()
+
+    def _entry_of_original(self, ring: Ring) -> FilledEntry | None:
+        """At the first start of a copied directory, the entry of the store that it was, if that fits the ring."""
+        if self._store.predecessor.origin or self._store.system_get(self._name) is not None:
+            return None
+        stores = former_stores(self._store, self._own)
+        if not stores or not (noted := self._store.system_get(filled_name(stores[0]))):
+            return None
+        entry = msgspec.msgpack.decode(noted, type=FilledEntry)
+        return entry if entry.epoch <= ring.epoch and len(entry.held) == len(bitmap_of((), ring.partitions)) else None
 
     def handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         """Take a message of a reconciliation; False when it isn't one. Raises what joining states raises."""
