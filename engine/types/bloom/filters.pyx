@@ -69,16 +69,17 @@ cdef int filter_has(Keyspace keys, Slice item) noexcept nogil:
 cdef int _load_parameters(Keyspace keys, FilterParameters* parameters) noexcept nogil:
     """Of the loaded filter. 1, or 0 if they are not stored, because adds have survived a concurrent delete."""
     cdef FilterParameters other
+    cdef bint found = False
     cdef size_t i
     cdef int status = keys.load_element(Kind.KIND_BLOOM, parameters_name())
     if status < 0:
         return status
-    if keys.element.size == 0 or not parameters_decode(keys.element.dots[0].value, parameters):
-        return _infer_parameters(keys, parameters)
-    for i in range(1, keys.element.size):
+    for i in range(keys.element.size):
         if parameters_decode(keys.element.dots[i].value, &other):
+            if not found:
+                parameters[0], found = other, True
             parameters_join(parameters, &other)
-    return 1
+    return 1 if found else _infer_parameters(keys, parameters)
 
 
 cdef int _infer_parameters(Keyspace keys, FilterParameters* parameters) noexcept nogil:

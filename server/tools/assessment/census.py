@@ -103,6 +103,8 @@ class Census:
         """Note a Bloom filter, whether or not it is counted."""
         if len(self.filters) < _FILTERS_MAX:
             self.filters[describe(entry._replace(offset=None))] = None
+        else:
+            self.warn(f"only the first {_FILTERS_MAX:,} Bloom filters are named")
 
     def warn(self, text: str) -> None:
         """Report metadata that an import would leave out."""

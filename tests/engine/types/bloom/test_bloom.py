@@ -155,3 +155,10 @@ def test_runs_of_arbitrary_bits_are_safe_to_read_and_absorb(db):
         db.bloom(KEY).add(item)
     assert all(db.bloom(KEY).contains(b"first", *items("item", 600)))
     assert db.verify().ok
+
+
+def test_a_run_in_place_of_the_parameters_is_ignored(db):
+    contents.add_content(db, KEY, KeyContent("bloom", [(b"\0", b"\x0a\1\1\0")]))
+    for item in items("item", 5):
+        db.bloom(KEY).add(item)
+    assert sum(name == b"\0" for name, _ in contents.read_content(db, KEY).elements) == 2

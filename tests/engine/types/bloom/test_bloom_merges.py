@@ -194,6 +194,20 @@ def test_an_add_survives_a_concurrent_delete_with_a_rate_as_strict():
     assert one.bloom(b"copy").add(b"new", b"newer") == [False, True]
 
 
+def test_adds_that_survive_a_delete_keep_a_few_older_items_each():
+    one, two = stores_of(2)
+    one.bloom(KEY).reserve(1e-6, 10_000)
+    for item in items("old", 10_000):
+        one.bloom(KEY).add(item)
+    exchange(one, two)
+    one.delete(KEY)
+    for item in items("new", 100):
+        two.bloom(KEY).add(item)
+    exchange(one, two)
+    assert all(one.bloom(KEY).contains(*items("new", 100)))
+    assert sum(one.bloom(KEY).contains(*items("old", 10_000))) < 10 * 100
+
+
 def test_a_filter_survives_a_restart():
     files = MemoryFiles()
     with open_store(1, files=files) as db:
