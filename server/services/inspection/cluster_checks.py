@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from everwrite.server.services.inspection.findings import (
+    NO_WITNESS_SETTING,
     REFUSAL_ADVICE,
     Finding,
     bring_back,
@@ -126,9 +127,15 @@ def witness(status: Any) -> Iterator[Finding]:
     name, errors = found["region"], found["unreachable_from"]
     if errors:
         nodes = ", ".join(each.partition("/")[2] for each in errors) if found["state"] == "degraded" else "any node"
+        cause, advice = min(errors.values()), ""
+        if cause == NO_WITNESS_SETTING:
+            advice = f"run `everwrite config set replication.witness={name}@{found['address']}`"
+        elif "`everwrite upgrade finalize`" in cause:
+            advice = "finish the upgrade"
         yield Finding(
-            f"the witness {name} at {found['address']} cannot be reached from {nodes} ({min(errors.values())}), so "
-            "the loss of a region may need an operator",
+            f"the witness {name} at {found['address']} cannot be reached from {nodes} ({cause}), so the loss of a "
+            "region may need an operator",
+            advice,
             name=name,
         )
     left = (found["certificate_expires"] or math.inf) - status["at_ms"] / 1000

@@ -15,6 +15,7 @@ from everwrite.server.control.operations.runner import LongOperation
 from everwrite.server.control.witness.messages import WitnessView
 from everwrite.server.replication.protocol.peer import Refusal
 from everwrite.server.replication.protocol.wire.messages import Basis, Version
+from everwrite.server.services.inspection.findings import NO_WITNESS_SETTING
 
 __all__ = ["Backlog", "Link", "Margins", "NodeReport", "RingSummary", "Vitals", "links_of", "refusal_of", "summarize"]
 
@@ -241,7 +242,7 @@ def _witness(reports: Mapping[str, NodeReport | str]) -> dict[str, Any] | None:
     answered = {name: each for name, each in reports.items() if isinstance(each, NodeReport)}
     if not (views := {name: each.witness for name, each in answered.items() if each.witness}):
         return None
-    unaware = msgspec.structs.replace(next(iter(views.values())), error="its settings name no witness")
+    unaware = msgspec.structs.replace(next(iter(views.values())), error=NO_WITNESS_SETTING)
     views = {name: unaware for name, each in answered.items() if each.partitions} | views
     errors = {name: views[name].error for name in sorted(views) if views[name].error}
     shown = msgspec.structs.asdict(min(views.values(), key=lambda view: (bool(view.error), not view.software)))

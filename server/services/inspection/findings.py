@@ -5,10 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-__all__ = ["REFUSAL_ADVICE", "START", "Detector", "Finding", "bring_back", "described", "each_node", "rough_duration"]
+__all__ = [
+    "NO_WITNESS_SETTING",
+    "REFUSAL_ADVICE",
+    "START",
+    "Detector",
+    "Finding",
+    "bring_back",
+    "described",
+    "each_node",
+    "rough_duration",
+]
 
 # In a problem's advice, it becomes the result of `bring_back`.
 START: Final = "start {nodes}"
+# Why a data node does not reach the witness that other nodes have.
+NO_WITNESS_SETTING: Final = "its settings name no witness"
 # By the kind of a refusal.
 REFUSAL_ADVICE: Final = {
     "certificate": "give {node} and its peers certificates of one authority that have not expired and name them, with "

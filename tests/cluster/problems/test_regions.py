@@ -43,6 +43,12 @@ def test_a_lost_witness(site):
         site.follow(problem, {"start tie": witness.launch})
         site.see_end("witness")
         assert f"witness tie at 127.0.0.1:{witness.peer_port}: healthy" in site.must("status")
+        site.must("config", "set", "replication.witness=")
+        site.stop("eu-0")
+        site.settings["eu-0"]["witness"] = f"tie@127.0.0.1:{witness.peer_port}"
+        site.start("eu-0")
+        site.wait_healthy()
+        site.solve("witness", "from us-0 (its settings name no witness)")
     finally:
         witness.end()
 
