@@ -92,7 +92,7 @@ def test_the_guide_from_the_cluster_file_to_a_restore(site):
     assert '"/mnt/backups/shop"' in text
     (site.folder / "cluster.toml").write_text(text.replace("/mnt/backups/shop", BACKUPS))
     follow("Describe the cluster", PAGE)
-    assert len(re.findall(r"healthy +3/3", site.shell.run(blocks(PAGE, "Start with systemd")[1]))) == 2
+    assert len(re.findall(r"healthy .* 3/3", site.shell.run(blocks(PAGE, "Start with systemd")[1]))) == 2
     eventually(lambda: re.search(r"witness tie at \S+ healthy, [^,\n]+\n", at("eu-west-0", "status")), seconds=90)
     eventually(lambda: b"newly stored" in (site.machines["us-east-0"].disk / "journal").read_bytes(), seconds=90)
     site.shell.run(f"ssh us-east-0{DOMAIN} '/opt/everwrite/bin/everwrite backups verify {BACKUPS}'")
@@ -127,10 +127,10 @@ def test_the_guide_from_the_cluster_file_to_a_restore(site):
     at("us-east-0", "backup backups")
 
     site.add("us-east-3")
-    assert re.search(r"us-east +healthy +4/4", follow("Add a node"))
+    assert re.search(r"us-east +healthy .* 4/4", follow("Add a node"))
 
     sydney = [site.add(f"sydney-{number}") for number in range(3)]
-    assert re.search(r"sydney +healthy +3/3", follow("Add a region"))
+    assert re.search(r"sydney +healthy .* 3/3", follow("Add a region"))
     await_reply(site, ["sydney-1"], b"42", "GET", "visits", **app)
     for machine in sydney:
         machine.power_off()

@@ -60,11 +60,14 @@ def _of_witness(before: ClusterState, after: ClusterState, now: Conditions) -> I
     if before.settings.get(WITNESS_PATH) == after.settings.get(WITNESS_PATH):
         return
     witness = witness_in(after.settings, now.witness)
+    away = {*now.unreachable} & {*before.regions}
     is_needed = any(home.automatic for home in (after.homes or {}).values())
     if now.version < WITNESS_SINCE:
         yield f"a witness needs cluster version {WITNESS_SINCE}: run `everwrite upgrade finalize` first"
     elif witness is not None and witness.region in (*before.regions, *before.expelled):
         yield f"{WITNESS_PATH}: {witness.region} is a data region, or was one: the witness needs a name of its own"
+    elif away and witness_in(before.settings, now.witness) not in (None, witness):
+        yield f"while {min(away)} is unreachable, the majority needs the present witness: wait for it, or expel it"
     elif is_needed and len(_electors(after, now)) < VOTERS_MIN <= len(_electors(before, now)):
         yield "homes with automatic failover need the witness: first move them with `--failover manual`"
 

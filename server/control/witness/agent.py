@@ -106,7 +106,9 @@ class WitnessAgent:
             self._changed.cancel()
         self._health.health.set_witness(link.region)
         # Otherwise two processes with one name could each give a region its majority.
-        link.is_voter = {name for name in document.voters if region_of(name) == link.region} <= {self._voter()}
+        admitted = {name for name in document.voters if region_of(name) == link.region}
+        is_never_admitted = self._config.etcd is not None or len(self._regions()) % 2 == 0
+        link.is_voter = admitted == {self._voter()} or (is_never_admitted and not admitted)
 
     def _voter(self) -> str:
         return "" if self._link.store_id is None else voter(self._link.region, WITNESS_NODE, self._link.store_id)

@@ -49,7 +49,8 @@ class Witness:
         self._store_id = store.store_id
         self._table = HomeTable(store, region, {})
         self._table.needs_leases = False
-        self._grantor = HomeGrantor(store, self._table, now, self._table.refresh)
+        # No majority of neighbours outvotes it after a rollback.
+        self._grantor = HomeGrantor(store, self._table, now, self._table.refresh, trusts_store=False)
         self._health, self._regions = Health(region, WITNESS_NODE, now), {region}
         self._outbox: list[Letter] = []
         self._council = Council(

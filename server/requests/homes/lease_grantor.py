@@ -59,9 +59,13 @@ class HomeGrantor:
     """The promises of a node that starts at `now`. Times are seconds of a monotonic clock.
 
     `changed()` is called after the table or the store has changed, and must apply the table before it returns.
+    Without `trusts_store`, stored promises count as unknown, since the directory may have been rolled back.
     """
 
-    def __init__(self, store: Database, table: HomeTable, now: float, changed: Callable[[], object]) -> None:
+    def __init__(
+        self, store: Database, table: HomeTable, now: float, changed: Callable[[], object], *, trusts_store: bool = True
+    ) -> None:
+        self._trusts_store = trusts_store
         self._store, self._table, self._changed = store, table, changed
         self._started_at = now
         self._promises: dict[bytes, _Promise] = {}
@@ -120,7 +124,7 @@ class HomeGrantor:
 
     def _promise_of(self, prefix: bytes) -> _Promise:
         if prefix not in self._promises:
-            stored = self._store.system_get(self._name(prefix))
+            stored = self._store.system_get(self._name(prefix)) if self._trusts_store else None
             move = None if stored is None else msgspec.msgpack.decode(stored, type=Move)
             self._promises[prefix] = _Promise(move, self._started_at + LEASE_SECONDS)
         return self._promises[prefix]

@@ -37,7 +37,7 @@ class WitnessLink:
         region: Its name; empty if the cluster has no witness.
         store_id: That of its data directory when it last answered; None before.
         is_up: It answers on the current connection.
-        is_voter: The configuration names no other store as this witness, so its votes on leases count.
+        is_voter: The configuration has admitted this store, or admits no witness at all, so its votes on leases count.
     """
 
     def __init__(self) -> None:

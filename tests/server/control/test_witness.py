@@ -73,6 +73,13 @@ def test_polls_carry_documents_and_moves_between_regions_that_are_cut_off(store)
     assert (vote.granted, vote.applied, bool(store.applied)) == ([b"p"], {}, True)
 
 
+def test_after_a_start_it_grants_nothing_for_a_lease_since_its_promise_may_be_outdated(store):
+    request = HomeLeaseRequest([Move(b"p", 1, 1, "a", {}, voters=("a", "b", "w"))], [])
+    assert Witness(store, "w", 0.0, None, len).vote_on_leases(5.0, request).granted == [b"p"]
+    restarted = Witness(store, "w", 100.0, None, len)
+    assert [restarted.vote_on_leases(now, request).granted for now in (104.9, 105.0)] == [[], [b"p"]]
+
+
 def test_it_refuses_other_and_malformed_requests(store):
     witness = Witness(store, "w", 0.0, None, len)
     for kind in FETCH, HEALTH, CONFIG:
@@ -117,6 +124,7 @@ def test_the_planner_counts_it_only_from_cluster_version_0_6():
     assert "add a witness" in refusal(Change(homes=automatic), witness="w@h:1", version=Release(0, 5))
     assert "add a witness" in refusal(Change(homes=automatic), {"replication.witness": "none"}, witness="w@h:1")
     assert "--failover manual" in refusal(Change({}), named, automatic)
+    assert "needs the present witness" in refusal(Change({"replication.witness": "w@h:2"}), named, unreachable=["b"])
     assert "no region w" in refusal(Change(named | {"buckets.p.regions": "a,w"}), named)
 
 

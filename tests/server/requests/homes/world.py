@@ -17,6 +17,7 @@ from everwrite.server.requests.homes.lease_agent import LeaseAgent
 from everwrite.server.requests.homes.move_sync import MoveSync
 from everwrite.server.requests.homes.mover import Mover
 from everwrite.server.requests.rpc.rpc import Outcome, Server
+from everwrite.server.requests.rpc.witness_link import WitnessLink
 from tests.support.doubles.homes import HomeParts
 from tests.support.stores import exchange, open_store
 
@@ -58,7 +59,7 @@ class Node:
         )
         self.leases = LeaseAgent(
             store, self.homes, self.broadcast, self.sync, stores=True, data_nodes=lambda: [name, *neighbours()],
-            living=coordination.living_neighbours, tunnelled=lambda _region: False,
+            living=coordination.living_neighbours, tunnelled=lambda _region: False, witness=WitnessLink(),
         )  # fmt: skip
         self.mover = Mover(store, self.homes, node=name, electorate=self.leases.electorate, check_change=AsyncMock())
 
