@@ -485,8 +485,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     client_handoff: Annotated[
         bool,
         msgspec.Meta(
-            description="Send maintenance notices to the Redis clients that take them, and before a stop move these to "
-            "another node of the region. They must be able to reach every node's client_address."
+            description="Before a stop, move the Redis clients that take maintenance notices to another node of the "
+            "region. They must be able to reach every node's client_address."
         ),
     ] = False
     sentinel_master_name: Annotated[

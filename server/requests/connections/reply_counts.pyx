@@ -9,6 +9,8 @@ from everwrite.server.requests.connections.connection cimport Connection
 
 # Failover clients keep asking a region that they have left, and no request of the application fails by that.
 cdef const char* FAILED_CHECK = b"UNAVAILABLE health check failed: "
+# Libraries send this subcommand on every connection, and go on without it if the user lacks the right.
+cdef const char* DENIED_PROBE = b" has no permissions to run the 'client|maint_notifications' command"
 
 
 @cython.final
@@ -59,9 +61,18 @@ cdef bint _reports_missing_replicas(const uint8_t* text, size_t size) noexcept n
     )
 
 
+cdef bint _ends_with(const char* text, size_t size, const char* ending) noexcept nogil:
+    cdef size_t length = strlen(ending)
+    while size and (text[size - 1] == c'\r' or text[size - 1] == c'\n'):
+        size -= 1
+    return size >= length and memcmp(text + size - length, ending, length) == 0
+
+
 cdef void _count_sent_error(ReplyCounts self, const char* text, size_t size) noexcept nogil:
     cdef size_t length = 0, i = 0
     if size >= strlen(FAILED_CHECK) and memcmp(text, FAILED_CHECK, strlen(FAILED_CHECK)) == 0:
+        return
+    if _ends_with(text, size, DENIED_PROBE):
         return
     # Scripts choose their own texts, and a code becomes the label of a metric.
     while length < size and (c'A' <= text[length] <= c'Z' or text[length] == c'_'):

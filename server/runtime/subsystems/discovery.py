@@ -43,7 +43,7 @@ def assemble_discovery(
     control.hello_fields.append(ports.hello_fields)
     control.port_fields.append(ports.info_fields)
     control.add({"ping": failover.health_checks.ping})
-    locator.watchers.append(failover.maintenance.review)
+    locator.watchers += [failover.health_checks.review, failover.maintenance.review]
     # Last, so that a subscriber gets the events before it is disconnected.
     locator.watchers.append(Dismissals(config.region, locator, redis.frontend).review)
     return (lambda _client: None) if slot_map is None else slot_map.scope

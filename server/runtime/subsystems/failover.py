@@ -87,7 +87,12 @@ class Failover:
             config, membership, coordination, health, addresses, regions.homes.drained, redis.access.later,
             redis.frontend.level_of_client,
         )  # fmt: skip
-        self.health_checks = HealthChecks(health, regions.homes.drained, node.ready_reasons)
+        self.health_checks = HealthChecks(
+            health,
+            regions.homes.drained,
+            # Behind a load balancer, the restart of one node must not send clients to another region.
+            lambda: [] if node.state == "draining" and coordination.living_neighbours() else node.ready_reasons(),
+        )
         self.maintenance = Maintenance(
             self.locator, redis.frontend, lambda: coordination.leadership.shown, handoff=config.client_handoff
         )

@@ -13,6 +13,7 @@ import trio
 
 from everwrite.server.commands.resp.resp import Error, Simple
 from everwrite.server.control.region_health.health import FIRST_SECONDS, Finding, Health, State
+from everwrite.server.services.discovery.absences import Absences
 from everwrite.server.services.discovery.groups import SERVING
 
 if TYPE_CHECKING:
@@ -38,19 +39,37 @@ def region_refusal(region: str, states: Mapping[str, State], drained: Mapping[st
 
 
 class HealthChecks:
-    """Answers for a node that has just started. `ready_reasons` are those of /readyz."""
+    """Answers for a node that has just started. `ready_reasons`: why the node cannot serve."""
 
     def __init__(
         self, health: Health, drained: Callable[[], Mapping[str, str]], ready_reasons: Callable[[], list[str]]
     ) -> None:
         self._health, self._drained, self._ready_reasons = health, drained, ready_reasons
         self._starting_until = trio.current_time() + FIRST_SECONDS
+        self._absences = Absences(trio.current_time())
+
+    def review(self) -> None:
+        """Follow the contact with the other regions. Call it periodically."""
+        self._review(trio.current_time())
+
+    def _review(self, now: float) -> None:
+        region = self._health.place[0]
+        others = [name for name in self._health.regions() if name != region]
+        self._absences.review(now, others, self._health.fresh(now, region))
 
     def ping(self, client: Client, args: list[bytes]) -> object:
         """The reply to PING. The frontend answers all but the health checks itself."""
         if args[1:]:
             return args[1]
-        why = self.refusal() if client.checks_health else ""
+        if not client.checks_health:
+            return PONG
+        now = trio.current_time()
+        self._review(now)
+        # A client reconnects after a timeout, so its host and name stand for it.
+        awaited = self._absences.check(now, (client.address.rpartition(":")[0], client.name))
+        why = self.refusal()
+        if awaited and not why:
+            why = f"region {self._health.place[0]} was cut off, and may lack writes from {' and '.join(awaited)}"
         return Error(FAILED + why) if why else PONG
 
     def refusal(self) -> str:

@@ -3,9 +3,10 @@
 `FAILING_OVER id seconds shards` and `FAILED_OVER id shards` make a client relax and restore its timeouts.
 `MOVING id seconds address` makes it reconnect between two commands: to that address, or to its own if it is null.
 
-Most libraries ask for the notices by default, but can be worse off with them: node-redis and ioredis keep a new address
-for good, and a node cannot tell whether they are behind a proxy or NAT. So notices are sent only on a person's choice:
-the setting `client_handoff`, or the endpoint type `none`, which no library picks by itself.
+Most libraries ask for the notices by default, but can be worse off with `MOVING`: node-redis and ioredis keep a new
+address for good, and a node cannot tell whether they are behind a proxy or NAT. So it needs a person's choice:
+the setting `client_handoff`, or the endpoint type `none`, which no library picks by itself. The other two need that
+choice only for a library that does not name itself, since that may be one that reads them late.
 """
 
 from __future__ import annotations
@@ -82,12 +83,12 @@ class Maintenance:
         """Tell the clients of a node that stops to move, and wait until they have left. An idle one may never leave."""
         if not (successors := self._locator.successors()):
             return
-        own, moving = self._locator.myself(), []
+        moving = []
         self._last_id += 1
-        for client in filter(_is_movable, self._listeners()):
+        for client in filter(_is_movable, filter(self._has_opted_in, self._listeners())):
             if client.endpoint_type == NO_ENDPOINT:
                 self._send(client, b"MOVING", RECONNECT_SECONDS, None)
-            elif (target := _choose(client, own, successors)) is not None:
+            elif (target := _choose(client, self._locator.myself(), successors)) is not None:
                 self._send(client, b"MOVING", MOVING_SECONDS, target.address.encode())
             else:
                 continue  # node-redis crashes on a null address unless it has asked for one
@@ -101,7 +102,8 @@ class Maintenance:
         if partitions and not self._released:
             self._last_id += 1
             self._overdue_at = trio.current_time() + FAILING_OVER_SECONDS
-            self._warned = [client for client in self._listeners() if not _reads_late(client)]
+            known = (client for client in self._listeners() if client.lib_name or self._has_opted_in(client))
+            self._warned = [client for client in known if not _reads_late(client)]
             for client in self._warned:
                 self._send(client, b"FAILING_OVER", FAILING_OVER_SECONDS, SHARDS)
         self._released |= partitions
@@ -113,9 +115,11 @@ class Maintenance:
 
     def _listeners(self) -> list[Client]:
         clients = filter(_takes_notices, self._frontend.clients())
-        chosen = (client for client in clients if self._handoff or client.endpoint_type == NO_ENDPOINT)
         # A relaxed timeout is shorter than that of a long wait, and node-redis moves without its subscriptions.
-        return [client for client in chosen if not (client.subscribed or client.blocked or client.sentinel)]
+        return [client for client in clients if not (client.subscribed or client.blocked or client.sentinel)]
+
+    def _has_opted_in(self, client: Client) -> bool:
+        return self._handoff or client.endpoint_type == NO_ENDPOINT
 
     def _send(self, client: Client, kind: bytes, *fields: object) -> None:
         parts = kind, self._last_id, *fields

@@ -7,11 +7,14 @@ import signal
 import socket
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 import redis
+from redis.backoff import NoBackoff
+from redis.maint_notifications import EndpointType, MaintNotificationsConfig
+from redis.retry import Retry
 
 from tests.cluster.processes import DRAIN_SECONDS, HOST, Region, client, everwrite, program, running_node
 from tests.support import eventually, free_port
@@ -106,6 +109,28 @@ def balanced_region(folder: Path) -> Iterator[tuple[Region, Path, int, int]]:
             yield region, control, resp, web
     finally:
         region.end()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("stopped", [0, 2], ids=["agent check", "HTTP check"])
+def test_a_client_that_is_told_to_reconnect_reaches_another_node(tmp_path: Path, stopped: int) -> None:
+    with balanced_region(tmp_path) as (region, control, resp, _):
+        node = region.nodes[stopped]
+        eventually(lambda: all(status.startswith("UP") for status, _ in servers(control).values()))
+
+        def connect() -> redis.Redis | None:
+            notices = MaintNotificationsConfig(enabled=True, endpoint_type=EndpointType.NONE)
+            new = redis.Redis(HOST, resp, protocol=3, retry=Retry(NoBackoff(), 0), maint_notifications_config=notices)
+            stack.enter_context(new)
+            return new if int(new.config_get("port")["port"]) == node.redis_port else None
+
+        with ExitStack() as stack:
+            moved, count = eventually(connect), 0
+            node.background.process.send_signal(signal.SIGTERM)
+            while node.background.process.poll() is None:
+                count += 1
+                assert moved.incr("count") == count
+            assert int(moved.config_get("port")["port"]) != node.redis_port
 
 
 @pytest.mark.soak

@@ -79,6 +79,19 @@ async def test_a_dead_region_delays_a_node_only_until_a_neighbour_or_a_timeout_s
     assert alone.refusal() == ""
 
 
+@pytest.mark.trio
+async def test_a_paused_node_refuses_the_client_whose_check_was_its_last_act(mock_clock):
+    mock_clock.rate = 1.0
+    health = Health("a", "1", trio.current_time())
+    health.look(trio.current_time(), ["a", "b"])
+    checks = HealthChecks(health, dict, list)
+    client = SimpleNamespace(checks_health=True, address="10.0.0.9:50000", name="ew.failover")
+    mock_clock.jump(FIRST_SECONDS)
+    assert checks.ping(client, [b"PING"]) == "PONG"
+    mock_clock.jump(60)
+    assert "region a was cut off" in str(checks.ping(client, [b"PING"]))
+
+
 @pytest.fixture(scope="module")
 def unready(tmp_path_factory):
     with running(tmp_path_factory.mktemp("unready"), sentinel_port=free_base([1]) + 1) as server:

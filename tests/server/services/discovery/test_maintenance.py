@@ -8,7 +8,7 @@ import trio
 from everwrite.server.replication.protocol.effects import LeadersChanged
 from everwrite.server.services.discovery.groups import Member
 from everwrite.server.services.discovery.maintenance import FAILING_OVER_SECONDS, Maintenance
-from tests.server.commands.auth.conftest import running
+from tests.server.commands.auth.conftest import PASSWORD, running
 
 LEADING = LeadersChanged(leased=True, tenure=1, valid=1, leading=1)
 RESIGNING = LeadersChanged(leased=True, tenure=1, valid=1)
@@ -84,6 +84,13 @@ async def test_a_handover_is_announced_and_a_lost_lease_is_not(autojump_clock):
     assert node.kinds_after(FOLLOWING, FOLLOWING) == ["FAILING_OVER", "FAILED_OVER"]
 
 
+@pytest.mark.trio
+async def test_a_library_that_names_itself_hears_of_a_handover_by_default_but_is_not_moved():
+    node = Scene(handoff=False, lib_name="redis-py", lib_version="8.2.1")
+    await node.maintenance.move_clients()
+    assert node.kinds_after(LEADING, RESIGNING, FOLLOWING) == ["FAILING_OVER", "FAILED_OVER"]
+
+
 @pytest.mark.parametrize("scene", [{"handoff": False}, {"lib_name": "go-redis"}, {"blocked": True}], ids=str)
 @pytest.mark.trio
 async def test_who_hears_of_no_handover(scene):
@@ -118,3 +125,17 @@ def test_the_command(tmp_path):
         assert switch("ON moving-endpoint-type ip")[0].startswith(b"-ERR unknown endpoint type 'ip': use one of")
         peer.ask("RESET")
         assert switch("maybe")[1] is None
+
+
+@pytest.mark.slow
+def test_a_user_without_the_right_causes_no_counted_error(tmp_path):
+    (tmp_path / "password").write_text(PASSWORD)
+    with running(tmp_path, password_file=tmp_path / "password") as server:
+        server.set_user("app", "on >app-secret ~* +get")
+        errors = server.node.redis.frontend.reply_counts.errors
+        with server.connect("app") as peer:
+            before = server.call(errors)
+            assert peer.ask("CLIENT", "MAINT_NOTIFICATIONS", "ON").startswith(b"-NOPERM")
+            assert server.call(errors) == before
+            assert peer.ask("SET", "key", 1).startswith(b"-NOPERM")
+            assert server.call(errors) != before
