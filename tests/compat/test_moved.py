@@ -28,7 +28,8 @@ def test_an_old_path_is_the_moved_module(old, new):
 def test_modules_moved_with_their_package(old, new):
     new = f"everwrite.server.{new}"
     old, new = f"everwrite.server.{old}.", f"{MOVED.get(new, new)}."
-    moved = [name for name in MODULES if name.startswith(new) and ".presets." not in name]
+    # These subpackages are newer than the move, so they have no old path.
+    moved = [name for name in MODULES if name.startswith(new) and ".presets." not in name and ".history." not in name]
     assert moved
     for name in moved:
         assert import_module(old + name.rpartition(".")[2]) is import_module(name)

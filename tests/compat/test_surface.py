@@ -23,7 +23,10 @@ NEW_DEFAULTS = {
     ),
     "log_keep_bytes=1073741824": "log_keep_bytes=None",
     '_LOG_KEEP_BYTES", "default": "1073741824"': '_LOG_KEEP_BYTES", "default": "what peers lack"',
-    # 1/8 of the memory of the machines that recorded the snapshots.
+    # Shares of the memory of the machines that recorded the snapshots.
+    "index_bytes=6319037440": f"index_bytes={NodeConfig().index_bytes}",
+    "keyword memtable_bytes=268435456": f"keyword memtable_bytes={NodeConfig().memtable_bytes}",
+    "keyword cache_bytes=67108864": f"keyword cache_bytes={NodeConfig().cache_bytes}",
     "block_cache_bytes=3159192064": f"block_cache_bytes={NodeConfig().block_cache_bytes}",
     "block_cache_bytes=3159518720": f"block_cache_bytes={NodeConfig().block_cache_bytes}",
     '_BLOCK_CACHE_BYTES", "default": "268435456"': '_BLOCK_CACHE_BYTES", "default": "1/8 of memory"',
