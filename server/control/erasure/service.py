@@ -104,6 +104,8 @@ class Erasures(Runner):
         post_order(self._store, order)
         self._store.durable_vector_now()
         self._written()
+        if not dry_run:
+            self.announce(f"{self.kind}:{name}")
         return order
 
     def orders(self) -> list[Order]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import ClassVar, Final
 
 import msgspec
@@ -48,6 +48,7 @@ class Runner(ABC):
     kind: ClassVar[str]
     # Gives the links a moment to come up before the first step.
     start_seconds: float = 0.0
+    watcher: Callable[[str], object] | None = None  # see `announce`
     _pause: trio.CancelScope | None = None
 
     @abstractmethod
@@ -64,6 +65,11 @@ class Runner(ABC):
     async def cancel(self, name: str, /) -> None:
         """Return to the state before an operation that this node lists without `final`. Raises `EverwriteError`."""
         raise ConfigError(f"no {self.kind} operation can be cancelled")
+
+    def announce(self, operation: str) -> None:
+        """Give the `watcher` the id of an operation that begins here, and may end before anybody lists it."""
+        if self.watcher is not None:
+            self.watcher(operation)
 
     def wake(self, *_: object) -> None:
         """Take the next step now."""

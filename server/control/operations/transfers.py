@@ -88,6 +88,7 @@ class Transfers:
         transfer = replace(transfer, run=max(run, earlier.run + 1 if earlier else 0), spans=spans, progress=progress)
         self.records.claim(transfer)
         self._save(transfer)
+        next(each for each in self.runners if each.kind == transfer.kind).announce(transfer.id)
         # A lease of the earlier run ends with its fence.
         fenced_at = await self._await_fence(transfer.id) if earlier and before.state == "running" else run
         progress.writes_until = min(before.writes_until, fenced_at)

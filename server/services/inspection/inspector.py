@@ -311,7 +311,11 @@ class Inspector:
             nodes.sort(key=lambda name: name != f"{each}/{node}")
             replies = await call_peers(ask, InTurn(lambda: nodes), trio.current_time() + 2 * CALL_SECONDS)
             if replies.first is not None:
-                return {"region": each, "error": None, **msgspec.msgpack.decode(replies.first)}
+                answer = msgspec.msgpack.decode(replies.first)
+                # Release 0.5 drops the cursor, also as a relay, and the answer is then that for the first page.
+                if cursor is not None and "fingerprint" in answer:
+                    return {"region": each, "error": "further pages need release 0.6 on all nodes"}
+                return {"region": each, "error": None, **answer}
             reason = next((failure.refused for failure in replies.failures.values() if failure.refused), "")
             return {"region": each, "error": reason or "the region cannot be reached"}
 
@@ -328,7 +332,7 @@ class Inspector:
 
     async def _collect(self) -> tuple[dict[str, NodeReport | str], dict[str, tuple[str, ...]]]:
         """Each member's report or failure, and the routes of those that answered: a breadth-first search."""
-        members = self._members()
+        members = self.members()
         latest = {self._name: self._report()}
         reports: dict[str, NodeReport | str] = {**members, **latest}
         routes: dict[str, tuple[str, ...]] = {self._name: ()}
@@ -352,7 +356,7 @@ class Inspector:
             reports |= {name: failure.refused for name, failure in replies.failures.items()}
         return reports, routes
 
-    def _members(self) -> dict[str, str]:
+    def members(self) -> dict[str, str]:
         """Every node that a ring or the configuration names and that was not expelled, as unreachable."""
         listed = {
             f"{region['region']}/{node['node']}": node["state"]

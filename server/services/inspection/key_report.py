@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+import trio
 
 from everwrite.errors import ConfigError
 from everwrite.server.commands.types.form_table import BY_KIND, VIEWS
@@ -23,6 +24,8 @@ __all__ = ["key_page", "key_report", "readable"]
 # A larger JSON document is shown in pages.
 _WHOLE_VALUES_MAX: Final = 1000
 _CELL_BYTES_MAX: Final = 1024
+# More is hashed in a thread.
+_HASHED_BYTES_MAX: Final = 256 << 10
 _CELLS_MAX: Final = 1 + 2 * PAGE_ROWS
 
 # Runs a command at this replica and returns its RESP2 reply. Raises `ConfigError` if it fails.
@@ -102,7 +105,7 @@ async def key_report(
             author(row["origin"], row["timestamp"]) | {"amount": str(row["amount"])} for row in substates["counter"]
         ],
         "expires_at_ms": why["expires_at_ms"],
-        "fingerprint": _fingerprint([kind, values, size, content]),
+        "fingerprint": await _fingerprint([kind, values, size, content]),
     }
 
 
@@ -151,5 +154,10 @@ def _shown_page(kind: str, page: Page) -> dict[str, Any]:
     }
 
 
-def _fingerprint(parts: object) -> str:
-    return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=8).hexdigest()
+async def _fingerprint(parts: object) -> str:
+    data, digest = msgspec.msgpack.encode(parts), hashlib.blake2b(digest_size=8)
+    if len(data) <= _HASHED_BYTES_MAX:
+        digest.update(data)
+    else:
+        await trio.to_thread.run_sync(digest.update, data)
+    return digest.hexdigest()

@@ -116,6 +116,9 @@ def test_regions_that_resync_each_other_are_recovering_and_keep_their_clients(si
     site.see("region", "may show part of a transaction")
     site.wait_healthy()
     assert [site.ask(name, "DBSIZE") for name in PAIR] == [b":122\r\n"] * 2
+    for name, other in (PAIR, PAIR[::-1]):
+        marker = f"resync from {other[:2]}/{other} to {name[:2]}/{name}"
+        eventually(lambda: f'"{marker}"' in get(site, name, "/v1/cluster/history"))  # noqa: B023
 
 
 @pytest.mark.soak

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import heapq
 import math
+from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import trio
 
-from everwrite.server.services.inspection.history.timeline import COARSE, DAY_MS, FIGURES, FINE, Ring, Timeline
+from everwrite.server.services.inspection.history.timeline import COARSE, DAY_MS, FIGURES, FINE, Event, Ring, Timeline
 
 __all__ = ["chart"]
 
@@ -19,6 +21,7 @@ SETTLED_MS: Final = 500
 # Nodes that note the same event within this time have seen the same thing.
 SAME_EVENT_MS: Final = 15_000
 EVENTS_MAX: Final = 1000
+_EVENTS_PER_STEP: Final = 1000
 
 _Columns = list[list[float | None]]
 
@@ -52,13 +55,13 @@ async def chart(
     for name, columns in groups.items():
         await trio.lowlevel.checkpoint()
         series[name] = {figure: [*map(_rounded, column)] for figure, column in zip(FIGURES, columns, strict=True)}
-    events = [*_events(timelines, numbers.start * ring.step_ms, now_ms if until_ms is None else end_ms)]
+    events = await _events(timelines, numbers.start * ring.step_ms, now_ms if until_ms is None else end_ms)
     return {
         "start_ms": numbers.start * ring.step_ms,
         "step_ms": ring.step_ms,
         "points": len(numbers),
         "series": series,
-        "events": events[-EVENTS_MAX:],
+        "events": events,
         "latest": dict(_latest(timelines, settled_ms)),
     }
 
@@ -83,20 +86,21 @@ def _latest(timelines: Mapping[str, Timeline], settled_ms: int) -> Iterator[tupl
             yield name, dict(zip(FIGURES, map(_rounded, recent[-1][1]), strict=True))
 
 
-def _events(timelines: Mapping[str, Timeline], start_ms: int, end_ms: int) -> list[dict[str, Any]]:
-    """Oldest first, each with the `nodes` that have noted it."""
-    noted = sorted(
-        (event, name)
-        for name, timeline in timelines.items()
-        for event in timeline.events()
-        if start_ms <= event.at_ms <= end_ms
-    )
-    shown: list[dict[str, Any]] = []
-    by_title: dict[str, dict[str, Any]] = {}
-    for event, name in noted:
-        same = by_title.get(event.title)
-        if same is None or name in same["nodes"] or event.at_ms - same["at_ms"] > SAME_EVENT_MS:
-            same = by_title[event.title] = {**event._asdict(), "nodes": []}
-            shown.append(same)
-        same["nodes"].append(name)
-    return shown
+async def _events(timelines: Mapping[str, Timeline], start_ms: int, end_ms: int) -> list[dict[str, Any]]:
+    """The newest `EVENTS_MAX`, oldest first, each with the `nodes` that have noted it."""
+    by_node = []
+    for name, timeline in timelines.items():
+        await trio.lowlevel.checkpoint()
+        by_node.append(sorted((event, name) for event in timeline.events() if start_ms <= event.at_ms <= end_ms))
+    shown: deque[tuple[Event, set[str]]] = deque(maxlen=EVENTS_MAX)
+    by_title: dict[str, tuple[Event, set[str]]] = {}
+    for count, (event, name) in enumerate(heapq.merge(*by_node), 1):
+        first, nodes = by_title.get(event.title, (event, set()))
+        if not nodes or name in nodes or event.at_ms - first.at_ms > SAME_EVENT_MS:
+            nodes = set()
+            by_title[event.title] = event, nodes
+            shown.append((event, nodes))
+        nodes.add(name)
+        if count % _EVENTS_PER_STEP == 0:
+            await trio.lowlevel.checkpoint()
+    return [{**event._asdict(), "nodes": sorted(nodes)} for event, nodes in shown]

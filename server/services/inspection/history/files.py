@@ -1,9 +1,9 @@
-"""The directory `history` of a node, with one file for each timeline. Its methods block, and raise `OSError`."""
+"""The directory `history` of a node, with one file for each timeline. Its methods block."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -24,26 +24,35 @@ class HistoryFiles:
         self.folder: Final = data / "history"
 
     def load(self) -> dict[str, Timeline]:
-        """The timelines by REGION/NODE, without the slots and files that cannot be read."""
+        """The timelines by REGION/NODE, without the slots and files that cannot be read. Raises `OSError`."""
         found = {}
         for path in self.folder.glob(f"*{_SUFFIX}"):
             with suppress(OSError), path.open("rb") as file:
                 found[unquote(path.stem)] = Timeline(file.read(FILE_BYTES))
         return found
 
-    def save(self, slots: Mapping[str, Mapping[int, bytes]], removed: Iterable[str]) -> None:
-        """Write the nodes' slots at their offsets, and delete the files of `removed` nodes."""
-        for name in removed:
-            self._path(name).unlink(missing_ok=True)
-        self.folder.mkdir(exist_ok=True)
-        for name, by_offset in slots.items():
-            descriptor = os.open(self._path(name), os.O_WRONLY | os.O_CREAT, 0o644)
+    def save(self, slots: Mapping[str, Mapping[int, bytes]], removed: Collection[str]) -> dict[str, OSError]:
+        """Delete the files of `removed` nodes, and write the nodes' slots at their offsets. Returns errors by node."""
+        failures = {}
+        for name in {*removed, *slots}:
             try:
-                for offset, slot in by_offset.items():
-                    if os.pwrite(descriptor, slot, offset) < len(slot):
-                        raise OSError(f"a write to {self._path(name)} was cut short")
-            finally:
-                os.close(descriptor)
+                if name in removed:
+                    self._path(name).unlink(missing_ok=True)
+                if name in slots:
+                    self._write(self._path(name), slots[name])
+            except OSError as error:
+                failures[name] = error
+        return failures
+
+    def _write(self, path: Path, slots: Mapping[int, bytes]) -> None:
+        self.folder.mkdir(exist_ok=True)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
+        try:
+            for offset, slot in slots.items():
+                if os.pwrite(descriptor, slot, offset) < len(slot):
+                    raise OSError(f"a write to {path} was cut short")
+        finally:
+            os.close(descriptor)
 
     def _path(self, name: str) -> Path:
         return self.folder / (quote(name, safe="") + _SUFFIX)

@@ -43,7 +43,10 @@ class Markers:
         self._elections = self._leases_lost = self._version = self._term = 0
         self._resyncs: dict[str, tuple[int, bool]] = {}
         self._operations: set[str] | None = None
+        self._announced: set[str] = set()  # operations that have begun here since the previous look
         self._moves: set[int] = set()
+        for runner in node.operations.runners:
+            runner.watcher = self._announced.add
 
     def find(self, now_ms: int, peers: Sequence[Mapping[str, Any]]) -> Iterator[Event]:
         """`peers`: the result of `Replicator.statuses`."""
@@ -132,7 +135,8 @@ class Markers:
         self._version = document.version
 
     def _operation_events(self, now_ms: int) -> Iterator[Event]:
-        current = {each.id for each in self._node.operations.listed()}
+        current = {each.id for each in self._node.operations.listed()} | self._announced
+        self._announced.clear()
         if self._operations is not None and current != self._operations:
             regions = [*self._node.health.health.regions()]
             for names, verb in ((current - self._operations, "began"), (self._operations - current, "ended")):

@@ -22,7 +22,7 @@ from everwrite.server.services.inspection.history.readings import (
     unexpected,
     worst_lag,
 )
-from everwrite.server.services.inspection.history.timeline import DAY_MS, FINE, Event, Excerpt, Timeline
+from everwrite.server.services.inspection.history.timeline import COARSE, DAY_MS, FINE, Event, Excerpt, Timeline
 from everwrite.util.resources import private_memory
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class History:
                     await trio.sleep(STEP_SECONDS - (time.time() + 0.01) % STEP_SECONDS + 0.01)
         finally:
             if self._node.state == "draining":
-                self._timelines[self._name].add(Event(_now_ms(), "node", f"{self._name} stopped"))
+                self._note("node", f"{self._name} stopped")
             with trio.move_on_after(LAST_SAVE_SECONDS, shield=True):
                 await self.save()
 
@@ -92,7 +92,7 @@ class History:
         with suppress(StorageError):  # the node is about to stop
             for event in self._markers.find(now_ms, peers):
                 if event.at_ms > now_ms - DAY_MS:
-                    self._timelines[self._name].add(event)
+                    self._timelines[self._name].add(event, now_ms)
             before, errors = self._readings.get(self._name), unexpected(node.monitor.totals()[1])
             uptime, store, latency = node.uptime_seconds, node.store.statistics(), node.frontend.latency()[1]
             seconds = max(uptime - (before.uptime_seconds if before else 0.0), 1e-3)
@@ -113,7 +113,7 @@ class History:
     def note_cancelled(self, operation: str) -> None:
         """Record that an operator has cancelled the operation with this id."""
         title = operation_title(operation, [*self._node.health.health.regions()])
-        self._timelines[self._name].add(Event(_now_ms(), "operation", f"{title} was cancelled"))
+        self._note("operation", f"{title} was cancelled")
 
     async def chart(self, span_ms: int, until_ms: int | None, region: str | None) -> dict[str, Any]:
         """See `chart.chart`. It first copies the newest samples of all nodes that can be reached."""
@@ -132,18 +132,29 @@ class History:
             return
         slots = {name: {**timeline.unsaved} for name, timeline in self._timelines.items() if timeline.unsaved}
         removed = {*self._removed}
-        try:
-            await trio.to_thread.run_sync(self._files.save, slots, removed, abandon_on_cancel=True)
-        except OSError as error:
-            if not self._is_failing:
-                logger.warning("the dashboard's history is kept only in memory: %s [event=history_unsaved]", error)
-            self._is_failing = True
-            return
-        self._is_failing = False
-        self._removed -= removed
-        for name in slots.keys() & self._timelines.keys():
+        failures = await trio.to_thread.run_sync(self._files.save, slots, removed, abandon_on_cancel=True)
+        if failures and not self._is_failing:
+            error = next(iter(failures.values()))
+            logger.warning("the dashboard's history is kept only in memory: %s [event=history_unsaved]", error)
+        self._is_failing = bool(failures)
+        self._removed -= removed - failures.keys()
+        for name in (slots.keys() - failures.keys()) & self._timelines.keys():
             timeline = self._timelines[name]
             timeline.unsaved = {at: slot for at, slot in timeline.unsaved.items() if slots[name].get(at) != slot}
+
+    def forget_removed_nodes(self) -> None:
+        """Drop the timelines without a sample in the last day. Members keep theirs, in case the clock is wrong."""
+        now_ms = _now_ms()
+        for name in self._timelines.keys() - {self._name, *self._inspector.connected(), *self._inspector.members()}:
+            if not any(self._timelines[name].samples(COARSE, now_ms - DAY_MS, now_ms)):
+                del self._timelines[name]
+                self._copied_ms.pop(name, None)
+                self._readings.pop(name, None)
+                self._removed.add(name)
+
+    def _note(self, kind: str, title: str) -> None:
+        now_ms = _now_ms()
+        self._timelines[self._name].add(Event(now_ms, kind, title), now_ms)
 
     def _excerpt(self, since_ms: int = 0) -> Excerpt:
         # Before the file is loaded, the time 0 has the peer ask for everything again.
@@ -166,12 +177,7 @@ class History:
             await trio.sleep(COPY_SECONDS - (time.time() - 0.99) % COPY_SECONDS + 0.01)
             async with self._copying:
                 await self._copy(relayed=False)
-            for name in self._timelines.keys() - {self._name, *self._inspector.connected()}:
-                if self._timelines[name].newest_ms < _now_ms() - DAY_MS:
-                    del self._timelines[name]
-                    self._copied_ms.pop(name, None)
-                    self._readings.pop(name, None)
-                    self._removed.add(name)
+                self.forget_removed_nodes()
 
     async def _copy(self, *, relayed: bool) -> None:
         answers = await self._inspector.poll(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import struct
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -95,13 +96,12 @@ def combined(values: Iterable[float], combine: Combine) -> float:
 
 
 class Timeline:
-    """An hour of fine samples, a day of coarse ones, and the newest events.
+    """An hour of fine samples, a day of coarse ones, and up to `EVENTS_MAX` events.
 
     Invariant: each slot of `_image` is either zero or intact.
 
     Attributes:
         unsaved: The slots that differ from the file, by offset.
-        newest_ms: The time of the newest sample.
     """
 
     def __init__(self, stored: bytes = b"") -> None:
@@ -110,11 +110,8 @@ class Timeline:
         self._events: dict[Event, int] = {}  # with their offsets
         self._free = list(reversed(range(_EVENTS_AT, FILE_BYTES, _EVENT_SLOT)))
         self.unsaved: dict[int, bytes] = {}
-        self.newest_ms = 0
-        for offset, content in _intact(stored, range(0, _EVENTS_AT, _SAMPLE_SLOT)):
+        for offset, _ in _intact(stored, range(0, _EVENTS_AT, _SAMPLE_SLOT)):
             self._image[offset : offset + _SAMPLE_SLOT] = stored[offset : offset + _SAMPLE_SLOT]
-            ring = FINE if offset < COARSE.first * _SAMPLE_SLOT else COARSE
-            self.newest_ms = max(self.newest_ms, _SAMPLE.unpack(content)[0] * ring.step_ms)
         for offset, content in _intact(stored, range(_EVENTS_AT, FILE_BYTES, _EVENT_SLOT)):
             self._events[_event_of(content)] = offset
             self._free.remove(offset)
@@ -145,22 +142,23 @@ class Timeline:
             columns = zip(zip(*parts, strict=True), FIGURES.values(), strict=True)
             self._put(COARSE, minute, [combined(values, figure.over_time) for values, figure in columns])
 
-    def add(self, event: Event) -> None:
-        """Keep an event, with its texts cut to their limits, unless it is known. The oldest one makes room."""
+    def add(self, event: Event, now_ms: int) -> None:
+        """Keep an event, with its texts cut to their limits, unless it is known."""
         texts = (text.encode(errors="replace") for text in event[1:])
         content = _EVENT.pack(max(event.at_ms, 0), *texts)
         if (event := _event_of(content)) in self._events:
             return
         if not self._free:
-            if event <= (oldest := min(self._events)):
+            if (dropped := _least_needed([*self._events, event], now_ms)) == event:
                 return
-            self._free.append(self._events.pop(oldest))
+            self._free.append(self._events.pop(dropped))
         self._events[event] = offset = self._free.pop()
         self.unsaved[offset] = _slot(offset, content)
 
     def excerpt(self, now_ms: int, since_ms: int) -> Excerpt:
         """What may have changed since the excerpt that was made at `since_ms`."""
-        start_ms = since_ms - _LATE_MS
+        # After the clock was set back, the changes can have any time.
+        start_ms = since_ms - _LATE_MS if since_ms <= now_ms else 0
         fine, coarse = (
             [(number, [*sample]) for number, sample in self.samples(ring, start_ms, now_ms)] for ring in (FINE, COARSE)
         )
@@ -174,14 +172,21 @@ class Timeline:
                 if len(sample) >= len(FIGURES) and 0 < number < 1 << 32:
                     self._put(ring, number, sample[: len(FIGURES)])
         for event in excerpt.events:
-            self.add(event)
+            self.add(event, excerpt.at_ms)
 
     def _put(self, ring: Ring, number: int, sample: Sample) -> None:
         offset = _offset(ring, number)
         slot = _slot(offset, _SAMPLE.pack(number, *sample))
         if self._image[offset : offset + _SAMPLE_SLOT] != slot:
             self._image[offset : offset + _SAMPLE_SLOT] = self.unsaved[offset] = slot
-        self.newest_ms = max(self.newest_ms, number * ring.step_ms)
+
+
+def _least_needed(events: list[Event], now_ms: int) -> Event:
+    """One from outside the last day, or else the oldest of the commonest kind, so that flapping hides nothing else."""
+    if outside := [event for event in events if not now_ms - DAY_MS < event.at_ms <= now_ms + _LATE_MS]:
+        return min(outside)
+    [(commonest, _)] = Counter(event.kind for event in events).most_common(1)
+    return min(event for event in events if event.kind == commonest)
 
 
 def _offset(ring: Ring, number: int) -> int:

@@ -1,6 +1,7 @@
 """A node's history: its samples, files and events, and their chart."""
 
 import errno
+import heapq
 import json
 import math
 import os
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from everwrite.server.services.inspection.history import service
 from everwrite.server.services.inspection.history.chart import chart
 from everwrite.server.services.inspection.history.files import HistoryFiles
 from everwrite.server.services.inspection.history.markers import Markers
@@ -27,6 +29,9 @@ from everwrite.server.services.inspection.history.timeline import (
     Event,
     Timeline,
 )
+from everwrite.server.tools.transfer.connection import Endpoint
+from everwrite.server.tools.transfer.imports.importing import Options, import_file
+from everwrite.server.tools.transfer.report import Report
 from tests.server.commands.auth.conftest import running
 from tests.support import eventually
 
@@ -40,7 +45,7 @@ def timeline_of(values, events=()):
     for at, value in enumerate(values, FIRST):
         timeline.record(range(at, at + 1), [value] * len(FIGURES))
     for event in events:
-        timeline.add(event)
+        timeline.add(event, event.at_ms)
     return timeline
 
 
@@ -81,7 +86,7 @@ def test_a_file_keeps_the_last_day_and_the_newest_events(tmp_path):
     for minute in range(minutes):
         timeline.record(range(FIRST + 12 * minute, FIRST + 12 * minute + 1), [minute] * len(FIGURES))
     for number in range(EVENTS_MAX + 20):
-        timeline.add(Event(START_MS + number, "health", "\u20ac" * 500, "x" * 500))
+        timeline.add(Event(START_MS + number, "health", "\u20ac" * 500, "x" * 500), START_MS + number)
     files = HistoryFiles(tmp_path)
     files.save({"a/../b": timeline.unsaved}, ())
     [path] = files.folder.iterdir()
@@ -114,10 +119,64 @@ def test_a_copy_follows_by_excerpts():
     own, copy = timeline_of(range(40), [Event(START_MS, "node", "started")]), Timeline()
     copy.merge(first := own.excerpt(START_MS + 200_000, 0))
     own.record(range(FIRST + 40, FIRST + 50), [9] * len(FIGURES))
-    own.add(Event(START_MS + 199_000, "health", "noted late"))
+    own.add(Event(START_MS + 199_000, "health", "noted late"), START_MS + 205_000)
     copy.merge(second := own.excerpt(START_MS + 250_000, first.at_ms))
     assert content(copy) == content(own)
     assert len(second.fine) < 20
+
+
+def test_a_copy_follows_a_clock_that_was_set_back():
+    own, copy = timeline_of(range(40), [Event(START_MS, "node", "started")]), Timeline()
+    copy.merge(own.excerpt(START_MS + 200_000, START_MS + 3_600_000))
+    assert content(copy) == content(own)
+
+
+def test_a_flapping_link_hides_no_other_event():
+    rare = [Event(START_MS, "settings", "changed"), Event(START_MS + 1, "node", "started")]
+    flaps = [Event(START_MS + 5000 * number, "health", "link is down") for number in range(1, EVENTS_MAX + 20)]
+    timeline = timeline_of([], [*rare, *flaps])
+    assert sorted(timeline.events()) == [*rare, *flaps[2 - EVENTS_MAX :]]
+    timeline.add(Event(START_MS + DAY_MS, "health", "link is up"), START_MS + DAY_MS)
+    assert min(timeline.events()) == rare[1]
+
+
+def test_events_of_a_clock_that_was_ahead_make_room():
+    ahead = [Event(START_MS + 365 * DAY_MS + number, "health", "ahead") for number in range(EVENTS_MAX)]
+    current = [Event(START_MS + number, "health", "current") for number in range(3)]
+    assert sorted(timeline_of([], [*ahead, *current]).events())[:3] == current
+
+
+def test_a_file_that_fails_does_not_stop_the_others(tmp_path):
+    files, timeline = HistoryFiles(tmp_path), timeline_of([1])
+    (files.folder / "eu%2Fgone.v1").mkdir(parents=True)
+    too_long = "eu/" + "n" * 300
+    failures = files.save(dict.fromkeys([too_long, "eu/0", "us/0"], timeline.unsaved), ["eu/gone"])
+    assert failures.keys() == {too_long, "eu/gone"}
+    assert {name: content(each) for name, each in files.load().items()} == dict.fromkeys(
+        ["eu/0", "us/0"], content(timeline)
+    )
+
+
+@pytest.mark.slow
+def test_the_events_of_many_nodes_are_merged_in_short_steps(monkeypatch):
+    events = [Event(START_MS + 200 * number, "settings", f"version {number}") for number in range(EVENTS_MAX)]
+    timelines = dict.fromkeys([f"eu/{number:02}" for number in range(64)], timeline_of([], events))
+    checkpoint, merge, steps = trio.lowlevel.checkpoint, heapq.merge, [0]
+
+    async def counted_checkpoint():
+        steps.append(0)
+        await checkpoint()
+
+    def counted_merge(*lists):
+        for each in merge(*lists):
+            steps[-1] += 1
+            yield each
+
+    monkeypatch.setattr(trio.lowlevel, "checkpoint", counted_checkpoint)
+    monkeypatch.setattr(heapq, "merge", counted_merge)
+    found = charted(timelines, 120)["events"]
+    assert [(each["title"], each["nodes"]) for each in found] == [(each.title, [*timelines]) for each in events]
+    assert (sum(steps), max(steps)) == (64 * EVENTS_MAX, 1000)
 
 
 def test_the_chart_combines_nodes_and_leaves_gaps():
@@ -174,6 +233,50 @@ def test_events_survive_a_restart_and_name_no_key(tmp_path):
     assert events.count(("configuration version 1", "buckets.*.priority, by local/local-0")) == 1
     assert events.count(("a home moved to local", "")) == 1
     assert [title for title, _ in events].count("local/local-0 started") == 2
+
+
+@pytest.mark.slow
+def test_only_the_files_of_removed_nodes_are_deleted(tmp_path, monkeypatch):
+    with running(tmp_path) as server:
+        history(server)
+    files, now_ms = HistoryFiles(tmp_path / "data"), service._now_ms()
+    ages_ms = {"eu/old": 2 * DAY_MS, "eu/ahead": -365 * DAY_MS, "eu/recent": DAY_MS // 2, "eu/member": 2 * DAY_MS}
+    for name, age_ms in ages_ms.items():
+        timeline, number = Timeline(), (now_ms - age_ms) // FINE.step_ms
+        timeline.record(range(number, number + 1), [1] * len(FIGURES))
+        files.save({name: timeline.unsaved}, ())
+    with running(tmp_path) as server:
+        history(server)
+        monkeypatch.setattr(server.node.web.inspector, "members", lambda: {"eu/member": "unreachable"})
+        server.call(server.node.web.history.forget_removed_nodes)
+        save(server)
+        assert files.load().keys() == {"local/local-0", "eu/recent", "eu/member"}
+
+
+@pytest.mark.soak
+def test_operations_between_two_samples_are_marked(tmp_path):
+    with running(tmp_path) as server:
+        history(server)
+        markers = Markers(server.node.web, server.node.web.homes.table)
+
+        def look():
+            return [
+                each.title for each in server.call(lambda: [*markers.find(START_MS, [])]) if each.kind == "operation"
+            ]
+
+        def erase(**more):
+            status, body = server.http("POST", "/v1/erasures", body=json.dumps({"keys": ["private"], **more}))
+            assert status == 200, body
+            eventually(lambda: server.call(server.node.web.erasures.status, json.loads(body)["id"]).complete)
+
+        assert look() == []
+        erase(dry_run=True)
+        assert look() == []
+        erase()
+        assert [look(), look(), look()] == [["erasure operation began"], ["erasure operation ended"], []]
+        (dump := tmp_path / "dump.rdb").write_bytes(b"REDIS0003\xfe\x00\x00\x01k\x01v\xff")
+        import_file(dump, Endpoint("127.0.0.1", server.node.ports["redis"]), Options(), Report(print))
+        assert [look(), look(), look()] == [["import operation began"], ["import operation ended"], []]
 
 
 @pytest.mark.slow

@@ -1,9 +1,11 @@
 """The pages of a key's value, for each type."""
 
 import base64
+import hashlib
 import json
 from urllib.parse import urlencode
 
+import msgspec
 import pytest
 
 from tests.server.commands.auth.conftest import PASSWORD, running
@@ -144,3 +146,45 @@ def test_a_foreign_cursor_is_an_error(server, cursor):
     assert found["error"]
     assert "page" not in found
     assert server.http("GET", "/v1/cluster/key?key=list&cursor=sequence:0", "admin")[0] == 400
+
+
+@pytest.mark.parametrize("size", [5000, 1 << 20])
+def test_the_fingerprint_of_a_long_string_is_that_of_earlier_releases(server, size):
+    write(server, ("SET", "hashed", value := b"v" * size))
+    parts = msgspec.msgpack.encode(["string", [value], None, None])
+    assert replica(server, "hashed")["fingerprint"] == hashlib.blake2b(parts, digest_size=8).hexdigest()
+
+
+@pytest.mark.parametrize("cursor", [None, "string:0", "json:", "map:0"])
+def test_pages_obey_key_patterns(server, cursor):
+    server.set_user("shop", "on >shop-secret ~shop:* %W~drop:* +@all -@admin")
+    for key, status in (("shop:a", 200), ("other", 403), ("drop:a", 403)):
+        write(server, ("SET", key, "x" * 5000))
+        query = {"key": key} | ({} if cursor is None else {"cursor": cursor, "region": "local"})
+        assert server.http("GET", f"/v1/cluster/key?{urlencode(query)}", "shop")[0] == status
+
+
+@pytest.mark.parametrize(
+    ("user", "headers", "status"),
+    [
+        ("admin", {}, 404),
+        ("narrow", {}, 403),
+        ("admin", {"Origin": "http://other.example"}, 403),
+        ("admin", {"Sec-Fetch-Site": "cross-site"}, 403),
+    ],
+)
+def test_cancelling_needs_the_admin_right_and_the_own_origin(server, user, headers, status):
+    assert server.http("POST", "/v1/operations/cancel", user, headers, '{"id": "pins"}')[0] == status
+
+
+def test_a_cursor_that_an_older_relay_drops_is_an_error(server, monkeypatch):
+    write(server, ("RPUSH", "relayed", *range(50)))
+    inspector = server.node.web.inspector
+    send = inspector._send
+
+    async def without_cursor(route, query, seconds):
+        return await send(route, msgspec.structs.replace(query, cursor=None), seconds)
+
+    monkeypatch.setattr(inspector, "_send", without_cursor)
+    found = replica(server, "relayed", "sequence:20")
+    assert ("release 0.6" in found["error"], "page" in found) == (True, False)
