@@ -4,14 +4,19 @@ from contextlib import contextmanager
 from copy import copy
 from unittest.mock import patch
 
+import msgspec
 import pytest
 
 import everwrite
 from everwrite.bindings.discarded import LOST
+from everwrite.server.common.placement.plan import Change
 from everwrite.server.replication.leadership.exported_logs import PATIENCE_SECONDS
+from everwrite.server.replication.leadership.replica_sets import encode_mask
+from everwrite.server.replication.protocol.wire.messages import Commits, Seal, Tenure, TenureNews
 from tests.simulation.harness.disks import DATA
 from tests.simulation.harness.runner import run_covering, run_seeds
 from tests.simulation.scenarios.lease_region import KEY, Region
+from tests.simulation.scenarios.sharded import BITS
 from tests.simulation.scenarios.storage import STORE_ID_STEP, StorageNode
 from tests.simulation.scenarios.volumes import (
     RESTART_SECONDS,
@@ -27,6 +32,7 @@ from tests.support.sampling import seed_range
 pytestmark = pytest.mark.slow
 SHAPES = pytest.mark.parametrize("members", [3, pytest.param(4, marks=pytest.mark.soak)])
 ROLES = pytest.mark.parametrize("role", ["leader", "follower"])
+COPIES = pytest.mark.parametrize("kind", ["copy", "backup"])
 
 
 def started(members=3, durability="always"):
@@ -62,12 +68,6 @@ def assert_intact(region, count):
 def test_histories_are_correct(mode):
     # Any change of the protocol changes what a seed does, so go on to the first run with a rollback.
     assert any(run_seeds(mode, "engine", [seed])["detected rollbacks"] for seed in range(1, 20))
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("seed", [0, 97])  # copies of a deposed leader, and of a node that is handing off
-def test_seeds_that_have_failed(seed):
-    assert run_seeds("volumes", "engine", [seed])["copies"]
 
 
 @pytest.mark.soak
@@ -138,21 +138,26 @@ def restore_backup(files, now_ms):
     files.replace_file(f"{DATA}/IDENTITY", files.read_file("/backup/IDENTITY"))
 
 
+def replace_by_copy(node, kind):
+    """Kill a node, and give it a "copy" of its directory or a restored "backup"."""
+    now_ms = node.store.now_ms()
+    node.end("kill")
+    if kind == "backup":
+        restore_backup(node.disk.files, now_ms)
+    put_back(node, node.disk.files)
+    set_place(node.disk.files, "elsewhere")
+    node.disk.number += STORE_ID_STEP
+
+
 @SHAPES
-@pytest.mark.parametrize("kind", ["copy", "backup"])
+@COPIES
 def test_a_copy_of_a_deposed_leader_shows_no_void_write(members, kind):
     region, leader, *_ = started(members)
     with isolated(leader):
         assert region.incr(leader) is None
         assert leader.store.get(KEY) == b"2"
         leader.store.system_set(b"after its lease", b"")
-        now_ms = leader.store.now_ms()
-        leader.end("kill")
-        if kind == "backup":
-            restore_backup(leader.disk.files, now_ms)
-        put_back(leader, leader.disk.files)
-        set_place(leader.disk.files, "elsewhere")
-        leader.disk.number += STORE_ID_STEP
+        replace_by_copy(leader, kind)
         for _ in range(2):  # the second start is no longer that of a copy
             leader.start()
             leader.end("stop")
@@ -161,6 +166,96 @@ def test_a_copy_of_a_deposed_leader_shows_no_void_write(members, kind):
     assert [node.store.get(KEY) for node in region.scenario.holders(KEY)] == [b"1"] * 3
     assert not [note for note in leader.journal if note.rule == LOST]
     assert region.incr(region.leader) == 2
+
+
+@SHAPES
+@COPIES
+@pytest.mark.parametrize("others", ["copied", "empty"])
+def test_a_region_of_copies_keeps_the_writes_whose_commit_they_have_not_stored(members, kind, others):
+    region, leader, follower, lagging = started(members)
+    with isolated(lagging):
+        assert region.incr(leader) == 2
+        for node in region.nodes:
+            replace_by_copy(node, kind)
+    if others == "empty":
+        for node in (leader, lagging):
+            node._replace_disk(())
+    region.wait(RESTART_SECONDS)
+    for node in region.nodes:
+        node.start()
+    region.wait(8.0)
+    assert [node.store.get(KEY) for node in (leader, follower, lagging)] == [b"2"] * 3
+    assert region.incr(region.leader) == 3
+    assert not any(node.journal or node.tenures._former for node in region.nodes)
+
+
+def test_a_copy_that_a_tool_has_opened_finishes_the_hand_offs_of_its_original():
+    region = Region(3, spares=1, scenario_type=VolumeScenario)
+    scenario, node = region.scenario, region.followers[0]
+    new = scenario.taken(scenario.nodes[3])
+    region.wait(1.0)
+    scenario.ask_for(Change(add=(new,)))
+    while not node.replicator.filling._hand_off.leaving:
+        assert region.world.now < 30
+        region.wait(0.002)
+    now_ms = node.store.now_ms()
+    replace_by_copy(node, "copy")
+    everwrite.open(DATA, files=node.disk.files, background=False, store_id=node.disk.number, now_ms=now_ms).close()
+    node.start()
+    region.wait(8.0)
+    given_up = (1 << BITS) - len(node.replicator.membership.holdings())
+    assert node.replicator.filling.statistics()["partitions_purged_total"] == given_up
+
+
+def replace_by_copy_from_a_fork(node, news):
+    """Restart a node on a copy whose original has stored the ledger `news` in another deployment."""
+    stored = msgspec.msgpack.encode((news, Commits([])))
+    node.store.system_set(node.tenures.writes.ledger_name, stored)
+    replace_by_copy(node, "copy")
+    node.start()
+
+
+def test_the_seals_of_a_copy_from_another_deployment_void_no_tenure_here():
+    region, leader, follower, _ = started()
+    [(tenure, mask)] = leader.tenures.ledger.tenures.items()
+    seal = Seal(1 << 40, tenure.start - 2, tenure.start - 1, leader.store.last_timestamp)
+    successor = Tenure(seal.end, 2 << 40, leader.identity.node, chosen=True, seals=())
+    masks = encode_mask(mask)
+    replace_by_copy_from_a_fork(follower, TenureNews([(successor, masks)], [(seal, masks)], True))
+    region.wait(4.0)
+    assert [node.store.get(KEY) for node in region.nodes] == [b"1"] * 3
+    assert not any(node.journal for node in region.nodes)
+    assert region.incr(region.leader) == 2
+
+
+def test_a_copy_from_a_fork_with_a_later_leader_does_not_hold_writes_forever():
+    region, leader, follower, _ = started()
+    [mask] = leader.tenures.ledger.tenures.values()
+    later = Tenure(follower.store.last_timestamp, follower.store.origin, follower.identity.node, chosen=True, seals=())
+    replace_by_copy_from_a_fork(follower, TenureNews([(later, encode_mask(mask))], [], True))
+    region.wait(4.0)
+    assert region.incr(leader) == 2
+    region.wait(1.0)
+    assert {each.origin for each in follower.tenures.gate.uncommitted} == {leader.store.origin}
+
+
+def test_a_failover_does_not_wait_for_a_log_that_another_region_shows_meanwhile():
+    region = Region(3, scenario_type=VolumeTransactionScenario)
+    leader, followers = region.leader, region.followers
+    for node in followers:
+        node.end("stop")
+        node.start()
+        region.wait(3.0)
+    assert region.leader is leader
+    leader.enter()
+    leader.store.system_set(b"after their starts", b"")
+    leader.perform(leader.replicator.local_write(leader.steady))
+    region.wait(0.3)
+    for node in followers:
+        node.tenures._exported.positions[leader.store.origin] = leader.store.last_timestamp + (1 << 24)
+    leader.crash()
+    region.wait(3.0)
+    assert region.scenario.leader_of(KEY) is not None
 
 
 def roll_back_running_region():
@@ -216,7 +311,8 @@ def test_a_rollback_counts_although_the_peer_that_has_shown_it_is_gone():
     assert region.incr(region.leader) == 2
     restored.crash()
     put_back(restored, files)
-    restored.start()
+    with patch.object(region.world.random, "random", return_value=0.5):  # no answer is lost
+        restored.start()
     intact.crash()
     lagging.start()
     region.wait(6.0)

@@ -7,19 +7,28 @@ holder of some, and a seal at the replicas' own positions would void them. So th
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from everwrite.crdt.clock import merge
+from everwrite.server.replication.leadership.takeover import PositionReport
 from everwrite.server.replication.protocol.peer import Peer
-from everwrite.server.replication.protocol.wire.messages import Hello
+from everwrite.server.replication.protocol.wire.messages import Hello, Tenure
 
-__all__ = ["ExportedLogs"]
+__all__ = ["ExportedLogs", "may_be_rolled_back"]
 
 # Enough for a handshake between continents.
 HELLO_SECONDS: Final = 1.5
 # How long a seal waits for a log that makes no progress. That of a dead node is relayed once it has stalled for 5 s.
 PATIENCE_SECONDS: Final = 7.0
+
+
+def may_be_rolled_back(tenures: Iterable[Tenure], reports: Collection[PositionReport]) -> bool:
+    """Whether all reporting replicas may have forgotten writes of one of these tenures.
+
+    A replica has forgotten none if it has the leader's log beyond its own start, as in a failover or a rolling restart.
+    """
+    return any(all(each.durable.get(tenure.origin, 0) <= each.started for each in reports) for tenure in tenures)
 
 
 class ExportedLogs:

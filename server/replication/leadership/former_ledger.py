@@ -37,7 +37,9 @@ class FormerLedger:
         for former, partitions in self.ledger.tenures.items():
             for tenure, mask in current.tenures.items():
                 # An unknown leader is a later one, or of an unrelated cluster.
-                if tenure.start >= former.start or tenure.origin not in self._applied:
+                is_later = tenure.start >= former.start or tenure.origin not in self._applied
+                # If an earlier leader has outlasted the former one's start, the copy comes from a fork.
+                if is_later or current.commit_position(tenure.origin, mask & partitions) > former.start:
                     partitions &= ~mask
             undecided |= partitions
         held = (each._replace(partitions=each.partitions & undecided) for each in self.ledger.uncommitted())

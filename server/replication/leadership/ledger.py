@@ -52,7 +52,7 @@ class Ledger:
         # The chosen seals. A seal never changes; its mask grows until `forget` drops it.
         self.seals: dict[Seal, int] = {}
         # For each seal, facts about the replicas that decided its cut. `VoidWrites` judges from them whether one lost
-        # data.
+        # data. A seal from a `FormerLedger` has none.
         self.voters: set[Voters] = set()
         # By the origin of a leader, its commit positions: while its lease was valid, it saw that a majority of each
         # write set durably had its writes up to there.
@@ -108,11 +108,11 @@ class Ledger:
         """
         tenures = [(tenure, decode_mask(bitmap)) for tenure, bitmap in news.tenures]
         seals = [(seal, new) for seal, bitmap in news.seals if (new := decode_mask(bitmap) & ~self.seals.get(seal, 0))]
-        skipped = [
-            *_seal_skipped(self.tenures.items(), self.seals.items(), seals),
-            *_seal_skipped(tenures, seals, self.seals.items()),
-        ]
         self.voters.update(news.voters)
+        skipped = [
+            *_seal_skipped(self.tenures.items(), self.seals.items(), self._with_voters(seals)),
+            *_seal_skipped(tenures, seals, self._with_voters(self.seals.items())),
+        ]
         # A voter has forgotten the skipped tenures, so any of their writes may have been acknowledged.
         self.voters.update(Voters(seal.origin, seal.end, seal.end, seal.start) for seal, _ in skipped)
         adopted = [tenure for tenure, mask in tenures if self.accept(tenure, mask)]
@@ -121,6 +121,11 @@ class Ledger:
             if seal.end >= forgotten and (new := mask & ~self.seals.get(seal, 0)):
                 self.seals[seal], changed = self.seals.get(seal, 0) | new, True
         return changed, any(not tenure.chosen for tenure in adopted)
+
+    def _with_voters(self, seals: Iterable[tuple[Seal, int]]) -> list[tuple[Seal, int]]:
+        """Leave out the seals that a copied directory has brought, which may belong to another chain of tenures."""
+        decided = {(each.origin, each.end) for each in self.voters}
+        return [(seal, mask) for seal, mask in seals if (seal.origin, seal.end) in decided]
 
     def merge_commits(self, positions: Iterable[tuple[int, int, bytes]]) -> bool:
         """Merge the result of another ledger's `commit_news`. Returns whether any position has risen."""

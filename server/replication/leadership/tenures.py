@@ -24,7 +24,7 @@ from everwrite.replica.log.ordered_writes import OrderedWrites
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, CommitGate
-from everwrite.server.replication.leadership.exported_logs import ExportedLogs
+from everwrite.server.replication.leadership.exported_logs import ExportedLogs, may_be_rolled_back
 from everwrite.server.replication.leadership.former_ledger import FormerLedger
 from everwrite.server.replication.leadership.holder import Holder
 from everwrite.server.replication.leadership.ledger import Ledger, majority_position, write_ranges
@@ -152,6 +152,7 @@ class Tenures:
         self._former: FormerLedger | None = None  # of a copy, while it holds writes
         if not self.ledger.tenures and membership.ring is not None and len(membership.ring.nodes) > 1:
             self._former = FormerLedger(database, membership.identity, self._load)
+            # Without their voters, so that they void no tenure of a deployment that the copy is new to.
             self.ledger.merge(TenureNews([], self._former.ledger.news(durable=False).seals, False))
         self.acks = AckRecord(database, {origin for origin, _, _ in self.ledger.unsealed()})
         self.void_writes = VoidWrites(
@@ -294,7 +295,7 @@ class Tenures:
         sealing, stores = self.sealing, self._durable_stores()
         exported: Mapping[int, int] = {}
         # No node relays another's log if a region is sharded.
-        if self.ledger.tenures and not self._membership.anywhere_sharded:
+        if not self._membership.anywhere_sharded and may_be_rolled_back(self.ledger.tenures, reports.values()):
             own = self._membership.identity.region
             if self._exported.awaits_hello(now, (peer for peer in self._membership.peers if peer.region != own)):
                 return

@@ -22,7 +22,7 @@ from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import has_kept_log
-from everwrite.server.replication.protocol.reports import Reporter, former_stores, origin_names
+from everwrite.server.replication.protocol.reports import Reporter, former_stores, has_run, origin_names
 from everwrite.server.replication.protocol.ring.membership import Membership
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -79,6 +79,7 @@ class Filling:
         self._region = region
         self._reporter = reporter
         self._name = filled_name(store.store_id)
+        self._is_first_run = not has_run(store)  # a tool may have opened the store before
         self._ring: Ring | None = None
         self._rings: Mapping[str, Ring] = {}
         # Whether the streams carried less than everything: then the vector doesn't tell what is here before a survey.
@@ -178,7 +179,7 @@ class Filling:
 
     def _entry_of_original(self, ring: Ring) -> FilledEntry | None:
         """At the first start of a copied directory, the entry of the store that it was, if that fits the ring."""
-        if self._store.predecessor.origin or self._store.system_get(self._name) is not None:
+        if not self._is_first_run:
             return None
         stores = former_stores(self._store, self._own)
         if not stores or not (noted := self._store.system_get(filled_name(stores[0]))):
