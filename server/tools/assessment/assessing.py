@@ -159,10 +159,9 @@ def _read_server(server: Connection, options: Options, sample: Sample, census: C
     try:
         for page in sample_pages(server, options.sample, sample, report):
             census.add_page(scanner, page)
-        # A sample can miss filters. Only a server that uses them is scanned in full.
-        if census.filters or any(name.lower().startswith("cmdstat_bf.") for name in server.info(b"commandstats")):
-            for entry in scanner.filters():
-                census.name_filter(entry)
+        # A sample can miss filters.
+        for entry in scanner.filters():
+            census.name_filter(entry)
     except (AuthenticationError, ServerError) as error:
         if isinstance(error, ServerError) and "unknown command" not in str(error):
             raise

@@ -101,9 +101,10 @@ class Census:
 
     def name_filter(self, entry: Entry) -> None:
         """Note a Bloom filter, whether or not it is counted."""
+        name = describe(entry._replace(offset=None))
         if len(self.filters) < _FILTERS_MAX:
-            self.filters[describe(entry._replace(offset=None))] = None
-        else:
+            self.filters[name] = None
+        elif name not in self.filters:
             self.warn(f"only the first {_FILTERS_MAX:,} Bloom filters are named")
 
     def warn(self, text: str) -> None:

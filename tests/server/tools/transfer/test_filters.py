@@ -3,7 +3,8 @@
 import pytest
 
 from everwrite.server.commands.rdb.redis_bloom import NOT_CONVERTIBLE
-from everwrite.server.tools.assessment import assessing
+from everwrite.server.tools.assessment import assessing, census
+from everwrite.server.tools.transfer.connection import Connection
 from everwrite.server.tools.transfer.imports import importing
 from everwrite.server.tools.transfer.imports.importing import Options, import_file, import_server
 from everwrite.server.tools.transfer.report import Report
@@ -54,3 +55,18 @@ def test_an_assessment_of_a_file_or_a_server(servers, tmp_path):
         found = assessing.assess(source, assessing.Options(watch_seconds=0), Report(lambda _: None)).findings
         texts = sorted(each.text for each in found if each.name == "Bloom filter")
         assert texts == [f"The key '{name}' (database 0) would be left out." for name in names]
+
+
+def test_an_assessment_names_filters_that_its_sample_misses_and_says_if_it_cuts_the_list(servers, monkeypatch):
+    source = servers[0]
+    source.pipeline([("set", f"key {number}", 1) for number in range(3000)])
+    source.run("bf.add a x / bf.add b x")
+    # As after a restart of the source, and with a sample that has no filter.
+    monkeypatch.setattr(assessing, "sample_pages", lambda *_: ())
+    info = Connection.info
+    monkeypatch.setattr(Connection, "info", lambda self, name: {} if name == b"commandstats" else info(self, name))
+    for limit in (2, 1):
+        monkeypatch.setattr(census, "_FILTERS_MAX", limit)
+        found = assessing.assess(local(source.host.port), assessing.Options(watch_seconds=0), Report(lambda _: None))
+        assert sum(each.name == "Bloom filter" for each in found.findings) == limit
+        assert any("Bloom filters are named" in text for text in found.not_seen) == (limit == 1)
