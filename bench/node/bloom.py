@@ -28,13 +28,14 @@ from everwrite.fs.memory_files import MemoryFiles
 
 KEY = b"seen"
 BATCH = 20_000
-# The error rate, the capacity, whether it scales, and the items.
+# The error rate, the capacity, whether it scales, the items, and after how many adds they become stable (0: never).
 FILTERS = [
-    (0.01, 157_000, True, 157_000),  # the least capacity for its number of blocks, which is the worst case
-    (0.01, 168_000, False, 168_000),
-    (0.1, 200_000, True, 200_000),
-    (0.0001, 200_000, True, 200_000),
-    (0.01, 100, True, 200_000),
+    (0.01, 157_000, True, 157_000, 0),  # the least capacity for its number of blocks, which is the worst case
+    (0.01, 157_000, True, 157_000, 2000),
+    (0.01, 168_000, False, 168_000, 0),
+    (0.1, 200_000, True, 200_000, 0),
+    (0.0001, 200_000, True, 200_000, 0),
+    (0.01, 100, True, 200_000, 0),
 ]
 # The capacity, whether it scales, and each region's items, at an error rate of 1%.
 SPLITS = [
@@ -86,7 +87,7 @@ def print_rates(servers: list[Server], requests: int, rounds: int) -> None:
 def print_sizes(peer: Server) -> None:
     """Items are added one by one, which leaves the most runs. Ours is the size of the tables after a compaction."""
     print("\n| Filter | Items | Bytes per item | RedisBloom | Ratio | Log bytes per add |\n|" + "---|" * 6)
-    for rate, capacity, scaling, count in FILTERS:
+    for rate, capacity, scaling, count, period in FILTERS:
         with open_store(1) as db, redis.Redis(HOST, peer.port) as client:
             client.delete(KEY)
             client.bf().reserve(KEY, rate, capacity, noScale=not scaling)
@@ -95,13 +96,16 @@ def print_sizes(peer: Server) -> None:
             start = db.stats()["log_end"]
             for batch in batches("item", count):
                 client.bf().madd(KEY, *batch)
-                for item in batch:
+                for number, item in enumerate(batch):
                     view.add(item)
+                    if period and number % period == 0:
+                        db.collect()
             logged = (db.stats()["log_end"] - start) / view.count()
             db.compact_all()
             ours, theirs = db.stats()["table_bytes"], client.execute_command("MEMORY USAGE", KEY)
         sizes = f"{ours / count:.2f} | {theirs / count:.2f} | {ours / theirs:.2f}"
-        print(f"| {rate:.2%} for {capacity:,}{', NONSCALING' * (not scaling)} | {count:,} | {sizes} | {logged:.0f} |")
+        notes = ", NONSCALING" * (not scaling) + f", stable every {period:,} adds" * (period > 0)
+        print(f"| {rate:.2%} for {capacity:,}{notes} | {count:,} | {sizes} | {logged:.0f} |")
 
 
 def print_error_rates(probes: int) -> None:

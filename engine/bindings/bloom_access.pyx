@@ -27,7 +27,7 @@ def bloom_reserve(Store store not None, bytes key not None, double error_rate, c
         raise ValueError(f"error_rate is {error_rate}; it must be at least {FILTER_ERROR_RATE_MIN} and below 1")
     if not 0 < operator.index(capacity) <= FILTER_CAPACITY_MAX:
         raise ValueError(f"capacity is {capacity}; it must be between 1 and {FILTER_CAPACITY_MAX}")
-    cdef FilterParameters parameters = FilterParameters(error_rate, capacity, expansion, capacity)
+    cdef FilterParameters parameters = FilterParameters(error_rate, capacity, expansion, capacity, 0)
     cdef Slice name = bytes_slice(key)
     cdef int status
     with nogil:

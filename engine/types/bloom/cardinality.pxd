@@ -1,8 +1,8 @@
 """The number of distinct items of a filter.
 
 The head's tally counts a fingerprint twice if regions have added its item, or absorbed its run, concurrently.
-A sample of the hash space tells which part of the tally is distinct. So the result is exact without such
-duplicates, and for a filter that the sample covers. Thread safety: needs the keyspace's lock.
+It misses one of which a delete has left only a repeat. A sample of the hash space corrects both. So the result is
+exact without such races, and for a filter that the sample covers. Thread safety: needs the keyspace's lock.
 """
 
 from libc.stdint cimport int64_t

@@ -29,12 +29,14 @@ cdef extern from *:
 
 cdef enum:
     SAMPLED_MAX = 4096      # fingerprints, on average; at least half as many are sampled
+    FINGERPRINT_BYTES_MAX = 32      # with its dot, in a run of its own
 
 
 cdef struct HashRange:
     # The values of the first 64 bits of the hashes that have a fingerprint.
     uint64_t first
     uint64_t last
+    bint repeats
 
 
 cdef int _sample_block(
@@ -51,6 +53,7 @@ cdef int _sample_block(
         for j in range(fingerprints_decode(&run, <uint64_t*>decoded.data)):
             found.first = block << 1 << (63 - depth) | (<uint64_t*>decoded.data)[j] << (64 - run.width) >> depth
             found.last = found.first | ~0ULL >> depth >> run.width
+            found.repeats = run.repeats
             if found.first <= last and put_bytes(sample, &found, sizeof(found)):
                 return Status.ERR_MEMORY
     return Status.OK
@@ -81,16 +84,19 @@ cdef int _compare_hash_ranges(const void* one, const void* other) noexcept nogil
     return <int>(a.last < b.last) - <int>(a.last > b.last)
 
 
-cdef double _distinct_fraction(HashRange* sample, size_t count) noexcept nogil:
+cdef int64_t _corrected_count(uint64_t tallied, int halvings, HashRange* sample, size_t count) noexcept nogil:
     """Fingerprints of one item differ in their length, so the shortest one's range includes the others."""
-    cdef size_t i, outer = 0, distinct = 1
+    cdef size_t i, outer = 0, distinct = 0, counted = 0
     if count == 0:
-        return 1
+        return tallied
     qsort(sample, count, sizeof(HashRange), _compare_hash_ranges)
-    for i in range(1, count):
-        if sample[i].first > sample[outer].last:
+    for i in range(count):
+        counted += not sample[i].repeats
+        if i == 0 or sample[i].first > sample[outer].last:
             outer, distinct = i, distinct + 1
-    return <double>distinct / count
+    if distinct >= counted:
+        return tallied + ((distinct - counted) << halvings)
+    return llround(<double>tallied * distinct / counted)
 
 
 cdef int64_t filter_cardinality(Keyspace keys) noexcept nogil:
@@ -101,7 +107,8 @@ cdef int64_t filter_cardinality(Keyspace keys) noexcept nogil:
         return cached.items
     cdef Buffer decoded, sample
     cdef int depth, halvings = 0, status = Status.OK
-    while tally.items >> halvings > SAMPLED_MAX:
+    # The size also bounds the repeats.
+    while max(tally.items, tally.size // FINGERPRINT_BYTES_MAX) >> halvings > SAMPLED_MAX:
         halvings += 1
     buffer_init(&decoded)
     buffer_init(&sample)
@@ -110,8 +117,8 @@ cdef int64_t filter_cardinality(Keyspace keys) noexcept nogil:
             status = status or _sample_layer(keys, depth, ~0ULL >> halvings, &decoded, &sample)
     if status == Status.OK:
         cached.low, cached.high, cached.store = keys.head.sum.low, keys.head.sum.high, store
-        cached.items = llround(
-            tally.items * _distinct_fraction(<HashRange*>sample.data, sample.size // sizeof(HashRange))
+        cached.items = _corrected_count(
+            tally.items, halvings, <HashRange*>sample.data, sample.size // sizeof(HashRange)
         )
     buffer_free(&decoded)
     buffer_free(&sample)

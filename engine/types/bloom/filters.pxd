@@ -4,8 +4,11 @@ An element is a block of a layer (layers.pxd), or the filter's parameters. Each 
 fingerprints (fingerprints.pxd), and the block holds the union of its writes. An add writes a new run that absorbs the
 block's small runs, so it logs a few bytes on average, and leaves a number of runs that is logarithmic in the items.
 
+Where a delete may be concurrent, an add of an item that is found writes its fingerprint again, as a *repeat*, so that
+the item survives. Runs of repeats absorb only each other.
+
 Invariants: a write includes the fingerprints of every write that it removes. A block can be read without any other
-element. The head's tally has the fingerprints of all runs, their bytes, and a bit for the depth of each layer.
+element. The head's tally has the fingerprints except repeats, all bytes, and a bit for the depth of each layer.
 Thread safety: needs the keyspace's lock. A negative result is a `Status`.
 """
 

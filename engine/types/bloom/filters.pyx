@@ -4,6 +4,7 @@ from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport qsort
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
+from everwrite.crdt.clock cimport Vector, vector_covers
 from everwrite.crdt.element_cursor cimport walk_element
 from everwrite.crdt.state cimport Element, ElementDot, Kind, head_count, head_find
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
@@ -28,14 +29,18 @@ cdef enum:
     BLOCK_ENTRY_BYTES = 24      # of a table's entry and its index, beside the key and the element's writes
 
 
-cdef struct NewItem:
+cdef struct AddedItem:
     ItemHash hashed
     size_t index                # in the command
+    # Of the fingerprint to write: that of the current layer, or for a repeat the one that was found.
+    int depth
+    int width
+    bint repeats
 
 
 cdef struct Adding:
     # Memory of one command.
-    Buffer items                # each a NewItem
+    Buffer items                # each an AddedItem
     Buffer fingerprints         # each a uint64_t
     Buffer value
 
@@ -43,7 +48,8 @@ cdef struct Adding:
 # ---- reading ----
 
 
-cdef int _has_hash(Keyspace keys, ItemHash hashed) noexcept nogil:
+cdef int _find_hash(Keyspace keys, ItemHash hashed, Layer* found) noexcept nogil:
+    """1, and the depth and width of the fingerprint that matches; or 0."""
     cdef uint8_t name[BLOCK_NAME_MAX]
     cdef uint64_t depths = head_find(&keys.head, Kind.KIND_BLOOM).tally.marks
     cdef FingerprintRun run
@@ -57,13 +63,15 @@ cdef int _has_hash(Keyspace keys, ItemHash hashed) noexcept nogil:
             for i in range(keys.element.size):
                 if fingerprints_open(keys.element.dots[i].value, &run):
                     if fingerprints_have(&run, hash_fingerprint(hashed, depth, run.width)):
+                        found.depth, found.width = depth, run.width
                         return 1
         depths, depth = depths >> 1, depth + 1
     return 0
 
 
 cdef int filter_has(Keyspace keys, Slice item) noexcept nogil:
-    return _has_hash(keys, item_hash(item))
+    cdef Layer found
+    return _find_hash(keys, item_hash(item), &found)
 
 
 cdef int _load_parameters(Keyspace keys, FilterParameters* parameters) noexcept nogil:
@@ -140,38 +148,66 @@ cdef int op_filter_reserve(Keyspace keys, Slice key, const FilterParameters* par
     return min(status or delta_end(keys), 0) or 1
 
 
-cdef size_t _run_count(Slice value, int width) noexcept nogil:
-    """The fingerprints of a write that a run of this width may absorb; 0 for any other."""
-    cdef FingerprintRun run
-    if fingerprints_open(value, &run) and run.width == width and run.count <= <size_t>ABSORBED_COUNT_MAX:
-        return run.count
-    return 0
+cdef inline bint _may_race_delete(Keyspace keys) noexcept nogil:
+    """False only for a cluster's sole node: a region's nodes also race, at the level ONE. Embedded stores may."""
+    if keys.region_count != 1:
+        return True
+    cdef size_t size = keys.applied.size
+    cdef uint64_t store_id = keys.own_origin >> 16
+    # The vector is sorted by origin, which begins with the store's id.
+    return size != 0 and (
+        keys.applied.dots[0].origin >> 16 != store_id or keys.applied.dots[size - 1].origin >> 16 != store_id
+    )
 
 
-cdef size_t _keep_absorbed(Element* block, int width, size_t new_count, uint64_t* counts) noexcept nogil:
-    """Leave the writes that a run of `new_count` absorbs, and return the size of their union at most.
-
-    Afterwards each run of this width is longer than all shorter ones together. `counts` has room for each write.
-    """
+cdef size_t _sort_absorbable(Element* block, const AddedItem* item, uint64_t* counts) noexcept nogil:
+    """Move the runs that the item's may absorb to the front, shortest first, and return how many they are."""
     cdef ElementDot write
-    cdef size_t i, at, count, sorted_size = 0, total = new_count, absorbed_total = new_count
+    cdef FingerprintRun run
+    cdef size_t i, at, sorted_size = 0
     # Newer writes are usually shorter, so this order needs few moves.
     for i in range(block.size // 2):
         block.dots[i], block.dots[block.size - 1 - i] = block.dots[block.size - 1 - i], block.dots[i]
     for i in range(block.size):
-        write = block.dots[i]
-        count, at = _run_count(write.value, width), sorted_size
-        if count:
-            while at and counts[at - 1] > count:
+        write, at = block.dots[i], sorted_size
+        if not fingerprints_open(write.value, &run) or run.count > <size_t>ABSORBED_COUNT_MAX:
+            continue
+        if run.width == item.width and run.repeats == item.repeats:
+            while at and counts[at - 1] > run.count:
                 block.dots[at], counts[at] = block.dots[at - 1], counts[at - 1]
                 at -= 1
-            block.dots[at], counts[at] = write, count
+            block.dots[at], counts[at] = write, run.count
             sorted_size += 1
-    block.size = 0
+    return sorted_size
+
+
+cdef size_t _keep_absorbed(Keyspace keys, const AddedItem* item, size_t new_count, uint64_t* counts) noexcept nogil:
+    """Leave the block's writes that a run of `new_count` absorbs, and return the size of their union at most.
+
+    Afterwards each run is longer than all shorter ones of its group together. `counts` has room for each write.
+
+    An absorbed run gets a new dot, and so survives a concurrent delete. Stable runs therefore are a group of their
+    own. An add that is concurrent with a delete is not stable before that arrives, so it makes none of them due.
+    """
+    cdef Element* block = &keys.element
+    cdef const Vector* horizon = keys.key_horizon() if _may_race_delete(keys) else &keys.nothing
+    cdef size_t i, sorted_size = _sort_absorbable(block, item, counts), absorbed_total = new_count
+    cdef size_t totals[2]       # these two by whether the runs are stable
+    cdef size_t ends[2]
+    cdef int group
+    totals[0], totals[1], ends[0], ends[1] = new_count, 0, 0, 0
     for i in range(sorted_size):
-        if counts[i] <= total:
-            block.size, absorbed_total = i + 1, total + counts[i]
-        total += counts[i]
+        group = vector_covers(horizon, block.dots[i].dot.origin, block.dots[i].dot.timestamp) != 0
+        if counts[i] <= totals[group]:
+            ends[group] = i + 1
+        totals[group] += counts[i]
+    block.size = 0
+    for i in range(max(ends[0], ends[1])):
+        group = vector_covers(horizon, block.dots[i].dot.origin, block.dots[i].dot.timestamp) != 0
+        if i < ends[group]:
+            block.dots[block.size] = block.dots[i]
+            block.size += 1
+            absorbed_total += counts[i]
     return absorbed_total
 
 
@@ -190,10 +226,10 @@ cdef size_t _unite(const uint64_t* a, size_t a_count, const uint64_t* b, size_t 
     return count
 
 
-cdef int _put_block(Keyspace keys, Adding* adding, Layer layer, const NewItem* items, size_t count) noexcept nogil:
-    """The part that adds items of one block, which are in order."""
+cdef int _put_block(Keyspace keys, Adding* adding, const AddedItem* items, size_t count) noexcept nogil:
+    """The part that adds distinct fingerprints of one block and width, which are in order."""
     cdef uint8_t space[BLOCK_NAME_MAX]
-    cdef Slice name = block_name(layer.depth, hash_block(items[0].hashed, layer.depth), space)
+    cdef Slice name = block_name(items.depth, hash_block(items.hashed, items.depth), space)
     cdef FingerprintRun run
     cdef size_t i
     keys.element.size = keys.element.row_count = 0
@@ -202,7 +238,7 @@ cdef int _put_block(Keyspace keys, Adding* adding, Layer layer, const NewItem* i
         return status
     if buffer_reserve(&adding.fingerprints, keys.element.size * sizeof(uint64_t)) < 0:
         return Status.ERR_MEMORY
-    cdef size_t total = _keep_absorbed(&keys.element, layer.width, count, <uint64_t*>adding.fingerprints.data)
+    cdef size_t total = _keep_absorbed(keys, items, count, <uint64_t*>adding.fingerprints.data)
     adding.value.size = 0
     if buffer_reserve(&adding.fingerprints, 3 * total * sizeof(uint64_t)) < 0:
         return Status.ERR_MEMORY
@@ -210,19 +246,29 @@ cdef int _put_block(Keyspace keys, Adding* adding, Layer layer, const NewItem* i
     cdef uint64_t* spare = united + total
     cdef uint64_t* decoded = spare + total
     for i in range(count):
-        united[i] = hash_fingerprint(items[i].hashed, layer.depth, layer.width)
+        united[i] = hash_fingerprint(items[i].hashed, items.depth, items.width)
     for i in range(keys.element.size):
         fingerprints_open(keys.element.dots[i].value, &run)
         count = _unite(united, count, decoded, fingerprints_decode(&run, decoded), spare)
         united, spare = spare, united
-    return fingerprints_encode(united, count, layer.width, &adding.value) or put_element(
+    return fingerprints_encode(united, count, items.width, items.repeats, &adding.value) or put_element(
         keys, Kind.KIND_BLOOM, name, ELEMENT_WRITE, buffer_slice(&adding.value), 0, True
     )
 
 
-cdef int _compare_new_items(const void* one, const void* other) noexcept nogil:
-    cdef const NewItem* a = <const NewItem*>one
-    cdef const NewItem* b = <const NewItem*>other
+cdef int _compare_changes(const AddedItem* a, const AddedItem* b) noexcept nogil:
+    """0 if one change can write both: it has one run for a block. Repeats come first, as their failure adds nothing."""
+    if a.repeats != b.repeats:
+        return -1 if a.repeats else 1
+    return a.depth - b.depth if a.depth != b.depth else a.width - b.width
+
+
+cdef int _compare_added_items(const void* one, const void* other) noexcept nogil:
+    cdef const AddedItem* a = <const AddedItem*>one
+    cdef const AddedItem* b = <const AddedItem*>other
+    cdef int order = _compare_changes(a, b)
+    if order:
+        return order
     if a.hashed.first != b.hashed.first:
         return -1 if a.hashed.first < b.hashed.first else 1
     if a.hashed.second != b.hashed.second:
@@ -230,77 +276,105 @@ cdef int _compare_new_items(const void* one, const void* other) noexcept nogil:
     return -1 if a.index < b.index else 1
 
 
-cdef inline bint _same_fingerprint(ItemHash a, ItemHash b, Layer layer) noexcept nogil:
-    return (
-        hash_block(a, layer.depth) == hash_block(b, layer.depth)
-        and hash_fingerprint(a, layer.depth, layer.width) == hash_fingerprint(b, layer.depth, layer.width)
-    )
+cdef inline bint _same_block(const AddedItem* a, const AddedItem* b) noexcept nogil:
+    return _compare_changes(a, b) == 0 and hash_block(a.hashed, a.depth) == hash_block(b.hashed, a.depth)
 
 
-cdef int64_t _find_new(
-    Keyspace keys, Layer layer, const Slice* items, size_t count, NewItem* new, uint8_t* added
+cdef inline bint _same_fingerprint(const AddedItem* a, const AddedItem* b) noexcept nogil:
+    if not _same_block(a, b):
+        return False
+    return hash_fingerprint(a.hashed, a.depth, a.width) == hash_fingerprint(b.hashed, a.depth, a.width)
+
+
+cdef int64_t _find_writes(
+    Keyspace keys, Layer layer, const Slice* items, size_t count, AddedItem* writes, uint8_t* added
 ) noexcept nogil:
-    """Put the items that the loaded key lacks into `new`, in order, and return how many they are."""
+    """Put the items whose fingerprints must be written into `writes`, in order, and return how many they are."""
     cdef size_t i, kept = 0
+    cdef bint has_repeats = False
+    cdef Layer found
     cdef int status
     for i in range(count):
-        new[i] = NewItem(item_hash(items[i]), i)
+        writes[i] = AddedItem(item_hash(items[i]), i, layer.depth, layer.width, False)
         added[i] = False
     if count > 1:
-        qsort(new, count, sizeof(NewItem), _compare_new_items)
+        qsort(writes, count, sizeof(AddedItem), _compare_added_items)   # so that blocks are read in order
     for i in range(count):
-        status = 0 if keys.absent else _has_hash(keys, new[i].hashed)
+        status = 0 if keys.absent else _find_hash(keys, writes[i].hashed, &found)
         if status < 0:
             return status
         if status:
-            continue
-        if kept == 0 or not _same_fingerprint(new[kept - 1].hashed, new[i].hashed, layer):
-            new[kept] = new[i]
+            if not _may_race_delete(keys):
+                continue
+            writes[i].depth, writes[i].width = found.depth, found.width
+            writes[i].repeats = has_repeats = True
+        writes[kept] = writes[i]
+        kept += 1
+    if has_repeats and kept > 1:
+        qsort(writes, kept, sizeof(AddedItem), _compare_added_items)
+    count, kept = kept, 0
+    for i in range(count):
+        if kept == 0 or not _same_fingerprint(writes + kept - 1, writes + i):
+            writes[kept] = writes[i]
             kept += 1
-        elif new[i].index < new[kept - 1].index:
-            new[kept - 1] = new[i]
+        elif writes[i].index < writes[kept - 1].index:
+            writes[kept - 1] = writes[i]
     for i in range(kept):
-        added[new[i].index] = True
+        added[writes[i].index] = not writes[i].repeats
     return kept
 
 
-cdef int _put_blocks(Keyspace keys, Adding* adding, Layer layer, const NewItem* new, size_t count) noexcept nogil:
+cdef int _write_change(
+    Keyspace keys, Adding* adding, const FilterParameters* parameters, const AddedItem* writes, size_t count
+) noexcept nogil:
+    """One change of the loaded key. `parameters` is NULL if they are stored."""
     cdef size_t end, start = 0
-    cdef int status = Status.OK
+    cdef int status = delta_begin(keys) or put_removals(keys, Kind.KIND_BLOOM)
+    if parameters != NULL:
+        status = status or _put_parameters(keys, parameters, &adding.value)
     for end in range(1, count + 1):
-        if end == count or hash_block(new[end].hashed, layer.depth) != hash_block(new[start].hashed, layer.depth):
-            status = status or _put_block(keys, adding, layer, new + start, end - start)
+        if end == count or not _same_block(writes + start, writes + end):
+            status = status or _put_block(keys, adding, writes + start, end - start)
             start = end
-    return status
+    return status or delta_end(keys)
 
 
 cdef int64_t _add_to_layer(
-    Keyspace keys, Adding* adding, FilterParameters parameters, const Slice* items, size_t count, uint8_t* added
+    Keyspace keys, Slice key, Adding* adding, FilterParameters parameters, const Slice* items, size_t count,
+    uint8_t* added,
 ) noexcept nogil:
-    """Add as many items to the loaded key as one layer takes, by one change. Returns how many; 0: it is full."""
-    cdef int has_parameters = 0 if keys.absent else _load_parameters(keys, &parameters)
-    if has_parameters < 0:
-        return has_parameters
-    # Duplicates make this too high, which only leads to a later layer.
+    """Add as many items to the loaded key as one layer takes. Returns how many; 0: it is full."""
+    cdef int status = 0 if keys.absent else _load_parameters(keys, &parameters)
+    if status < 0:
+        return status
+    cdef bint has_parameters = status > 0
+    # Concurrent adds of an item make this too high, which only leads to a later layer.
     cdef int64_t held = 0 if keys.absent else head_find(&keys.head, Kind.KIND_BLOOM).tally.items
     cdef Layer layer = layer_for(&parameters, held, keys.region_count)
-    if layer.room == 0:
-        if (held := filter_cardinality(keys)) < 0:
+    if layer.room == 0 and (status := filter_has(keys, items[0])) <= 0:
+        held = status if status < 0 else filter_cardinality(keys)
+        if held < 0:
             return held
         layer = layer_for(&parameters, held, keys.region_count)
+        if layer.room == 0:
+            return 0
     count = max(min(count, <size_t>layer.room, <size_t>CHANGE_ITEMS_MAX), <size_t>1)
-    if buffer_reserve(&adding.items, count * sizeof(NewItem)) < 0:
+    if buffer_reserve(&adding.items, count * sizeof(AddedItem)) < 0:
         return Status.ERR_MEMORY
-    cdef int64_t new_count = _find_new(keys, layer, items, count, <NewItem*>adding.items.data, added)
-    if new_count <= 0:
-        return new_count or <int64_t>count
-    if layer.room == 0:
-        return 0
-    cdef int status = delta_begin(keys) or put_removals(keys, Kind.KIND_BLOOM)
-    if not has_parameters:
-        status = status or _put_parameters(keys, &parameters, &adding.value)
-    status = status or _put_blocks(keys, adding, layer, <NewItem*>adding.items.data, new_count) or delta_end(keys)
-    return status if status < 0 else <int64_t>count
+    cdef AddedItem* writes = <AddedItem*>adding.items.data
+    cdef int64_t end, start = 0, write_count = _find_writes(keys, layer, items, count, writes, added)
+    for end in range(1, write_count + 1):
+        if end < write_count and _compare_changes(writes + start, writes + end) == 0:
+            continue
+        if start:
+            if (status := keys.begin_as(key, Kind.KIND_BLOOM)) < 0:
+                return status
+            has_parameters = not keys.absent
+        status = _write_change(keys, adding, NULL if has_parameters else &parameters, writes + start, end - start)
+        if status < 0:
+            return status
+        start = end
+    return write_count if write_count < 0 else <int64_t>count
 
 
 cdef int64_t op_filter_add(
@@ -315,7 +389,7 @@ cdef int64_t op_filter_add(
     while step > 0 and done < count:
         step = keys.begin_as(key, Kind.KIND_BLOOM)
         if step >= 0:
-            step = _add_to_layer(keys, &adding, parameters[0], items + done, count - done, added + done)
+            step = _add_to_layer(keys, key, &adding, parameters[0], items + done, count - done, added + done)
         done += max(step, 0)
     buffer_free(&adding.items)
     buffer_free(&adding.fingerprints)

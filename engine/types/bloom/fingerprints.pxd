@@ -12,11 +12,13 @@ cdef enum:
     WIDTH_MIN = 10
     WIDTH_MAX = 63
     RUN_COUNT_MAX = 1 << 22
+    RUN_REPEATS = 128       # a flag beside the width
 
 
 cdef struct FingerprintRun:
     int width               # bits of a fingerprint
     int low_width           # of which so many are stored as they are
+    bint repeats            # the filter had these fingerprints already; see filters.pxd
     size_t count
     size_t high_bits        # the length of the unary code of the others, with which `bits` begins
     Slice bits
@@ -27,4 +29,6 @@ cdef bint fingerprints_have(const FingerprintRun* run, uint64_t fingerprint) noe
 # Write them in order, and return how many: at most `run.count`.
 cdef size_t fingerprints_decode(const FingerprintRun* run, uint64_t* into) noexcept nogil
 # Append a run of at least one, which are sorted and distinct. OK or ERR_MEMORY.
-cdef int fingerprints_encode(const uint64_t* fingerprints, size_t count, int width, Buffer* into) noexcept nogil
+cdef int fingerprints_encode(
+    const uint64_t* fingerprints, size_t count, int width, bint repeats, Buffer* into
+) noexcept nogil

@@ -69,6 +69,7 @@ cdef bint fingerprints_open(Slice value, FingerprintRun* run) noexcept nogil:
         run.width = get_u8(&r)
         run.count = get_varint(&r)
         run.bits = slice_of(r.at, 0 if r.failed else reader_left(&r))
+    run.repeats, run.width = run.width >= RUN_REPEATS, run.width & (RUN_REPEATS - 1)
     if not WIDTH_MIN <= run.width <= WIDTH_MAX or not 0 < run.count <= <size_t>RUN_COUNT_MAX:
         return False
     return run.count <= 1ULL << run.width and _lay_out_run(run) == run.bits.size
@@ -116,14 +117,17 @@ cdef inline void _set_window(uint8_t* bits, size_t offset, uint64_t value) noexc
     store_u64(bits + (offset >> 3), load_u64(bits + (offset >> 3)) | value << (offset & 7))
 
 
-cdef int fingerprints_encode(const uint64_t* fingerprints, size_t count, int width, Buffer* into) noexcept nogil:
+cdef int fingerprints_encode(
+    const uint64_t* fingerprints, size_t count, int width, bint repeats, Buffer* into
+) noexcept nogil:
     cdef FingerprintRun run
     cdef size_t i, offset
     cdef uint64_t low
     run.width, run.count = width, count
     cdef size_t size = _lay_out_run(&run)
+    cdef uint8_t first = <uint8_t>(width | RUN_REPEATS if repeats else width)
     # The last window reaches beyond the run.
-    if put_u8(into, <uint8_t>width) or put_varint(into, count) or buffer_reserve(into, size + 8) < 0:
+    if put_u8(into, first) or put_varint(into, count) or buffer_reserve(into, size + 8) < 0:
         return Status.ERR_MEMORY
     cdef uint8_t* bits = into.data + into.size
     memset(bits, 0, size + 8)

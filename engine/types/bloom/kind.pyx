@@ -36,7 +36,7 @@ cdef class BloomType(DataType):
         for i in range(element.size):
             tally.size += sizeof(Dot) + 1 + element.dots[i].value.size
             if depth >= 0 and fingerprints_open(element.dots[i].value, &run):
-                tally.items += run.count
+                tally.items += 0 if run.repeats else run.count
                 tally.marks = 1ULL << depth
         return tally
 

@@ -5,7 +5,9 @@ So a stored item adds 2^-(depth + width) to the error rate, and the rates of mer
 
 The error budget: the layer of an add depends on how many items its region sees. That number rises with each of the
 region's adds, whichever node makes them, so a region fills each layer at most once. A full layer i costs
-1 / ((i + 1)(i + 2)) of a region's share, and these fractions sum to 1. docs/internals/formats/bloom.md has the bytes.
+1 / ((i + 1)(i + 2)) of a region's share, and these fractions sum to 1. A region that learns of a much larger
+reservation begins again with its layers, and pays for them from a small reserve.
+docs/internals/formats/bloom.md has the bytes.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
@@ -27,7 +29,9 @@ cdef struct FilterParameters:
     double error_rate
     int64_t capacity
     int64_t expansion           # 0: it does not scale
-    int64_t least_capacity      # of concurrent creations; not stored
+    # Of concurrent creations; not stored.
+    int64_t least_capacity
+    int other_capacities        # rises whenever a join raises `capacity`
 
 
 cdef struct Layer:

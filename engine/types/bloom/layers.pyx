@@ -17,11 +17,15 @@ cdef extern from *:
 cdef enum:
     SHARES_MIN = 3              # of that budget; so a cluster can grow to three regions without longer fingerprints
     LAYER_DEPTH_STEP = 2        # a lookup reads one block of each layer, and empty blocks cost nothing
+    # Fingerprints are so much longer after a filter has moved to the layers of a larger, concurrent reservation, for
+    # the first time and the second. Each further move adds a bit, and 1.4 * (1 + 1/16 + 1/256 + 1/512 + ...) < 1.5.
+    FIRST_MOVE_BITS = 4
+    SECOND_MOVE_BITS = 8
     DEPTH_BITS = 5              # with which a block's name begins
 
 
 cdef FilterParameters default_parameters() noexcept nogil:
-    return FilterParameters(0.01, 100, 2, 100)
+    return FilterParameters(0.01, 100, 2, 100, 0)
 
 
 cdef bint parameters_fit(const FilterParameters* parameters) noexcept nogil:
@@ -44,11 +48,13 @@ cdef bint parameters_decode(Slice value, FilterParameters* parameters) noexcept 
     memcpy(&parameters.error_rate, &rate_bits, sizeof(rate_bits))
     parameters.capacity = <int64_t>get_varint(&r)
     parameters.expansion = <int64_t>get_varint(&r)
-    parameters.least_capacity = parameters.capacity
+    parameters.least_capacity, parameters.other_capacities = parameters.capacity, 0
     return not r.failed and reader_left(&r) == 0 and parameters_fit(parameters)
 
 
 cdef void parameters_join(FilterParameters* mine, const FilterParameters* theirs) noexcept nogil:
+    if theirs.capacity != mine.capacity and theirs.capacity != mine.least_capacity:
+        mine.other_capacities += 1
     mine.error_rate = min(mine.error_rate, theirs.error_rate)
     mine.capacity = max(mine.capacity, theirs.capacity)
     mine.expansion = max(mine.expansion, theirs.expansion)
@@ -77,19 +83,32 @@ cdef inline int _depth_for(uint64_t capacity, uint64_t block_items) noexcept nog
     return depth
 
 
+cdef inline int _first_depth(const FilterParameters* parameters, uint64_t block_items, int* move_bits) noexcept nogil:
+    """With a larger capacity than it began with, a region spends each layer's share again: `move_bits` shrink those."""
+    cdef int depth = _depth_for(parameters.capacity, block_items)
+    if parameters.other_capacities == 0:
+        return depth
+    cdef int least = _depth_for(parameters.least_capacity, block_items)
+    if depth <= least + LAYER_DEPTH_STEP:
+        return least    # one more layer costs less
+    move_bits[0] = FIRST_MOVE_BITS
+    if parameters.other_capacities > 1:
+        move_bits[0] = SECOND_MOVE_BITS + parameters.other_capacities - 2
+    return depth
+
+
 cdef Layer layer_for(const FilterParameters* parameters, uint64_t items, uint32_t region_count) noexcept nogil:
     cdef Layer layer
     cdef uint64_t block_items, end = 0, shares = SHARES_MIN
     cdef double share = parameters.error_rate * FILTER_ERROR_BUDGET / SHARES_MIN
-    cdef int index = 0
+    cdef int index = 0, move_bits = 0
     if parameters.expansion == 0:
         layer.depth = _depth_for(parameters.capacity, _block_items(parameters.error_rate, &layer.width))
         layer.room = parameters.capacity - min(items, <uint64_t>parameters.capacity)
         return layer
     while end <= items:
         block_items = _block_items(share / ((index + 1.0) * (index + 2.0)), &layer.width)
-        # With a larger capacity than it began with, a region would spend the share of the first layer again.
-        layer.depth = layer.depth + LAYER_DEPTH_STEP if index else _depth_for(parameters.least_capacity, block_items)
+        layer.depth = layer.depth + LAYER_DEPTH_STEP if index else _first_depth(parameters, block_items, &move_bits)
         if layer.depth > LAYER_DEPTH_MAX:
             layer.depth, layer.width, layer.room = LAYER_DEPTH_MAX, WIDTH_MAX, 1ULL << 62
             return layer
@@ -99,7 +118,7 @@ cdef Layer layer_for(const FilterParameters* parameters, uint64_t items, uint32_
     while shares < region_count:
         shares *= 2
         layer.width += 1
-    layer.width, layer.room = min(layer.width, <int>WIDTH_MAX), end - items
+    layer.width, layer.room = min(layer.width + move_bits, <int>WIDTH_MAX), end - items
     return layer
 
 

@@ -160,7 +160,6 @@ cdef size_t _parse_insertion(Call* call, FilterParameters* parameters, bint* cre
         reply_error(call.reply, b"Bad argument received")
         return 0
     parameters.expansion *= scales
-    parameters.least_capacity = parameters.capacity
     return at + 1 if _check_filter_limits(call, parameters) else 0
 
 

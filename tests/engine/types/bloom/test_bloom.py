@@ -8,7 +8,7 @@ import pytest
 from everwrite.bindings import contents, siblings
 from everwrite.errors import ProtocolError, TooLargeError, WrongTypeError
 from everwrite.types.content import KeyContent
-from tests.support.stores import open_store, replayed
+from tests.support.stores import exchange, open_store, replayed
 
 KEY = b"filter"
 
@@ -21,14 +21,14 @@ def false_positive_rate(db, probes=100_000):
     return sum(db.bloom(KEY).contains(*items("absent", probes))) / probes
 
 
-def runs_of(db):
+def runs_of(db, repeats=False):
     """The depth, block, width and fingerprints of each run, read as docs/internals/formats/bloom.md says."""
     for name, value in contents.read_content(db, KEY).elements:
-        if name == b"\0":
+        if name == b"\0" or (value[0] > 127) != repeats:
             continue
         depth = (name[0] >> 3) - 1
         block = int.from_bytes(name) >> (8 * len(name) - 5 - depth) & (1 << depth) - 1
-        width, count, rest = value[0], value[1] & 127, value[2:]
+        width, count, rest = value[0] & 127, value[1] & 127, value[2:]
         if value[1] > 127:
             count, rest = count | rest[0] << 7, rest[1:]
         high_width = (count - 1).bit_length()
@@ -41,7 +41,8 @@ def runs_of(db):
 
 def expected_rate(db):
     """The sum of the probabilities with which an absent item matches each stored fingerprint."""
-    stored = {(depth, block, width, each) for depth, block, width, run in runs_of(db) for each in run}
+    runs = [*runs_of(db), *runs_of(db, repeats=True)]
+    stored = {(depth, block, width, each) for depth, block, width, run in runs for each in run}
     return sum(2.0 ** -(depth + width) for depth, _, width, _ in stored)
 
 
@@ -108,6 +109,36 @@ def test_an_add_logs_few_bytes_whatever_the_size(capacity):
     assert db.stats()["log_end"] - start < 100 * 5000
     blocks = [(depth, block) for depth, block, *_ in runs_of(db)]
     assert max(map(blocks.count, blocks[:100])) <= 11
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scaling", [True, False])
+def test_adds_of_known_items_change_neither_count_nor_layers_and_take_bounded_space(db, scaling):
+    known, chance, view = items("item", 6000), random.Random(1), db.bloom(KEY)
+    view.reserve(1e-6, 6000, scaling=scaling)
+    assert all(view.add(*known))
+    size, rate, start = view.info().size_bytes, expected_rate(db), db.stats()["log_end"]
+    for _ in range(6):
+        assert not any(view.add(item)[0] for item in chance.choices(known, k=3000))
+        assert not any(view.add(*chance.choices(known, k=2000)))
+        assert view.count() == 6000
+        assert view.info().size_bytes < 3 * size
+    assert db.stats()["log_end"] - start < 100 * 6 * 5000
+    assert expected_rate(db) == pytest.approx(rate, rel=1e-9)
+    assert db.verify().ok
+
+
+def test_only_a_sole_node_logs_nothing_for_a_known_item():
+    node, replica = open_store(1), open_store(2)
+    siblings.set_peers(node, other_regions=False, region_count=1)
+    assert node.bloom(KEY).add(b"a") + node.bloom(KEY).add(b"a") == [True, False]
+    assert not [*runs_of(node, repeats=True)]
+    replica.report()
+    exchange(node, replica)
+    replica.delete(KEY)
+    assert node.bloom(KEY).add(b"a") == [False]
+    exchange(node, replica)
+    assert b"a" in replica.bloom(KEY)
 
 
 @pytest.mark.parametrize(

@@ -33,21 +33,22 @@ def resync(*stores):
 
 
 class Region:
-    """A store, the items that it has seen added, and those of them that it may have seen deleted.
+    """A store, and sets of adds, each a pair of a step and an item, whatever its reply was.
 
-    `logged` are the added items whose changes its log has. A state that it has joined is not passed on by log.
+    It has certainly seen `added`, and its log has `logged`: a state that it has joined is not passed on by log.
+    It may have seen `reached`, because a guard can make it join a state, and deletes of `deleted`.
     """
 
     def __init__(self, db):
-        self.db, self.added, self.logged, self.deleted = db, set(), set(), set()
+        self.db, self.added, self.logged, self.reached, self.deleted = db, set(), set(), set(), set()
 
-    def add(self, new):
+    def add(self, step, new):
         try:
-            replies = self.db.bloom(KEY).add(*new)
+            self.db.bloom(KEY).add(*new)
         except TooLargeError:
             return
-        self.logged.update(item for item, is_new in zip(new, replies, strict=True) if is_new)
-        self.added |= self.logged
+        for adds in (self.added, self.logged, self.reached):
+            adds.update((step, item) for item in new)
 
     def receive(self, other, by_log):
         if by_log:
@@ -56,10 +57,11 @@ class Region:
         else:
             join_state(other.db, self.db, KEY)
         self.added |= other.logged if by_log else other.added
+        self.reached |= other.reached
         self.deleted |= other.deleted
 
     def check(self):
-        assert all(self.db.bloom(KEY).contains(*self.added - self.deleted))
+        assert all(self.db.bloom(KEY).contains(*(item for _, item in self.added - self.deleted)))
 
 
 @pytest.mark.slow
@@ -69,17 +71,24 @@ def test_no_history_loses_an_item(seed, transfer):
     chance, regions = random.Random(seed), [*map(Region, stores_of(3))]
     for step in range(120):
         region, other = chance.sample(regions, 2)
-        action = chance.choices(["add", "send", "reserve", "delete", "compact"], [12, 5, 3, 1, 1])[0]
+        actions = {"add": 8, "add again": 6, "send": 5, "reserve": 3, "delete": 1, "compact": 1, "settle": 0.5}
+        [action] = chance.choices([*actions], [*actions.values()])
         if action == "add":
-            region.add(items(str(step), chance.choice([1, 1, 2, 30, 900])))
+            region.add(step, items(str(step), chance.choice([1, 1, 2, 30, 900])))
+        elif action == "add again":
+            known = sorted(item for _, item in region.reached) or [b"first"]
+            region.add(step, chance.choices(known, k=chance.choice([1, 2, 200])) + items(str(step), step % 2))
+        elif action == "settle":
+            for one, another in permutations(regions, 2):
+                one.receive(another, by_log=True)
+            collect_garbage(*(each.db for each in regions))
         elif action == "send":
             region.receive(other, by_log=transfer == "log" or (transfer == "both" and chance.random() < 0.5))
         elif action == "reserve":
             rate, capacity = chance.choice([0.2, 0.01, 1e-7]), chance.choice([1, 500, 10**4, 10**8])
             region.db.bloom(KEY).reserve(rate, capacity, scaling=chance.random() < 0.7)
         elif action == "delete":
-            # A guard may have made it join a state with more than the model has passed on.
-            region.deleted |= {item for each in regions for item in each.added if item in region.db.bloom(KEY)}
+            region.deleted |= region.reached
             region.db.delete(KEY)
         else:
             region.db.compact_all(keep_log=True)
@@ -134,6 +143,43 @@ def test_concurrent_creations_keep_all_items_and_the_stricter_parameters():
         assert all(db.bloom(KEY).contains(*items("0", 2000), *items("1", 2000), *items("later", 2000)))
         assert db.bloom(KEY).info()[:3] == (0.0001, 10**8, True)
     assert expected_rate(stores[2]) <= 0.015
+
+
+def test_a_racing_add_does_not_cancel_a_reservation():
+    one, two = stores_of(2)
+    one.bloom(KEY).reserve(0.01, 10**6)
+    two.bloom(KEY).add(b"early")
+    exchange(one, two)
+    two.bloom(KEY).add(*items("later", 20_000))
+    assert {depth for depth, *_ in runs_of(two)} == {0, 11}
+    assert all(two.bloom(KEY).contains(b"early", *items("later", 20_000)))
+
+
+@pytest.mark.slow
+def test_the_error_rate_holds_when_regions_move_to_larger_reservations():
+    """Each region has spent most of its share, and fills the next reservation's layers apart, twice."""
+    stores, sent = stores_of(3), 0
+    for number, capacity in enumerate([100, 10_000, 100_000]):
+        reserving = open_store(10 + number)
+        reserving.bloom(KEY).reserve(0.01, capacity)
+        for db in stores:
+            join_state(reserving, db, KEY)
+            db.bloom(KEY).add(*items(f"{db.store_id}/{number}", 30_000))
+            sent += 30_000
+    resync(*stores)
+    assert expected_rate(stores[0]) <= 0.014
+    assert stores[0].bloom(KEY).count() == pytest.approx(sent, rel=0.02)
+
+
+@pytest.mark.parametrize("writers", [3, 6])
+def test_each_node_that_writes_apart_spends_one_share(writers):
+    """As do the nodes of one region at the level ONE, or a leader whose successor lacks its writes."""
+    nodes = [open_store(number + 1) for number in range(writers)]
+    for db in nodes:
+        siblings.set_peers(db, other_regions=False, region_count=1)
+        db.bloom(KEY).add(*items(str(db.store_id), 3000))
+    exchange(*nodes)
+    assert expected_rate(nodes[0]) <= 0.014 * writers / 3
 
 
 def test_the_rates_of_filters_that_do_not_scale_add_up():
@@ -206,6 +252,74 @@ def test_adds_that_survive_a_delete_keep_a_few_older_items_each():
     exchange(one, two)
     assert all(one.bloom(KEY).contains(*items("new", 100)))
     assert sum(one.bloom(KEY).contains(*items("old", 10_000))) < 10 * 100
+
+
+@pytest.mark.parametrize("merge", [exchange, resync])
+@pytest.mark.parametrize("count", [1, 3000, 20_000])
+def test_an_add_of_a_known_item_survives_a_concurrent_delete(count, merge):
+    one, two = stores_of(2)
+    one.bloom(KEY).reserve(1e-6, 100)
+    one.bloom(KEY).add(*items("known", count), *items("other", 100))
+    exchange(one, two)
+    one.delete(KEY)
+    assert not any(two.bloom(KEY).add(*items("known", count)))
+    merge(one, two)
+    for db in (one, two):
+        assert all(db.bloom(KEY).contains(*items("known", count)))
+        assert not any(db.bloom(KEY).contains(*items("other", 100)))
+        assert db.bloom(KEY).count() == pytest.approx(count, rel=0.05 if count > 4096 else 0)
+        assert db.verify().ok
+
+
+def test_an_add_that_meets_a_false_positive_survives_a_concurrent_delete():
+    one, two = stores_of(2)
+    one.bloom(KEY).reserve(0.5, 100)
+    one.bloom(KEY).add(*items("old", 400))
+    exchange(one, two)
+    mistaken = next(item for item in items("new", 1000) if item in two.bloom(KEY))
+    one.delete(KEY)
+    assert two.bloom(KEY).add(mistaken) == [False]
+    exchange(one, two)
+    assert mistaken in one.bloom(KEY)
+
+
+@pytest.mark.parametrize("batch", [1, 500])
+@pytest.mark.parametrize("prefix", ["new", "old"])
+def test_adds_that_race_a_delete_do_not_bring_back_stable_items(prefix, batch):
+    one, two = stores_of(2)
+    one.bloom(KEY).reserve(1e-6, 1000)
+    deleted, racing = items("deleted", 500), items(prefix, 500)
+    for item in [*deleted, *items("old", 500), *deleted]:
+        one.bloom(KEY).add(item)
+    collect_garbage(one, two)
+    one.delete(KEY)
+    for start in range(0, 500, batch):
+        two.bloom(KEY).add(*racing[start : start + batch])
+    exchange(one, two)
+    assert all(one.bloom(KEY).contains(*racing))
+    assert not any(one.bloom(KEY).contains(*deleted))
+
+
+@pytest.mark.slow
+def test_what_comes_back_after_a_delete_does_not_grow_with_the_racing_adds():
+    """The runs that are due come back: a few times the items that last became stable."""
+    returned = []
+    for racing in (500, 5000):
+        one, two = stores_of(2)
+        one.bloom(KEY).reserve(1e-6, 10_000)
+        old = items("old", 4000)
+        for start in range(0, 4000, 100):
+            for item in old[start : start + 100]:
+                one.bloom(KEY).add(item)
+            collect_garbage(one, two)
+        blocks = [(depth, block) for depth, block, *_ in runs_of(one)]
+        assert max(map(blocks.count, blocks)) <= 2 * 11
+        one.delete(KEY)
+        for item in items("new", racing):
+            two.bloom(KEY).add(item)
+        exchange(one, two)
+        returned.append(sum(one.bloom(KEY).contains(*old)))
+    assert returned[0] == returned[1] < 10 * 100
 
 
 def test_a_filter_survives_a_restart():
