@@ -33,10 +33,16 @@ def _library() -> tuple[Callable[[str], list[str]], str]:
             f"ERR LANGUAGE chinese needs {_ADDRESS_BYTES >> 20} MiB more address space: raise `ulimit -v`, and restart"
         ) from None
     try:
+        # The import builds the dictionary without releasing the GIL, so a thread would not shorten the pause.
         return importlib.import_module("rjieba").cut, importlib.metadata.version("rjieba")
     except ImportError:
         raise CommandError(
             "ERR LANGUAGE chinese needs an extra on every node: pip install 'everwrite[chinese]', and restart"
+        ) from None
+    except Exception as error:
+        # Definitions replicate, so a broken library must not end the node at each start.
+        raise CommandError(
+            f"ERR the library for LANGUAGE chinese cannot be loaded: {error!r}; reinstall rjieba, and restart"
         ) from None
 
 

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from everwrite.server.commands.handlers.index_catalog import index_records
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.search.schema import chinese
 from tests.cluster.processes import lacks
@@ -69,3 +70,17 @@ def test_the_library_is_not_loaded_without_address_space(searcher, monkeypatch):
     searcher.create("LANGUAGE chinese SCHEMA t TEXT")
     with pytest.raises(CommandError, match="ulimit -v"):
         searcher.keys()
+
+
+def test_a_broken_library_fails_only_its_indexes(searcher, monkeypatch, tmp_path):
+    (tmp_path / "rjieba.py").write_text("raise RuntimeError('no dictionary')")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "rjieba", raising=False)
+    chinese._library.cache_clear()
+    searcher.create("LANGUAGE chinese SCHEMA t TEXT")
+    searcher.create("SCHEMA t TEXT", name="other")
+    searcher.hset("a", t="text")
+    searcher.indexes.follow(index_records(searcher.store))
+    with pytest.raises(CommandError, match=r"no dictionary.*reinstall rjieba"):
+        searcher.keys()
+    assert searcher.run("FT.SEARCH", "other", "text")["total_results"] == 1
